@@ -31,9 +31,9 @@ $(VENV)/.runtime: requirements.lock pyproject.toml .ci/setup
 $(VENV)/.dev: requirements-dev.lock requirements.lock pyproject.toml .ci/setup
 	PYTHON="$(PYTHON)" .ci/setup dev
 
-$(LIBRARIES)/.ready: tests/ecosystem/requirements.txt pyproject.toml | $(VENV)/.dev
+$(LIBRARIES)/.ready: tests/system/ecosystem/requirements.txt pyproject.toml | $(VENV)/.dev
 	$(BIN)/python -m venv $(LIBRARIES)
-	$(LIBRARIES)/bin/python -m pip install -q --disable-pip-version-check -r tests/ecosystem/requirements.txt -e .
+	$(LIBRARIES)/bin/python -m pip install -q --disable-pip-version-check -r tests/system/ecosystem/requirements.txt -e .
 	touch $@
 
 demo: setup      ## start, format, mount, use, remount and compare, on this machine
@@ -58,7 +58,8 @@ check: setup-dev ## before each commit: lint and the fast tests, in two minutes;
 	$(MAKE) -j2 -O lint test-fast
 
 test-fast: setup-dev
-	.ci/test -q --durations=5 -m "not (soak or fuse or hypothesis)" $(shell $(BIN)/python -m tests.groups fast)
+	.ci/test -q --durations=5 -m "not (soak or fuse or hypothesis)" $(shell $(BIN)/python -m tests.groups) \
+	tests/unit $(addprefix tests/repository/test_,tidy.py docs_architecture.py example_runner.py)
 
 # Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests.
 test: setup-dev  ## everything that must pass; under 15 minutes on 2 cores
@@ -78,7 +79,7 @@ coverage: setup-dev ## line and branch coverage of the tests, with the programs 
 	$(BIN)/coverage report
 
 test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases
-	KEELFS_TEST_MODE=dirsync .ci/test $(shell $(BIN)/python -m tests.groups mounting)
+	KEELFS_TEST_MODE=dirsync .ci/test tests/system tests/pairs $(addprefix --ignore=tests/system/,admin/backup client csi encoding fuseclient whole)
 
 dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
 	$(BIN)/python -m build --no-isolation
@@ -90,7 +91,7 @@ soak: setup-dev setup-soak ## long runs: more rounds, steps and pairs; SHARD=I/4
 	$(SOAK) -m "soak and alone" --numprocesses=0 || [ $$? = 5 ] # 5: the shard has no such test
 
 system: setup-dev ## the random test of the whole system, for an hour or SECONDS=N; SEED=S repeats a run; needs root
-	$(BIN)/python -m tests.system $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tests.system.whole $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))
 
 image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it; BASE=mmdebstrap needs no registry
 	packaging/build-image --tag "$(IMAGE)" --label org.opencontainers.image.version=$(VERSION)
@@ -98,19 +99,19 @@ image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPO
 	buildah push --quiet "$(IMAGE)" "oci-archive:dist/keelfs-image.tar:$(IMAGE)"
 
 clouds: setup-dev ## the stores against MinIO, Azurite and an emulator of Google Cloud Storage, which they install; needs root and micromamba
-	$(BIN)/python -m pytest -m clouds tests/contracts tests/clouds
+	$(BIN)/python -m pytest -m clouds tests/unit/objects tests/system/objects
 
 kubernetes: setup-dev setup-images ## all tests on a real Kubernetes, which they start; needs root and micromamba
 	KEELFS_TEST_KUBERNETES=required $(BIN)/python -m pytest tests/kubernetes
 
 ecosystem: setup-dev $(LIBRARIES)/.ready ## keel:// URLs in pandas, polars, zarr, datasets and PyTorch, which get their own venv; needs root
-	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python $(BIN)/python -m pytest tests/ecosystem
+	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python $(BIN)/python -m pytest tests/system/ecosystem
 
 manifests: setup-dev ## render packaging/kubernetes/keelfs.yaml from the Helm chart
 	$(BIN)/python -m tests.kubernetes manifests
 
-upgrade-test: setup-dev ## a rolling upgrade under load, forwards and back; tests/releases.py chooses the two releases
-	$(BIN)/python -m pytest -s -m soak tests/integration/test_rolling_upgrade.py
+upgrade-test: setup-dev ## a rolling upgrade under load, forwards and back; tests/kit/real/releases.py chooses the two releases
+	$(BIN)/python -m pytest -s -m soak tests/system/cluster/test_rolling_upgrade.py
 
 posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checkout, NODES=1 or 3
 	tests/posix_suite.sh "$(SUITE)" $(or $(NODES),1)

@@ -30,7 +30,7 @@ extra_css:
   - site.css
 
 hooks:
-  - tests/examples/mkdocs_hook.py
+  - tests/kit/examples/mkdocs_hook.py
 
 plugins:
   - search

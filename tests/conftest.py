@@ -23,8 +23,8 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server or a command
 from tests import groups, shards
-from tests.cluster import DURABILITY, SUITE_SETTINGS, Cluster
-from tests.zygote import REAL, zygote
+from tests.kit.real.cluster import DURABILITY, SUITE_SETTINGS, Cluster
+from tests.kit.real.zygote import REAL, zygote
 
 WHY_NOT: Final = "needs root" if os.geteuid() != 0 else "" if os.path.exists("/dev/fuse") else "needs /dev/fuse"
 
@@ -51,7 +51,7 @@ settings.load_profile("patient")
 @pytest.fixture
 def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
     """Process 2 has every capability and no other one has any, whoever runs the tests. Real processes are asked in
-    tests/fuse/test_fuse_privileges.py."""
+    tests/system/fuse/test_fuse_privileges.py."""
     monkeypatch.setattr("keelfs.client.files.permission.capabilities_of", lambda pid: -1 if pid == 2 else 0)
 
 
@@ -163,7 +163,7 @@ def module_home(scratch: Path) -> Path:
 @pytest.fixture(scope="session")
 def moto(scratch: Path) -> Iterator[int]:
     """The port of an S3 server that all tests share; each takes a bucket of its own."""
-    from tests.integration.object_servers import Processes, start_moto  # boto3 is slow to import
+    from tests.kit.stores.object_servers import Processes, start_moto  # boto3 is slow to import
 
     with Processes(Path(tempfile.mkdtemp(dir=scratch))) as servers:
         yield start_moto(servers)
@@ -171,8 +171,8 @@ def moto(scratch: Path) -> Iterator[int]:
 
 @pytest.fixture(scope="session")
 def emulators(scratch: Path) -> Iterator[object]:
-    """Those of the three clouds. A test that uses them has the marks in tests/clouds/emulators.py."""
-    from tests.clouds.emulators import Emulators
+    """Those of the three clouds. A test that uses them has the marks in tests/kit/stores/emulators.py."""
+    from tests.kit.stores.emulators import Emulators
 
     with Emulators(Path(tempfile.mkdtemp(dir=scratch))) as running:
         yield running

@@ -2,81 +2,35 @@
 
 A group runs on one worker, in order. Each file is a group, because its tests may share a cluster.
 
-    python -m tests.groups fast|mounting       prints the arguments for pytest
+    python -m tests.groups       prints the options with which `make check` leaves out slow tests
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from typing import Final
 
-#: What mounts for real: every test whose file begins so.
-REAL: Final = (
-    "api/",
-    "fuse/",
-    "integration/",
-    "pairs/",
-    "system/",
-    "ecosystem/",
-    "group/test_group_mounts",
-    "takeover/",
-    "passthrough/test_mounts",
-    "csi/test_node_calls",
-    "csi/test_node_mounts",
-    "fsck/live/",
-    "encoding/test_live",
-    "transfer/test_transfer_commands",
-    "monitoring/test_live",
-    "dashboard/test_browser",
-    "keelfs/test_cli_",
-    "keelfs/test_dead_mount",
-)
+#: The tests in these folders mount for real.
+REAL: Final = ("system/", "pairs/")
 
-#: The tests of `make test-sync`: they create volumes and mount them. The durability does not matter to the others.
-MOUNTING: Final = (
-    *("keelfs", "integration", "fuse", "pairs", "fsck", "jepsen", "monitoring", "dashboard", "activity", "ecosystem", "api"),
-    *("gateway", "transfer", "test_docs_examples.py"),
-)
-
-#: The tests of `make check`, and patterns for the files among them that it leaves out.
-FAST: Final = (
-    *("base", "core", "contracts", "data", "fuseclient", "kernel", "metaserver", "raft", "warmup"),
-    *("test_tidy.py", "test_docs_architecture.py", "test_example_runner.py"),
-)
+#: What `make check` leaves out of tests/unit.
 SLOW: Final = (
-    *("metaserver/test_mirror*", "metaserver/test_relay.py", "*real_cluster.py", "*real_server.py", "*two_mounts.py"),
-    *("*depth_and_links.py", "*restore_drill.py"),
+    *(f"admin/{part}*" for part in ("test_", "doctor/", "fsck/", "node/", "stores/test_mirror", "stores/test_store")),
+    *("bench/*", "cli/*", "csi/*", "dashboard/*", "jepsen/*", "client/group/*", "objects/cloud/*"),
+    *(f"metaserver/{part}/*" for part in ("access", "activity", "backup", "groups", "mirror")),
+    *("*real_cluster.py", "*two_mounts.py", "*depth_and_links.py", "*restore_drill.py"),
 )
 
 #: Each of these folders is one group: its files share a fixture that is slow to start.
-SHARED: Final = ("kubernetes/", "gateway/")
+SHARED: Final = ("kubernetes/", "system/gateway/")
 
 #: Each test of these files is a group: the tests are long and share nothing.
-SPLIT: Final = ("test_docs_examples.py",)
+SPLIT: Final = ("system/test_docs_examples.py",)
 
 #: The tests that mostly wait, for processes and their timers. The longest groups come first, so that none is left for the end.
 WAITING: Final = (
-    "kubernetes/",
-    "pairs/",
-    "system/",
-    "integration/test_cluster_network.py",
-    "fuse/test_fuse_programs.py",
-    "dashboard/test_browser.py",
-    "monitoring/test_live.py",
-    "sim/test_sim_seeds.py",
-    "integration/",
-    "gateway/",
-    "transfer/",
-    "metaserver/",
-    "takeover/",
-    "fuse/",
-    "test_docs_examples.py",
-    "csi/",
-    "jepsen/",
-    "keelfs/",
-    "ecosystem/",
-    "bench/",
+    *("kubernetes/", "pairs/", "system/whole/", "system/dashboard/", "system/cluster/", "system/gateway/"),
+    *("system/test_docs_examples.py", "system/fuse/", "unit/metaserver/mirror/", "unit/csi/", "system/"),
 )
 #: The run ends with files that compute, because these are short.
 _WAITING_END: Final = 0.85
@@ -98,5 +52,4 @@ def places_of(paths: Iterable[str]) -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    paths, left_out = {"fast": (FAST, SLOW), "mounting": (MOUNTING, ())}[sys.argv[1]]
-    print(*(f"tests/{path}" for path in paths), *(f"--ignore-glob='tests/{pattern}'" for pattern in left_out))
+    print(*(f"--ignore-glob='tests/unit/{pattern}'" for pattern in SLOW))

@@ -3,7 +3,7 @@
 The source is include/uapi/linux/fuse.h, protocol 7.31 (Linux 5.4) to 7.45 (Linux 6.18). Names are the kernel's, without their
 prefix, and flags that KeelFS does not use are left out. Numbers are little-endian, as on every machine that KeelFS supports.
 Padding is written as `x`, so a layout has only meaningful fields. There is no logic here.
-tests/kernel/test_protocol_layouts.py compares every table with the C header.
+tests/unit/fuseclient/kernel/test_protocol_layouts.py compares every table with the C header.
 """
 
 from __future__ import annotations

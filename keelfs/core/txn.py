@@ -1,7 +1,7 @@
 """The store interface of the state machine: an ordered map from bytes to bytes.
 
 `apply` gets a WriteTxn, queries get a ReadTxn. Keys are 1..511 bytes (LMDB's limit). The implementations and their contract
-suite are in metaserver/store and tests/contracts.
+suite are in metaserver/store and tests/unit/metaserver/store.
 
 Do not keep a bound method of a WriteTxn from one operation to the next: the server replaces them when it pauses an entry.
 """

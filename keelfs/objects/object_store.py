@@ -1,7 +1,7 @@
 """The interface of an object store. Implementations: local_dir.py (file://), cloud/store.py (s3://, gs://, az://).
 
 All calls block and are made from worker threads. Keys are relative, '/'-separated ASCII without '.' or '..' parts. Objects
-are written once and never change. The contract suite in tests/contracts runs on every implementation.
+are written once and never change. The contract suite in tests/unit/objects runs on every implementation.
 """
 
 from __future__ import annotations

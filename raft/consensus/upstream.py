@@ -3,8 +3,9 @@
 pysyncobj 0.3.17 provides the frame of a Raft node: roles, term and vote, commit and apply positions, and the set of connected
 nodes. Its log is not used. Its message handling, ticks, dumps, command queue and pickles lose or falsely acknowledge
 writes (docs/internals/raft.md lists how). elections.py, replication.py and node.py replace all of them, and every other path
-into the old code ends in `_shut`. tests/raft/upstream_methods.py lists every upstream method that is replaced, disabled, or
-used although it is private, with the hash of its source. So an upgrade cannot silently change a part that we rely on.
+into the old code ends in `_shut`. tests/unit/raft/consensus/upstream_methods.py lists every upstream method that is replaced,
+disabled, or used although it is private, with the hash of its source. So an upgrade cannot silently change a part that we rely
+on.
 
 Not here: any decision. This file only knows where upstream keeps its fields.
 """

@@ -1,7 +1,7 @@
 """An in-memory implementation of the store, for tests of the layers above and for simulation.
 
-It gives the same guarantees as the real one (tests/contracts/test_txn.py checks both). It also detects writes during an open
-scan, which the real one leaves to the caller.
+It gives the same guarantees as the real one (tests/unit/metaserver/store/test_txn.py checks both). It also detects writes
+during an open scan, which the real one leaves to the caller.
 """
 
 from __future__ import annotations

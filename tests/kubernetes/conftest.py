@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kubernetes.harness import programs
+from tests.kit.real import programs
 from tests.kubernetes.harness.cluster import Kubernetes, running
 from tests.kubernetes.harness.namespace import Namespace
 from tests.kubernetes.harness.release import Release

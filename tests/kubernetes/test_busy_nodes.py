@@ -13,12 +13,12 @@ import pytest
 
 from keelfs.csi.names import DRIVER, MOUNT_LABEL
 from keelfs.csi.parameters import quantity
+from tests.kit.waiting import let_pass, wait_for
 from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.containers import KEELFS_NEXT, WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.mount_pods import ClaimMount, wait_for_event
-from tests.waiting import let_pass, wait_for
 
 _NODE: Final = "node2"
 _PLACEHOLDERS: Final = "app.kubernetes.io/component=placeholder"

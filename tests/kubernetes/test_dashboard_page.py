@@ -12,7 +12,7 @@ import pytest
 
 from keelfs.csi.secret import Secret, values
 from keelfs.dashboard.logins import sign_login
-from tests.dashboard.served import Visitor
+from tests.kit.real.served_dashboard import Visitor
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.mount_pods import storage_class
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples.blocks import blocks_of
-from tests.examples.reader import follow
+from tests.kit.examples.blocks import blocks_of
+from tests.kit.examples.reader import follow
 from tests.kubernetes.guide_shell import LARGE_JOBS, READERS_OWN, in_shell
 from tests.kubernetes.harness import registry
 from tests.kubernetes.harness.cluster import Kubernetes

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.debian import run
+from tests.kit.real.debian import run
 from tests.kubernetes.harness.containers import BUILD, KEELFS, USER
 from tests.kubernetes.harness.namespace import Namespace
 from tests.kubernetes.harness.site import ROOT

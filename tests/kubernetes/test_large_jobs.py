@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 from keelfs import __version__
-from tests.examples.blocks import blocks_of
-from tests.examples.reader import follow, with_names
+from tests.kit.examples.blocks import blocks_of
+from tests.kit.examples.reader import follow, with_names
 from tests.kubernetes.guide_shell import LARGE_JOBS, READERS_OWN, in_shell
 from tests.kubernetes.harness import containers
 from tests.kubernetes.harness.namespace import eventually

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from keelfs.csi.secret import values
-from tests.activity.scraping import scrape_at
+from tests.kit.servers.scraping import scrape_at
 from tests.kubernetes.harness.api import Refused
 from tests.kubernetes.harness.chart import MANIFESTS
 from tests.kubernetes.harness.cluster import Kubernetes

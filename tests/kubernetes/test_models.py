@@ -12,8 +12,8 @@ import pytest
 
 from keelfs.client.warmup.requests import PIECE_BYTES, CacheAction, name_of
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
-from tests.examples.blocks import blocks_of
-from tests.examples.reader import follow
+from tests.kit.examples.blocks import blocks_of
+from tests.kit.examples.reader import follow
 from tests.kubernetes.guide_shell import READERS_OWN, in_shell
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.namespace import Namespace, eventually

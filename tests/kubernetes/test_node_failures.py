@@ -12,11 +12,11 @@ from typing import Final
 import pytest
 
 from keelfs.csi.names import DRIVER, MOUNT_LABEL
+from tests.kit.waiting import let_pass
 from tests.kubernetes.harness.containers import KEELFS, KEELFS_NEXT
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.mount_pods import ClaimMount, keelfs_mounts, storage_class, wait_for_event
-from tests.waiting import let_pass
 
 pytestmark = pytest.mark.soak
 

@@ -9,9 +9,9 @@ import pytest
 
 from keelfs.csi.api import Json
 from keelfs.csi.names import MOUNT_LABEL
+from tests.kit.waiting import let_pass, wait_for
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
-from tests.waiting import let_pass, wait_for
 
 PODS: Final = 100
 CLAIMS: Final = 4

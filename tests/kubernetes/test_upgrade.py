@@ -1,4 +1,4 @@
-"""`helm upgrade` between two consecutive releases (tests/releases.py), under an open file."""
+"""`helm upgrade` between two consecutive releases (tests/kit/real/releases.py), under an open file."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.debian import run
+from tests.kit.real.debian import run
+from tests.kit.real.releases import CHART, ROOT, releases
 from tests.kubernetes.claims import from_snapshot, is_cut, path_of, quotas, snapshot, volume_of
 from tests.kubernetes.harness import containers, snapshots
 from tests.kubernetes.harness.cluster import Kubernetes
@@ -17,7 +18,6 @@ from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.harness.release import STORE, Release
 from tests.kubernetes.harness.site import LIMIT_S
 from tests.kubernetes.mount_pods import ClaimMount
-from tests.releases import CHART, ROOT, releases
 
 _OTHER = "localhost/keelfs:other"
 _STEPS = f"""

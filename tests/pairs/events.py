@@ -15,12 +15,12 @@ from typing import Final
 
 import pytest
 
-from tests.cluster import DURABILITY, VOLUME, Cluster
-from tests.integration import failing_apply
+from tests.kit.real import failing_apply
+from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
+from tests.kit.real.held_mounts import Held
+from tests.kit.waiting import wait_for
 from tests.pairs.features import seen_in_snapshots
 from tests.pairs.place import Stage
-from tests.takeover.held import Held
-from tests.waiting import wait_for
 
 Event = Callable[[Stage], list[Path]]
 

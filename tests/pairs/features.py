@@ -22,14 +22,13 @@ import pytest
 
 from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
-from tests import acl_text
-from tests.fuse.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
-from tests.fuse.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
-from tests.fuse.users import User, as_user, refusal_to
-from tests.integration.spills import spill
-from tests.kit import trees
+from tests.kit import acl_text, trees
+from tests.kit.real.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
+from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
+from tests.kit.real.spills import spill
+from tests.kit.real.users import User, as_user, refusal_to
+from tests.kit.waiting import wait_for
 from tests.pairs.place import Place
-from tests.waiting import wait_for
 
 Check = Callable[[Place], None]
 Feature = Callable[[Place], Check]

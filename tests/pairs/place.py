@@ -14,10 +14,10 @@ from typing import Any, Final, Self
 import pytest
 
 from keelfs import Volume
-from tests.cluster import VOLUME, Cluster
-from tests.gateway.site import Gateway, Keys
-from tests.integration.object_servers import CREDENTIALS, Processes, start_moto
-from tests.transfer.lake import Lake
+from tests.kit.real.cluster import VOLUME, Cluster
+from tests.kit.real.gateways import Gateway, Keys
+from tests.kit.stores.lake import Lake
+from tests.kit.stores.object_servers import CREDENTIALS, Processes, start_moto
 
 #: More than the metadata keeps inline, and no multiple of a page.
 FIRST_CONTENTS: Final = bytes(range(251)) * 80

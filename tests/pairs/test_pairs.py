@@ -18,9 +18,10 @@ from _pytest.mark import ParameterSet
 
 from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
-from tests.cluster import keelfs
-from tests.fuse.inode_flags import set_flags
-from tests.kernel_caches import sync_file_system
+from tests.kit.real.cluster import keelfs
+from tests.kit.real.inode_flags import set_flags
+from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.waiting import wait_for
 from tests.pairs.events import (
     EVENTS,
     Event,
@@ -60,7 +61,6 @@ from tests.pairs.features import (
     submount,
 )
 from tests.pairs.place import Place, Stage
-from tests.waiting import wait_for
 
 _COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3, snapshots, parts, mounted_snapshot})
 
@@ -112,7 +112,7 @@ def use_all(stage: Stage, title: str = "in-use") -> list[tuple[Place, Check]]:
     for feature in FEATURES:
         if feature in (parts, mounted_snapshot):  # their processes have ended, and have left only plain files
             continue
-        if feature is submount:  # events unmount the volume; tests/system has submounts under faults
+        if feature is submount:  # events unmount the volume; tests/system/whole has submounts under faults
             continue
         place = stage.place(f"{title}-{feature.__name__}")
         stage.held.enter_context(place.held)

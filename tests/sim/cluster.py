@@ -5,7 +5,7 @@ from __future__ import annotations
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.membership import Membership
-from tests.raft.faulty_disk import Fault
+from tests.kit.servers.faulty_disk import Fault
 from tests.sim import history
 from tests.sim.clients import Admin, Client
 from tests.sim.history import Call

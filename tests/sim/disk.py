@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import random
 
-from tests.raft.faulty_disk import Fault, FaultyDisk
+from tests.kit.servers.faulty_disk import Fault, FaultyDisk
 
 
 class SimDisk(FaultyDisk):

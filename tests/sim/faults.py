@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from keelfs.raft import membership as members
-from tests.raft.faulty_disk import Fault
+from tests.kit.servers.faulty_disk import Fault
 from tests.sim.cluster import Cluster
 from tests.sim.network import Weather
 from tests.sim.seat import Seat

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import combinations
 
 from keelfs.raft.consensus.messages import Message
-from tests.raft.faulty_disk import PowerLoss
+from tests.kit.servers.faulty_disk import PowerLoss
 from tests.sim.process import Process
 from tests.sim.world import World
 

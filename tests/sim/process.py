@@ -22,7 +22,7 @@ from keelfs.raft.log.record import DATA
 from keelfs.raft.peer.peer_admission import Circumstances, belongs, judge, memory_of
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_wire import Hello
-from tests.raft.faulty_disk import InlineHousekeeper, PowerLoss
+from tests.kit.servers.faulty_disk import InlineHousekeeper, PowerLoss
 from tests.sim import kv
 from tests.sim.setting import CLUSTER_ID, DIRECTORY, Attempt, Change
 from tests.sim.watched import watched

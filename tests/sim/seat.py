@@ -15,7 +15,7 @@ from keelfs.raft.log.base import BaseFile, LogBase
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.membership import Member, Membership
 from keelfs.raft.offline.founding import join_cluster
-from tests.raft.faulty_disk import PowerLoss
+from tests.kit.servers.faulty_disk import PowerLoss
 from tests.sim.disk import SimDisk
 from tests.sim.process import Process
 from tests.sim.setting import CLUSTER_ID, DIRECTORY, Setting

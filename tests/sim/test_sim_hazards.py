@@ -15,7 +15,7 @@ from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append, AppendReply, ImagePiece, Message
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError
-from tests.raft.faulty_disk import Fault
+from tests.kit.servers.faulty_disk import Fault
 from tests.sim.cluster import Cluster
 from tests.sim.hazards import ADD, figure_8, ghosts, started, write_until_trimmed
 from tests.sim.kv import Op

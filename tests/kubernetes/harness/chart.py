@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from typing import Final
 
-from tests.kubernetes.harness import programs
+from tests.kit.real import programs
 from tests.kubernetes.harness.site import ROOT
 
 CHART: Final = ROOT / "packaging/helm/keelfs"

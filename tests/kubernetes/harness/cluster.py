@@ -16,7 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from tests.kubernetes.harness import containers, control_plane, linux, programs
+from tests.kit.real import programs
+from tests.kubernetes.harness import containers, control_plane, linux
 from tests.kubernetes.harness.api import Api, Json, Refused
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.node import Node

@@ -15,9 +15,9 @@ from typing import Final
 import yaml
 
 from keelfs import __version__
-from tests.debian import run
+from tests.kit.real.debian import run
+from tests.kit.real.programs import CACHE
 from tests.kubernetes.harness.chart import CHART
-from tests.kubernetes.harness.programs import CACHE
 from tests.kubernetes.harness.site import ROOT
 
 KEELFS: Final = f"localhost/keelfs:{__version__}"

@@ -11,10 +11,10 @@ from urllib.parse import urlencode
 
 import yaml
 
+from tests.kit.waiting import wait_for
 from tests.kubernetes.harness.api import Api, Json, Refused
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.site import LIMIT_S, Site
-from tests.waiting import wait_for
 
 T = TypeVar("T")
 

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from tests.kit.real.programs import PREFIX
+from tests.kit.waiting import wait_for
 from tests.kubernetes.harness import linux, registry
 from tests.kubernetes.harness.containers import PAUSE
 from tests.kubernetes.harness.control_plane import DNS
-from tests.kubernetes.harness.programs import PREFIX
 from tests.kubernetes.harness.site import ADDRESS, BRIDGE, LIMIT_S, Site
-from tests.waiting import wait_for
 
 _CONTAINERD: Final = """\
 version = 2

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Final
 
-from tests import debian
+from tests.kit.real import debian
 from tests.kubernetes.harness.site import ADDRESS, Site
 
 NAME: Final = f"{ADDRESS}:5000"  # without TLS

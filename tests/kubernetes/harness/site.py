@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tests.kubernetes.harness import linux, programs
+from tests.kit.real import programs
+from tests.kubernetes.harness import linux
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 ADDRESS: Final = "10.97.0.1"  # of the control plane, DNS and MinIO. Node N has 10.97.0.(10 + N), and its pods 10.98.N.0/24

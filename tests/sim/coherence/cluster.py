@@ -30,8 +30,8 @@ from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
 from keelfs.raft.log import identity, wal
 from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.offline.founding import found_cluster, join_cluster
-from tests.raft.faulty_disk import FaultyDisk, InlineHousekeeper
-from tests.raft.fixed_policy import FixedPolicy
+from tests.kit.servers.faulty_disk import FaultyDisk, InlineHousekeeper
+from tests.kit.servers.fixed_policy import FixedPolicy
 from tests.sim.coherence.hosts import Host, Network, stable_hash
 from tests.sim.world import Violation, World
 

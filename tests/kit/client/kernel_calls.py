@@ -1,0 +1,73 @@
+"""Calls a FileSystem as the kernel does."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.client.filesystem import FileSystem
+from tests.kit.client.local_mount import USER
+
+
+async def answer(value):
+    return await value if hasattr(value, "__await__") else value
+
+
+async def refusal(call: object) -> int:
+    """The error of a call, which a function makes if it may fail at once."""
+    with pytest.raises(FsError) as refused:
+        await answer(call() if callable(call) else call)
+    return refused.value.errno
+
+
+async def lookup(fs: FileSystem, parent: int, name: bytes):
+    return await answer(fs.names.lookup(parent, name, USER))
+
+
+def at_once(value):
+    assert not hasattr(value, "__await__"), "had to ask"
+    return value
+
+
+async def make(fs: FileSystem, parent: int, name: bytes) -> int:
+    attr, opened = await fs.io.create(parent, name, 0o644, 0o022, os.O_WRONLY | os.O_CREAT, USER)
+    assert fs.locks.flush(attr.ino, opened.fh, 0) is None
+    fs.locks.release(attr.ino, opened.fh)
+    return attr.ino
+
+
+async def write(fs: FileSystem, ino: int, fh: int, offset: int, text: bytes, kill: bool = False) -> int:
+    return await answer(fs.io.write(ino, fh, offset, memoryview(text), kill))
+
+
+async def read(fs: FileSystem, ino: int, fh: int, offset: int = 0, size: int = 1 << 20) -> bytes:
+    return b"".join(await answer(fs.io.read(ino, fh, offset, size)))
+
+
+async def close(fs: FileSystem, ino: int, fh: int) -> None:
+    await answer(fs.locks.flush(ino, fh, 0))
+    fs.locks.release(ino, fh)
+    await fs.cache.settled()
+
+
+async def walk(fs: FileSystem, ino: int, *, take: int = 25, plus: bool = True, between=None) -> list:
+    """Read a directory as the kernel does: the driver takes `take` entries of each answer."""
+    fh = fs.listings.opendir(ino, USER).fh
+    found: list = []
+    cookie = 0
+    while True:
+        items = list(await answer(fs.listings.readdir(ino, fh, cookie, plus=plus)))[:take]
+        if not items:
+            break
+        found += items
+        cookie = items[-1].cookie
+        if between is not None:
+            await between(items)
+    fs.listings.releasedir(ino, fh)
+    return found
+
+
+def names(items: list) -> list[bytes]:
+    return [item.name for item in items]

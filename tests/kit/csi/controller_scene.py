@@ -1,0 +1,169 @@
+"""The controller service on its socket, and a KeelFS server with TLS, both in this process. Requests have the shape that the
+standard sidecars give them."""
+
+from __future__ import annotations
+
+import contextlib
+import stat
+from collections.abc import AsyncIterator, Awaitable
+from pathlib import Path
+from typing import Any, Final
+
+import grpc
+from grpc import StatusCode as Code
+
+from keelfs.admin.node.free_ports import free_port_pair
+from keelfs.client.attr import Attr, AttrFields
+from keelfs.csi import names
+from keelfs.csi.controller.service import Controller
+from keelfs.csi.serving import Mode, serving
+from keelfs.protos import admin_pb2, csi_pb2_grpc
+from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.contexts import TlsFiles
+from tests.kit.servers.granted import Site, secured
+from tests.kit.servers.stream_peer import Peer
+from tests.kit.waiting import DEADLINE_S, until
+
+MIB: Final = 1 << 20
+CLASS: Final = {"volume": "vol", "directory": "k8s"}
+OWN_VOLUME: Final = {"volume": None, "directory": None}
+
+
+def capability(mode: Any = Mode.MULTI_NODE_MULTI_WRITER, **mount: Any) -> csi.VolumeCapability:
+    return csi.VolumeCapability(mount=csi.VolumeCapability.MountVolume(**mount), access_mode=Mode(mode=mode))
+
+
+def source(text: str) -> dict[str, Any]:
+    """The field of CreateVolume for a snapshot's or a volume's ID."""
+    return {"volume_content_source": {"snapshot": {"snapshot_id": text}} if "@" in text else {"volume": {"volume_id": text}}}
+
+
+def reading(text: str) -> dict[str, Any]:
+    """The fields of CreateVolume for a ReadOnlyMany claim with this source."""
+    return source(text) | {"volume_capabilities": [capability(Mode.MULTI_NODE_READER_ONLY)]}
+
+
+class Scene:
+    """The volume `vol` has a trash. The client `csi` has a grant with quotas and snapshots for /k8s."""
+
+    def __init__(self, site: Site, channel: grpc.aio.Channel, root: Peer, directory: Path) -> None:
+        self.site = site
+        self.channel = channel
+        self.root = root
+        self.store = directory / "store"
+
+    def secret(self, name: str = "csi") -> dict[str, str]:
+        self.site.client(name)
+        files = TlsFiles.of(self.site.certs, name)
+        paths = {"ca.crt": files.ca, "tls.crt": files.cert, "tls.key": files.key}
+        return {"servers": self.site.admin.listen} | {key: _text(path) for key, path in paths.items()}
+
+    async def call(self, method: str, **fields: Any) -> Any:
+        """A field that is None is left out."""
+        request = getattr(csi, f"{method}Request")(**({"secrets": self.secret()} | fields))
+        return await getattr(csi_pb2_grpc.ControllerStub(self.channel), method)(request, timeout=DEADLINE_S)
+
+    def creation(self, name: str | None, given: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:
+        """The fields of CreateVolume. `given`: changes of the class."""
+        metadata = {names.CLAIM_NAME: "data", names.CLAIM_NAMESPACE: "team", names.PV_NAME: name}
+        parameters = {key: value for key, value in (CLASS | metadata | (given or {})).items() if value is not None}
+        usual = {"capacity_range": {"required_bytes": MIB}, "volume_capabilities": [capability()]}
+        return {"name": name, "parameters": parameters} | usual | fields
+
+    async def create(self, name: str, given: dict[str, Any] | None = None, **fields: Any) -> csi.Volume:
+        made: csi.Volume = (await self.call("CreateVolume", **self.creation(name, given, **fields))).volume
+        return made
+
+    async def stat(self, path: str) -> AttrFields | None:
+        found = await self.root.read(resolve=pb.ResolvePath(**{"from": self.root.root}, path=path.encode()))
+        return None if found.errno else Attr(found.attr).fields
+
+    async def ino(self, path: str) -> int:
+        found = await self.stat(path)
+        assert found is not None, path
+        return found.ino
+
+    async def change(self, **op: Any) -> pb.Response:
+        answer = await self.root.change(**op)
+        assert not answer.errno, answer
+        return answer
+
+    async def place(self, path: str) -> dict[str, Any]:
+        above, _, name = path.rpartition("/")
+        return {"parent": await self.ino(above), "name": name.encode()}
+
+    async def mkdir(self, path: str) -> None:
+        await self.change(mkdir=pb.MkDir(**await self.place(path), mode=0o755))
+
+    async def move(self, path: str, to: str) -> None:
+        target = await self.place(to)
+        await self.change(rename=pb.Rename(**await self.place(path), parent2=target["parent"], name2=target["name"]))
+
+    async def fill(self, path: str, size: int) -> int:
+        """Create a file that takes this space; returns the errno."""
+        await self.change(mknod=pb.MkNod(**await self.place(path), mode=stat.S_IFREG | 0o644))
+        return (await self.root.change(fallocate=pb.Fallocate(ino=await self.ino(path), length=size))).errno
+
+    async def paths(self, top: str = "") -> set[str]:
+        found = set()
+        for entry in (await self.root.read(readdir=pb.ReadDir(ino=await self.ino(top), limit=1000))).entries:
+            path = f"{top}/{entry.name.decode()}".lstrip("/")
+            found |= {path} | (await self.paths(path) if entry.type == stat.S_IFDIR >> 12 else set())
+        return found
+
+    async def quotas(self) -> dict[str, int]:
+        """Those outside the trash."""
+        async with self.site.admin.admin_stub() as stub:
+            listed = [one async for page in stub.ListQuotas(admin_pb2.ListQuotasRequest(volume="vol")) for one in page.quotas]
+        return {one.path.decode()[1:]: one.limits.bytes for one in listed if one.path.startswith(b"/k")}
+
+    async def snapshots(self) -> set[str]:
+        """The name and the holds of each, also of removed directories."""
+        asked = [pb.ListSnapshots(ino=self.root.root, displaced=b"/")]
+        asked += [pb.ListSnapshots(ino=await self.ino(path)) for path in await self.quotas()]
+        found = [one for request in asked for one in (await self.root.read(list_snapshots=request)).snapshots]
+        return {" ".join([one.name.decode(), *one.holds]) for one in found}
+
+    async def state(self) -> set[str]:
+        """Everything that a call could leak, once the controller's sessions have ended."""
+        leader = self.site.server.leader_state
+        assert leader is not None
+        await until(lambda: len(list(leader.sessions)) == 1, "the end of the controller's sessions")
+        async with self.site.admin.admin_stub() as stub:
+            volumes = {f"volume {one.name}" for one in (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes}
+        objects = {f"object {path.relative_to(self.store)}" for path in self.store.rglob("*") if path.is_file()}
+        quotas = {f"quota {path} {size}" for path, size in (await self.quotas()).items()}
+        paths = await self.paths() - {"k8s/.csi", "k8s/.csi/volumes", "k8s/.csi/snapshots"}
+        return paths | volumes | objects | quotas | await self.snapshots()
+
+
+def _text(path: str) -> str:
+    with open(path) as file:
+        return file.read()
+
+
+@contextlib.asynccontextmanager
+async def scene_in(directory: Path) -> AsyncIterator[Scene]:
+    path, service, port = directory / "csi.sock", Controller(), free_port_pair()
+    async with (
+        secured(directory, listen=f"127.0.0.1:{port}", admin=f"127.0.0.1:{port + 1}") as site,
+        contextlib.AsyncExitStack() as stack,
+        serving(path, lambda server: csi_pb2_grpc.add_ControllerServicer_to_server(service, server)),
+        grpc.aio.insecure_channel(f"unix:{path}") as channel,
+    ):
+        stack.push_async_callback(service.close)
+        await site.admin.make_volume(trash_days=1)
+        scene = Scene(site, channel, await site.admin.peer(), directory)
+        await scene.mkdir("k8s")
+        await site.grant("csi", path=b"k8s", quotas=True, snapshots=True)
+        yield scene
+
+
+async def outcome(call: Awaitable[Any]) -> Code:
+    try:
+        await call
+    except grpc.aio.AioRpcError as error:
+        assert "PRIVATE KEY" not in (error.details() or "")  # noqa: PT017
+        return error.code()
+    return Code.OK

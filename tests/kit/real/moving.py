@@ -1,0 +1,60 @@
+"""Moves a volume between Raft groups while its mounts work."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.kit.real.cluster import VOLUME, Cluster
+from tests.kit.real.zygote import COMMAND_S
+
+PAUSE_MAX_S = 2.0
+
+
+def move(cluster: Cluster, group: int, within_s: float = COMMAND_S) -> None:
+    assert (
+        f"is in Raft group {group}" in cluster.keelfs("volume", "move", cluster.url, "--group", group, within_s=within_s).stderr
+    )
+    with cluster.admin() as client:
+        assert client.volume(VOLUME).group == group
+
+
+@contextlib.contextmanager
+def repeating(*steps: object) -> Iterator[list[float]]:
+    """Call each step again and again in a thread of its own. Gives the seconds that each call of the first has taken."""
+    stop, took_s = threading.Event(), list[float]()
+
+    def repeat(step: object) -> None:
+        assert callable(step)
+        while not stop.is_set():
+            began_s = time.monotonic()
+            step()
+            if step is steps[0]:
+                took_s.append(time.monotonic() - began_s)
+
+    with ThreadPoolExecutor(len(steps)) as threads:
+        running = [threads.submit(repeat, step) for step in steps]
+        try:
+            yield took_s
+        finally:
+            stop.set()
+        for one in running:
+            one.result()
+
+
+class Echo:
+    """Each call changes a file on one mount, and requires the other to show that."""
+
+    def __init__(self, one: Path, other: Path) -> None:
+        self._one, self._other, self.count = one / "echo", other / "echo", 0
+        self._one.mkdir()
+
+    def __call__(self) -> None:
+        self.count += 1
+        (self._one / "next").write_text(str(self.count))
+        (self._one / "next").rename(self._one / "count")
+        assert (self._other / "count").read_text() == str(self.count)

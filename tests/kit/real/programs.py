@@ -1,0 +1,59 @@
+"""The programs of the cluster. They come from conda-forge and Debian, into a cache that all checkouts share."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import shutil
+from pathlib import Path
+from typing import Final
+
+from tests.kit.real import debian
+
+CACHE: Final = Path(os.environ.get("KEELFS_TEST_CACHE", "/var/tmp/keelfs-test-cache"))
+_HELM: Final = "kubernetes-helm=4.2.0"
+_CONDA: Final = (
+    *("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "kubernetes-client=1.34.3", _HELM),
+    *("etcd=3.4.16", "runc=1.4.1", "cni-plugins=1.3.0", "coredns=1.8.4", "minio-server=2025.01.20.14.49.07"),
+)
+#: Debian keeps only the newest build of a version, so the release fixes it: containerd 1.6.20 in Debian 12.
+_DEBIAN: Final = ("containerd",)
+PREFIX: Final = CACHE / f"programs-{hashlib.sha256(repr((_CONDA, _DEBIAN)).encode()).hexdigest()[:8]}"
+PATH: Final = f"{PREFIX}/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+
+
+def why_not(*more: str) -> str:
+    """What this machine lacks of a cluster's needs and of these programs; empty if it has everything."""
+    if os.geteuid() != 0:
+        return "root"
+    if not os.path.exists("/dev/fuse"):
+        return "/dev/fuse"
+    needed = ("micromamba", "apt-get", "ip", "iptables", "nsenter", "fio", "git", "setfacl", *more)
+    return ", ".join(name for name in needed if not shutil.which(name))
+
+
+def install() -> None:
+    """Fill the cache, unless that is done. Other processes wait meanwhile."""
+    _install(PREFIX, _CONDA, _DEBIAN)
+
+
+def helm() -> Path:
+    """Installs it alone: the other programs take half a minute."""
+    _install(prefix := CACHE / _HELM.replace("=", "-"), ("--no-deps", _HELM), ())
+    return prefix / "bin/helm"
+
+
+def _install(prefix: Path, conda: tuple[str, ...], packages: tuple[str, ...]) -> None:
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with Path(f"{prefix}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if (prefix / "complete").exists():
+            return
+        shutil.rmtree(prefix, ignore_errors=True)
+        debian.run("micromamba", "create", "-y", "-q", "-p", prefix, "--override-channels", "-c", "conda-forge", *conda)
+        if packages:
+            debian.unpack(packages, prefix / "debian")
+        for program in prefix.glob("debian/usr/bin/*"):
+            program.rename(prefix / "bin" / program.name)
+        (prefix / "complete").touch()

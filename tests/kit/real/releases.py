@@ -1,0 +1,83 @@
+"""The two releases between which the upgrade tests go.
+
+They are the commit that .ci/last-release names, and this code. While that file is empty, they are this code and a synthetic
+next release: a copy with a higher version, and with a new format of the state that one operation needs.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import pytest
+
+from keelfs import __version__
+from keelfs.core.cluster import formats
+
+ROOT: Final = Path(__file__).parents[3]
+CHART: Final = "packaging/helm/keelfs"
+
+
+class Releases(NamedTuple):
+    """Directories with the package and the chart. One of them is ROOT."""
+
+    old: Path
+    new: Path
+
+    @property
+    def is_synthetic(self) -> bool:
+        """Then `keelfs snapshot hold` needs the new release's format."""
+        return self.old == ROOT
+
+
+def releases(directory: Path) -> Releases:
+    """Write the release that is not this code into a new directory."""
+    directory.mkdir()
+    if commit := (ROOT / ".ci/last-release").read_text().strip():
+        _unpack(commit, directory)
+    else:
+        _write_next(directory)
+    assert _printed(directory, "import keelfs.metaserver as server; print(server.__file__)").startswith(str(directory))
+    return Releases(directory, ROOT) if commit else Releases(ROOT, directory)
+
+
+def running(release: Path) -> dict[str, str]:
+    """The variables with which Python runs that code, also in child processes."""
+    return {"PYTHONPATH": str(release), "PYTHONSAFEPATH": "1"}
+
+
+def newest_format(release: Path) -> int:
+    return int(_printed(release, "from keelfs.core.cluster import formats; print(formats.NEWEST)"))
+
+
+def _printed(release: Path, code: str) -> str:
+    return subprocess.check_output([sys.executable, "-c", code], env=os.environ | running(release), text=True)
+
+
+def _unpack(commit: str, directory: Path) -> None:
+    archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
+    if archive.returncode:
+        why = archive.stderr.decode().strip()
+        pytest.fail(f"this checkout lacks the last release, {commit} ({why}); get the whole history: git fetch --unshallow")
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+
+
+def _write_next(directory: Path) -> None:
+    for part in ("keelfs", CHART):
+        shutil.copytree(ROOT / part, directory / part)
+    major, minor, *_ = __version__.split(".")
+    version, newest = f"{major}.{int(minor) + 1}.0", formats.NEWEST + 1
+    for file, pattern, replacement in (
+        ("keelfs/__init__.py", r"^__version__ = .*", f'__version__ = "{version}"'),
+        (f"{CHART}/Chart.yaml", r"^(version|appVersion): .*", rf"\1: {version}"),
+        ("keelfs/core/cluster/formats.py", r"^NEWEST: .*", f"NEWEST: Final = {newest}"),
+        ("keelfs/core/entry.py", r'^(@operation\("hold_snapshot",.*)since=0', rf"\1since={newest}"),
+    ):
+        text, count = re.subn(pattern, replacement, (directory / file).read_text(), flags=re.MULTILINE)
+        assert count, f"{file} has no line like {pattern}"
+        (directory / file).write_text(text)

@@ -1,0 +1,433 @@
+"""Stories for `promtool test rules`: what happens to a cluster, and which alerts fire from when to when.
+
+Each story is a cluster in the same Prometheus. Its series are those of real scrapes; a story only changes their values, and
+moves those of the leader. Times are minutes.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.kit.real.shipped import ALERTS, RULES, metrics_in
+
+Series = tuple[str, tuple[tuple[str, str], ...]]  # name and labels
+Value = float | Callable[[float], float]  # by the minute
+
+END: Final = 75
+STEP_S: Final = 30  # the longest scrape interval that the rules allow
+GIB, DAY_S = 2**30, 86400
+_MINUTES: Final = [step * STEP_S / 60 for step in range(END * 60 // STEP_S + 1)]
+_USED: Final = metrics_in(RULES.read_text())
+
+
+@dataclass(frozen=True)
+class Set:
+    """A metric has this value for a time: on `node` or on all nodes, in the series that have the label value `of`."""
+
+    metric: str
+    value: Value
+    begin: float = 10
+    end: float = END + 1
+    node: str = ""
+    of: str = ""
+
+
+@dataclass(frozen=True)
+class Fires:
+    """From `begin` until just before `end`, without a break."""
+
+    alert: str
+    begin: float
+    end: float = END + 0.5
+    labels: Mapping[str, str] | None = None
+    summary: str = ""  # at its begin, with @ for the cluster
+
+
+def down(node: str, begin: float = 10, end: float = END + 1) -> tuple[Set, ...]:
+    return Set("up", 0, begin, end, node), Set("keelfs_member_reachable", 0, begin, end, of=node)
+
+
+def rising(per_minute: float, begin: float = 10, end: float = END) -> Callable[[float], float]:
+    return lambda minute: per_minute * (min(max(minute, begin), end) - begin)
+
+
+def counts(metric: str, per_minute: float, end: float = END) -> Set:
+    return Set(metric, rising(per_minute, end=end))
+
+
+@dataclass(frozen=True)
+class Story:
+    """n1 leads. The next voter takes over at minute 12, while most alerts are pending, and again at 50, while most fire. Each
+    time, no node leads for one scrape."""
+
+    events: tuple[Set, ...] = ()
+    fires: tuple[Fires, ...] = ()
+    nodes: int = 3
+    scrape: str = "leader"  # of its leader
+    first_group: Story | None = None  # then this one is about Raft group 2
+
+    @property
+    def names(self) -> list[str]:
+        return [f"n{number + 1}" for number in range(self.nodes)]
+
+    def value(self, node: str, series: Series, minute: float, default: float) -> float:
+        name, labels = series
+        for one in reversed(self.events):
+            chosen = one.node in ("", node) and (not one.of or one.of in dict(labels).values())
+            if one.metric == name and one.begin <= minute < one.end and chosen:
+                return one.value(minute) if callable(one.value) else one.value
+        return default
+
+    def leader(self, minute: float, voters: list[str]) -> str:
+        if 2 * len(voters) <= self.nodes or (self.nodes > 1 and minute in (12, 50)):
+            return ""
+        return voters[((minute > 12) + (minute > 50)) % len(voters)]
+
+    def moment(self, scrapes: Mapping[str, Mapping[Series, float]], minute: float) -> Iterator[tuple[str, Series, float]]:
+        """What Prometheus gets from each node."""
+        voters = [name for name in self.names if self.value("", _reachable(name), minute, 1)]
+        leader = self.leader(minute, voters)
+        healthy = {
+            "keelfs_node_has_leader": bool(leader),
+            "keelfs_cluster_voters": self.nodes,
+            "keelfs_cluster_voters_reachable": len(voters),
+            "keelfs_member_reachable": 1,
+            "keelfs_disk_size_bytes": 100 * GIB,
+            "keelfs_disk_available_bytes": 30 * GIB,
+        }
+        for node in self.names:
+            up = self.value(node, ("up", ()), minute, 1)
+            yield node, ("up", ()), up
+            for series, real in self._members(scrapes[self.scrape if node == leader else "follower"]).items() if up else ():
+                yield node, series, self.value(node, series, minute, healthy.get(series[0], real))
+
+    def _members(self, scrape: Mapping[Series, float]) -> dict[Series, float]:
+        """The scrape, with the members of this cluster."""
+        return {
+            (name, tuple((key, member if key == "member" else value) for key, value in labels)): real
+            for (name, labels), real in scrape.items()
+            for member in (self.names if "member" in dict(labels) else [""])
+        }
+
+
+def _reachable(node: str) -> Series:
+    return "keelfs_member_reachable", (("member", node),)
+
+
+G1, G2, BEHIND = {"group": "1"}, {"group": "2"}, Set("keelfs_catalog_behind_seconds", 30, 10, 60)
+N2, N3, VOLUME = {"node": "n2"}, {"node": "n3"}, {"volume": "test"}
+FREE, LAG = "keelfs_disk_available_bytes", "keelfs_member_lag_entries"
+STORE_ERRORS, REFUSED = "keelfs_mounts_store_errors_total", "keelfs_sessions_refused_total"
+REQUESTS = counts("keelfs_mounts_store_duration_seconds_count", 1000)
+EIO = counts("keelfs_mounts_errors_total", 5)
+BACKUP_FAILS, QUARANTINE = Set("keelfs_backup_failing", 1), Set("keelfs_volume_quarantined", 1)
+QUOTA = Set("keelfs_quota_max_usage_ratio", 0.95)
+EXPIRY, SESSION_EXPIRY = "keelfs_certificate_expiry_timestamp_seconds", "keelfs_session_certificate_expiry_timestamp_seconds"
+MIRROR_LAG = Set("keelfs_mirror_lag_seconds", lambda minute: 60 * (minute - max(one for one in (10, 12, 50) if one <= minute)))
+FAULTS, UNREHEARSED = "keelfs_state_page_faults_total", "keelfs_backup_unrehearsed_seconds"
+SITE_LOSS = Set("keelfs_volume_site_loss_seconds", 7200)
+
+STORIES: Final = {
+    "healthy": Story(),
+    "healthy-five": Story(nodes=5),
+    "healthy-single": Story(nodes=1, scrape="single"),
+    "healthy-mirror": Story(scrape="mirror"),
+    # Nodes
+    "single-restarts": Story(down("n1", 10, 11), nodes=1, scrape="single"),
+    "single-dies": Story(down("n1", 10, 30), (Fires("NoLeader", 11.5, 30),), nodes=1, scrape="single"),
+    "never-up": Story(
+        (Set("up", 0, 0),), (Fires("NoLeader", 1.5, summary="Cluster @ has no leader, or none of its nodes answers."),)
+    ),
+    "rolling-restart": Story(
+        (
+            *down("n3", 20, 21),
+            *down("n2", 22, 23),
+            *down("n1", 24, 25),
+            Set("keelfs_raft_term", lambda minute: int(rising(1, 20, 25)(minute)), 0),
+        )
+    ),
+    "one-of-three": Story(
+        (*down("n3", 10, 60), Set(LAG, 50_000, 10, 60, of="n3")),
+        (Fires("QuorumAtRisk", 14, 60, summary="Cluster @ has only 2 voters left, and stops if one more fails."),),
+    ),
+    "two-of-three": Story((*down("n3"), *down("n2", 30)), (Fires("QuorumAtRisk", 14, 31.5), Fires("NoLeader", 31.5))),
+    "one-of-five": Story(
+        down("n3", 10, 60), (Fires("NodeDown", 20, 62, N3, "Node n3 in cluster @ cannot be reached."),), nodes=5
+    ),
+    "two-of-five": Story((*down("n3"), *down("n4", 30)), (Fires("NodeDown", 20, 34, N3), Fires("QuorumAtRisk", 34)), nodes=5),
+    "cut-off-of-five": Story((Set("keelfs_member_reachable", 0, of="n3"),), (Fires("NodeDown", 20, labels=N3),), nodes=5),
+    "leader-not-scraped": Story((Set("up", 0, 20, 40, "n2"),), (Fires("NodeDown", 30, 40, N2),)),
+    "slow-replica": Story(
+        (Set(LAG, 50_000, 10, 60, of="n3"), Set(LAG, 9000, of="n2")),
+        (Fires("ReplicaBehind", 20, 60, N3, "Node n3 in cluster @ is 50k log entries behind."),),
+    ),
+    "replica-catches-up": Story((Set(LAG, 50_000, 10, 17, of="n3"),)),
+    "flapping": Story(
+        (Set("keelfs_raft_term", rising(2, 10, 30), 0),),
+        (Fires("LeaderFlapping", 18, 42.5, summary="Cluster @ keeps changing its leader."),),
+    ),
+    "short-of-memory": Story(
+        (Set(FAULTS, rising(600_000), node="n2", of="prefetch"), Set(FAULTS, rising(3000), node="n3", of="prefetch")),
+        (
+            Fires(
+                "StateExceedsMemory",
+                40.5,
+                labels=N2,
+                summary="Node n2 in cluster @ lacks memory, and keeps reading its state from the disk.",
+            ),
+        ),
+    ),
+    "cache-fills": Story((Set(FAULTS, rising(600_000, end=30), of="prefetch"),)),
+    # Raft groups
+    "groups-healthy": Story(scrape="group", first_group=Story()),
+    "group-dies": Story(
+        (*down("n2"), *down("n3")),
+        (Fires("NoLeader", 11.5, labels=G2, summary="Cluster @ (Raft group 2) has no leader, or none of its nodes answers."),),
+        scrape="group",
+        first_group=Story(),
+    ),
+    "groups-differ": Story(
+        down("n3", 10, 60),
+        (Fires("QuorumAtRisk", 14, 60, G2), Fires("NodeDown", 20, 62, G1 | N2)),
+        scrape="group",
+        first_group=Story(down("n2", 10, 60), nodes=5),
+    ),
+    "catalog-out-of-reach": Story(
+        (BEHIND,),
+        (
+            Fires(
+                "CatalogBehind",
+                15,
+                60,
+                G2,
+                "Revoked grants do not reach cluster @ (Raft group 2), which cannot copy the catalog.",
+            ),
+        ),
+        scrape="group",
+        first_group=Story(),
+    ),
+    "first-group-dies": Story(
+        (BEHIND,), (Fires("NoLeader", 11.5, labels=G1),), scrape="group", first_group=Story((*down("n2"), *down("n3")))
+    ),
+    # Disks
+    "disk-full": Story(
+        (
+            Set(FREE, 2**20, 10, 60, "n2"),
+            Set(FREE, 50 * GIB, 60, node="n2"),
+            Set("keelfs_node_read_only", 1, 10, 60, "n2"),
+            Set(LAG, 50_000, 10, 60, of="n2"),
+            Set("up", 0, 30, 30.5, "n2"),
+        ),
+        (Fires("DiskFull", 11, 60, N2, "The disk of node n2 in cluster @ is full."),),
+    ),
+    "no-space-for-the-log": Story(
+        (Set(FREE, 200 * 2**20, 0), Set("keelfs_node_read_only", 1, node="n2")), (Fires("DiskFull", 11, labels=N2),)
+    ),
+    "disk-fills": Story(
+        (Set(FREE, lambda minute: 30 * GIB * (1 - minute * 60 / (3 * DAY_S)), 0, node="n2"),),
+        (Fires("DiskFillingUp", 60.5, labels=N2, summary="The disk of node n2 in cluster @ will be full within 4 days."),),
+    ),
+    "disk-fills-slowly": Story((Set(FREE, lambda minute: 30 * GIB * (1 - minute * 60 / (5 * DAY_S)), 0),)),
+    "empty-disk-fills": Story((Set(FREE, lambda minute: 90 * GIB * (1 - minute * 60 / DAY_S), 0),)),
+    "replaced": Story(
+        (Set("keelfs_node_read_only", 1), BACKUP_FAILS),
+        (Fires("ReadOnly", 15, summary="Cluster @ refuses changes, although its disks have space."),),
+    ),
+    # Volumes
+    "quarantine": Story(
+        (QUARANTINE, BACKUP_FAILS, EIO),
+        (Fires("VolumeQuarantined", 10, labels=VOLUME, summary="Volume test in cluster @ is damaged and read-only."),),
+    ),
+    "store-fails": Story(
+        (REQUESTS, counts(STORE_ERRORS, 500), EIO, BACKUP_FAILS),
+        (
+            Fires(
+                "StoreErrors",
+                13.5,
+                labels=VOLUME,
+                summary="50% of the requests to the object store of volume test in cluster @ fail.",
+            ),
+        ),
+    ),
+    "store-has-background-errors": Story((REQUESTS, counts(STORE_ERRORS, 10))),
+    "store-stumbles": Story((REQUESTS, counts(STORE_ERRORS, 1000, 11), counts(EIO.metric, 5, 11))),
+    "damaged-files": Story(
+        (EIO,),
+        (Fires("IOErrors", 20.5, labels=VOLUME, summary="Programs keep getting I/O errors on volume test in cluster @."),),
+    ),
+    "conflict": Story(
+        (counts("keelfs_mounts_set_aside_files_total", 2, 10.5),),
+        (Fires("FilesSetAside", 10.5, 70.5, VOLUME, "A mount has set files aside that volume test in cluster @ refused."),),
+    ),
+    "no-backups": Story(
+        (Set("keelfs_volume_unprotected", 1, of="servers"), BACKUP_FAILS, Set(UNREHEARSED, 8 * DAY_S)),
+        (Fires("NoBackup", 20, summary="No backup is known to protect the volumes of cluster @."),),
+    ),
+    "no-mirror": Story((Set("keelfs_volume_unprotected", 1, of="site"),)),
+    "backup-late": Story(
+        (Set("keelfs_volume_server_loss_seconds", MIRROR_LAG.value),),
+        (Fires("BackupTooOld", 26.5, summary="The backups of cluster @ are behind or fail."),),
+    ),
+    "backup-fails": Story((BACKUP_FAILS,), (Fires("BackupTooOld", 25),)),
+    "rehearsal-fails": Story(
+        (Set("keelfs_backup_rehearsal_failed", 1, 10, 60),),
+        (
+            Fires(
+                "RestoreUnproven", 30, 60, summary="The last rehearsal of a restore of cluster @ has failed, or is a week old."
+            ),
+        ),
+    ),
+    "never-rehearsed": Story((Set(UNREHEARSED, 8 * DAY_S),), (Fires("RestoreUnproven", 30),)),
+    "rehearsed-this-week": Story((Set(UNREHEARSED, 6 * DAY_S),)),
+    "backup-fails-once": Story((Set("keelfs_backup_failing", 1, 10, 20),)),
+    "schedule-fails": Story(
+        (Set("keelfs_snapshot_schedule_overdue_seconds", 60, 10, 60),),
+        (Fires("SnapshotsOverdue", 40, 60, VOLUME, "A schedule of snapshots in volume test of cluster @ fails."),),
+    ),
+    "quota": Story(
+        (QUOTA,),
+        (
+            Fires(
+                "QuotaNearlyFull",
+                25,
+                labels={**VOLUME, "kind": "volume"},
+                summary="A volume limit of volume test in cluster @ is 95% full.",
+            ),
+        ),
+    ),
+    "quota-has-room": Story((Set(QUOTA.metric, 0.85),)),
+    # Clients
+    "refusals": Story(
+        (counts(REFUSED, 30),),
+        (Fires("SessionsRefused", 20.5, labels={"reason": "denied"}, summary="Cluster @ keeps refusing mounts: denied."),),
+    ),
+    "one-refusal": Story((Set(REFUSED, 1),)),
+    "certificates": Story(
+        (Set(EXPIRY, 6 * DAY_S, 10, 60), Set(SESSION_EXPIRY, 6 * DAY_S, 10, 60)),
+        (
+            Fires(
+                "CertificateExpiring",
+                15,
+                60,
+                summary="A certificate of cluster @ or of one of its mounts expires within 90 days.",
+            ),
+        ),
+    ),
+    "certificate-of-a-mount": Story((Set(SESSION_EXPIRY, 89 * DAY_S),), (Fires("CertificateExpiring", 15),)),
+    "certificates-last": Story((Set(EXPIRY, 91 * DAY_S),)),
+    "clock-jumps": Story(
+        (Set("keelfs_clock_jump_seconds", -90_000),),
+        (Fires("ClockJumped", 11, summary="A node's clock in cluster @ has jumped."),),
+    ),
+    "clock-is-adjusted": Story((Set("keelfs_clock_jump_seconds", 30),)),
+    # Mirrors
+    "mirror-behind": Story(
+        (MIRROR_LAG,), (Fires("MirrorBehind", 21.5, summary="Mirror @ does not keep up with its source."),), scrape="mirror"
+    ),
+    "mirror-lacks-data": Story((Set("keelfs_mirror_data_lag_seconds", 4000),), (Fires("MirrorBehind", 20),), scrape="mirror"),
+    "mirror-cannot-copy": Story((Set("keelfs_mirror_data_failing", 1),), (Fires("MirrorBehind", 20),), scrape="mirror"),
+    "mirror-a-little-behind": Story((Set(MIRROR_LAG.metric, 50), Set("keelfs_mirror_data_lag_seconds", 3000)), scrape="mirror"),
+    "mirror-halts": Story(
+        (MIRROR_LAG, Set("keelfs_mirror_halted", 1)),
+        (Fires("MirrorHalted", 13, summary="Mirror @ has stopped following its source."),),
+        scrape="mirror",
+    ),
+    "mirror-of-a-sick-source": Story((QUARANTINE, QUOTA), scrape="mirror"),
+    "mirror-is-silent": Story(
+        (SITE_LOSS,), (Fires("SiteAtRisk", 30, summary="With its site, cluster @ would lose the changes of 2h 0m 0s."),)
+    ),
+    "mirror-lapsed": Story(
+        (Set("keelfs_mirrors_lapsed", 1), SITE_LOSS),
+        (Fires("MirrorLapsed", 25, summary="Cluster @ no longer keeps deleted data for one of its mirrors."),),
+    ),
+}
+
+
+def parse(text: str) -> dict[Series, float]:
+    """The series of a scrape that the rules use. One reason and one operation stand for all, to save time."""
+    return {
+        (one.name, tuple(sorted(one.labels.items()))): one.value
+        for family in text_string_to_metric_families(text)
+        for one in family.samples
+        if one.name in _USED and one.labels.get("reason", "denied") == "denied" and one.labels.get("operation", "put") == "put"
+    }
+
+
+def promtool_test(scrapes: Mapping[str, str]) -> dict[str, Any]:
+    """The test file. `scrapes`: of a leader, a follower, a single server and a mirror's leader."""
+    parsed = {kind: parse(text) for kind, text in scrapes.items()}
+    parsed["group"] = parsed["leader"] | {
+        (BEHIND.metric, ()): 0.0
+    }  # tests/unit/metaserver/groups/test_observation.py has the real one
+    inputs = {name: list(_input(name, story, parsed, G2 if story.first_group else {})) for name, story in STORIES.items()}
+    for name, story in STORIES.items():
+        inputs[name] += _input(name, story.first_group, parsed, G1) if story.first_group else ()
+    together = {
+        "input_series": [one for series in inputs.values() for one in series],
+        "promql_expr_test": [one for name, story in STORIES.items() for one in _expected(name, story)],
+    }
+    summaries = [
+        {"input_series": inputs[name], "alert_rule_test": [_with_annotations(name, one)]}
+        for name, story in STORIES.items()
+        for one in story.fires
+        if one.summary
+    ]
+    tests = [{"interval": f"{STEP_S}s", **test} for test in (together, *summaries)]
+    return {"rule_files": [str(RULES)], "evaluation_interval": f"{STEP_S}s", "tests": tests}
+
+
+def _text(labels: Mapping[str, str]) -> str:
+    return "{" + ", ".join(f'{key}="{value}"' for key, value in labels.items()) + "}"
+
+
+def _input(
+    cluster: str, story: Story, scrapes: Mapping[str, Mapping[Series, float]], group: dict[str, str]
+) -> Iterator[dict[str, str]]:
+    found: dict[tuple[str, Series], dict[float, float]] = {}
+    for minute in _MINUTES:
+        for node, series, value in story.moment(scrapes, minute):
+            found.setdefault((node, series), {})[minute] = value
+    for event in story.events:
+        values = [dict(labels).values() for _, (name, labels) in found if name == event.metric]
+        assert any(not event.of or event.of in one for one in values), f"{cluster}: no real series for {event}"
+    for (node, (name, labels)), values in found.items():
+        target = {"job": "keelfs", "instance": f"{cluster}-{node}:7423", "cluster": cluster, "node": node}
+        words = [repr(float(values[minute])) if minute in values else "stale" for minute in _MINUTES]
+        # Prometheus marks a series as stale once, when it disappears.
+        words = ["_" if word == before == "stale" else word for before, word in itertools.pairwise(["stale", *words])]
+        yield {"series": name + _text(dict(labels) | target | group), "values": " ".join(words)}
+
+
+def _labels(cluster: str, fires: Fires) -> dict[str, str]:
+    return {"cluster": cluster, **ALERTS[f"KeelFS{fires.alert}"]["labels"], **(fires.labels or {})}
+
+
+def _expected(cluster: str, story: Story) -> Iterator[dict[str, Any]]:
+    """Which alerts have ever fired, and for each the first minute, the last one, and the minutes in between."""
+    ever = f'timestamp(ALERTS{{alertstate="firing", cluster="{cluster}"}})[{END}m:{STEP_S}s]'
+    questions: dict[str, Callable[[Fires], float]] = {
+        f"min_over_time({ever}) / 60": lambda one: one.begin,
+        f"(max_over_time({ever}) + {STEP_S}) / 60": lambda one: one.end,
+        f"count_over_time({ever}) * {STEP_S} / 60": lambda one: one.end - one.begin,
+    }
+    for expression, answer in questions.items():
+        samples = [
+            {
+                "labels": _text({"alertname": f"KeelFS{one.alert}", "alertstate": "firing"} | _labels(cluster, one)),
+                "value": answer(one),
+            }
+            for one in story.fires
+        ]
+        yield {"expr": expression, "eval_time": f"{END}m", "exp_samples": samples}
+
+
+def _with_annotations(cluster: str, fires: Fires) -> dict[str, Any]:
+    name = f"KeelFS{fires.alert}"
+    annotations = ALERTS[name]["annotations"] | {"summary": fires.summary.replace("@", cluster)}
+    alert = {"exp_labels": _labels(cluster, fires), "exp_annotations": annotations}
+    return {"alertname": name, "eval_time": f"{int(fires.begin * 60)}s", "exp_alerts": [alert]}

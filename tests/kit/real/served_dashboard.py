@@ -1,0 +1,101 @@
+"""A running `keelfs cluster dashboard`, and visitors without a browser."""
+
+from __future__ import annotations
+
+import contextlib
+import html
+import http.client
+import re
+import ssl
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlencode, urlsplit
+
+from keelfs.client.session.tls import ClientTlsFiles
+from keelfs.dashboard.logins import sign_login
+from keelfs.tls.certificates import make_missing
+from tests.kit.real.cluster import Process
+from tests.kit.waiting import DEADLINE_S
+
+
+def files_of(certs: Path, name: str) -> ClientTlsFiles:
+    """The certificate is made if it is missing."""
+    make_missing(certs, name, (), ())
+    return ClientTlsFiles(certs / "ca.crt", certs / f"{name}.crt", certs / f"{name}.key")
+
+
+def options_of(certs: Path, name: str) -> list[object]:
+    files = files_of(certs, name)
+    return ["--tls-ca", files.ca, "--tls-cert", files.cert, "--tls-key", files.key]
+
+
+def token_of(certs: Path, name: str, *, actions: bool = False, age_s: float = 0) -> str:
+    return sign_login(files_of(certs, name), time.time() - age_s, actions=actions)
+
+
+class Served(NamedTuple):
+    origin: str
+    link: str  # that it has printed
+    process: Process
+
+
+@contextlib.contextmanager
+def dashboard(log: Path, *arguments: object, listen: str = "127.0.0.1:0", kubeconfig: Path | None = None) -> Iterator[Served]:
+    process = Process(["cluster", "dashboard", "--listen", listen, *arguments], log)
+    for name in ("JOURNAL_STREAM", "KUBERNETES_SERVICE_HOST"):
+        process.env.pop(name, None)
+    process.env["KUBECONFIG"] = str(kubeconfig)
+    log.write_text("")
+    process.start()
+    try:
+        link = re.findall(r"^http\S+$", log.read_text(), re.MULTILINE)[-1]
+        yield Served(link.partition("/login")[0], link, process)
+    finally:
+        code = process.stop()
+    assert code == 0
+    assert "Traceback" not in log.read_text(), log.read_text()
+
+
+class Reply(NamedTuple):
+    status: int
+    headers: http.client.HTTPMessage
+    body: str
+
+    @property
+    def text(self) -> str:
+        return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", self.body)).split())
+
+
+class Visitor:
+    """Keeps its cookie, and follows no redirect."""
+
+    def __init__(self, origin: str, tls: ssl.SSLContext | None = None) -> None:
+        self.origin, self._tls, self.cookie = origin, tls, ""
+
+    def get(self, path: str, **headers: str) -> Reply:
+        return self._request("GET", path, None, headers)
+
+    def post(self, path: str, form: dict[str, Any], **headers: str) -> Reply:
+        return self._request("POST", path, urlencode(form), {"Origin": self.origin, **headers})
+
+    def log_in(self, token: str) -> Visitor:
+        reply = self.post("/login", {"token": token})
+        assert reply.status == 303, reply.text
+        return self
+
+    def form_key(self, path: str = "/volumes") -> str:
+        return re.findall(r'name="key" value="([^"]+)"', self.get(path).body)[0]
+
+    def _request(self, method: str, path: str, body: str | None, headers: dict[str, str]) -> Reply:
+        where = urlsplit(self.origin).netloc
+        if self._tls is None:
+            connection = http.client.HTTPConnection(where, timeout=DEADLINE_S)
+        else:
+            connection = http.client.HTTPSConnection(where, timeout=DEADLINE_S, context=self._tls)
+        with contextlib.closing(connection):
+            connection.request(method, path, body, {"Cookie": self.cookie, **headers})
+            response = connection.getresponse()
+            self.cookie = response.headers.get("Set-Cookie", self.cookie).partition(";")[0]
+            return Reply(response.status, response.headers, response.read().decode())

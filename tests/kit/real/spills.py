@@ -1,0 +1,32 @@
+"""Makes spilled files without a failing object store."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from keelfs.client.data.keyring import unlocked_keyring
+from keelfs.objects.key_source import KeySource
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.real.cluster import connect
+
+
+def spill(url: str, contents: Mapping[Path, bytes]) -> None:
+    """Write over the start of existing files on a mount, as a client of its own that sends all commits at once."""
+
+    async def commit(files: Mapping[int, bytes]) -> None:
+        meta = await connect(url)
+        keys = KeySource(os.environ["KEELFS_KEY_FILE"]) if meta.settings.encryption else None
+        try:
+            codec, sent = (await unlocked_keyring(meta, keys)).codec, []
+            for ino, data in files.items():
+                stored = codec.encode_inline(data)
+                new = pb.NewSlice(slice=await meta.slice_ids.next(), size=len(stored), len=len(data), data=stored)
+                sent.append(meta.change(pb.Request(commit_slices=pb.CommitSlices(ino=ino, slices=[new], spills=True))))
+            await asyncio.gather(*sent)
+        finally:
+            await meta.close()
+
+    asyncio.run(commit({path.stat().st_ino: data for path, data in contents.items()}))

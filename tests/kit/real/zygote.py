@@ -1,0 +1,314 @@
+"""Starts `keelfs` processes without loading the program anew each time.
+
+A helper process imports everything once and forks for each command. The child does what `keelfs ...` does: the same main(),
+with its own environment, streams, session and exit code. Loading the program takes a second of CPU time, a fork some
+milliseconds, and the tests start thousands of processes. Shell scripts reach the helper through zygote_command.py.
+
+    python -m tests.kit.real.zygote FD       the helper: each message on this socket is a command with its streams
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import gc
+import importlib
+import marshal
+import os
+import pkgutil
+import select
+import shlex
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import tempfile
+import traceback
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import IO, Any, Final, NoReturn
+
+from tests.kit.real import zygote_command
+from tests.kit.real.zygote_command import OWN_NAMESPACES, SOCKET, send
+
+COMMAND_S: Final = 600.0
+#: With this variable, `-d` and `keelfs up` start the installed program. Otherwise the helper forks that too.
+REAL: Final = "KEELFS_TEST_REAL_CHILDREN"
+_REQUEST_BYTES: Final = 128 << 10
+_COMMAND_LINE_BYTES: Final = 4096  # children write their own over the helper's
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+_NUMBER: Final = struct.Struct("i")
+#: Modules and packages that most commands, servers or mounts import only when they run.
+_ON_DEMAND: Final = (
+    *("keelfs.admin.backup", "keelfs.admin.fsck", "keelfs.admin.node", "keelfs.admin.stores", "keelfs.admin.volume"),
+    *("keelfs.admin.dump", "keelfs.client.group", "keelfs.objects", "keelfs.raft.cluster"),
+    *(
+        "cryptography.hazmat.backends.openssl.backend",
+        "encodings.idna",
+        "_strptime",
+        "grpc._channel",
+        "rich.status",
+        "structlog.stdlib",
+        "typer._click.decorators",
+    ),
+)
+
+
+class Child:
+    """As much of subprocess.Popen as a test needs. The helper reports the process number, and at its end the exit code."""
+
+    def __init__(self, arguments: Sequence[str], reports: int) -> None:
+        self.args = arguments
+        self.returncode: int | None = None
+        self._reports = open(reports, "rb", buffering=0)  # noqa: SIM115 - closed at the end of the process
+        (self.pid,) = _NUMBER.unpack(self._reports.read(_NUMBER.size))
+
+    def __del__(self) -> None:
+        """A test that failed has not waited for it. The next one must not get the warning."""
+        self._reports.close()
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Raises subprocess.TimeoutExpired."""
+        if self.returncode is None:
+            if not select.select([self._reports], [], [], timeout)[0]:
+                raise subprocess.TimeoutExpired(self.args, timeout or 0)
+            with self._reports:
+                (self.returncode,) = _NUMBER.unpack(self._reports.read(_NUMBER.size))
+        return self.returncode
+
+    def poll(self) -> int | None:
+        try:
+            return self.wait(0)
+        except subprocess.TimeoutExpired:
+            return None
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):  # it has just ended
+                os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+class Zygote:
+    """The test's end; any thread may use it."""
+
+    def __init__(self) -> None:
+        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs:
+            self._helper = subprocess.Popen(
+                [sys.executable, "-m", "tests.kit.real.zygote", str(theirs.fileno()), " " * _COMMAND_LINE_BYTES],
+                cwd=Path(__file__).parents[3],
+                stdin=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
+        self._programs = tempfile.TemporaryDirectory(dir=os.environ.get("KEELFS_TEST_DIR", "/var/tmp"))
+        command = Path(self._programs.name, "keelfs")
+        command.write_text(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-IS", zygote_command.__file__])} "$@"\n')
+        command.chmod(0o755)
+
+    def run_script(self, command: Sequence[str], env: Mapping[str, str], **options: Any) -> subprocess.CompletedProcess[str]:
+        """subprocess.run for a shell whose `keelfs` commands are forked too. It needs root."""
+        fd = self._socket.fileno()
+        env = {**env, "PATH": f"{self._programs.name}:{env['PATH']}", SOCKET: str(fd)}
+        return subprocess.run(command, env=env, pass_fds=[fd], text=True, check=False, **options)
+
+    def start(
+        self,
+        arguments: Sequence[str],
+        env: Mapping[str, str],
+        network: str,
+        streams: Sequence[int],
+        *more: int,
+        patch: str = "",
+    ) -> Child:
+        """`keelfs ARGUMENTS` in a session of its own. `network`: the file of a network namespace, "" for this one. `streams`:
+        standard input, output and error; `more`: other descriptors that it has under the same numbers. `patch`: a module
+        whose patch() it calls first."""
+        namespaces, requests = (network,) if network else (), self._socket.fileno()
+        if REAL not in env:
+            env, more = {**env, SOCKET: str(requests)}, (*more, requests)
+        reports = send(requests, namespaces, [*streams], [*more], arguments=[*arguments], env=dict(env), patch=patch)
+        return Child(arguments, reports)
+
+    def run(
+        self,
+        arguments: Sequence[str],
+        env: Mapping[str, str],
+        network: str,
+        said: str,
+        patch: str = "",
+        within_s: float = COMMAND_S,
+    ) -> subprocess.CompletedProcess[str]:
+        """`keelfs ARGUMENTS` to its end, with `said` on standard input."""
+        with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
+            stdin.write(said.encode())
+            stdin.seek(0)
+            streams = [file.fileno() for file in (stdin, out, err)]
+            code = self.start(arguments, env, network, streams, patch=patch).wait(within_s)
+            texts = []
+            for file in (out, err):
+                file.seek(0)
+                texts.append(file.read().decode("utf-8", "replace"))
+        return subprocess.CompletedProcess(["keelfs", *arguments], code, *texts)
+
+    def close(self) -> None:
+        self._socket.shutdown(socket.SHUT_RDWR)  # a server that a script has left behind has a copy
+        self._socket.close()
+        self._helper.wait()
+        self._programs.cleanup()
+
+
+@functools.cache
+def zygote() -> Zygote:
+    """The one of this test run (tests/conftest.py closes it)."""
+    return Zygote()
+
+
+def serve(requests: socket.socket) -> None:
+    """The helper, until the test's end of the socket is closed."""
+    import keelfs.cli.main
+    import keelfs.fuseclient.mount
+    import keelfs.metaserver.server
+    import keelfs.objects.cloud.connection  # but not obstore, which a forked process cannot use
+
+    assert all((keelfs.objects.cloud.connection, keelfs.fuseclient.mount, keelfs.metaserver.server, keelfs.cli.main.make_app()))
+    for package in map(importlib.import_module, _ON_DEMAND):
+        for found in pkgutil.iter_modules(getattr(package, "__path__", ()), f"{package.__name__}."):
+            importlib.import_module(found.name)
+    gc.freeze()
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # attendants leave no zombies
+    while True:
+        message, fds, _, _ = socket.recv_fds(requests, _REQUEST_BYTES, 32)
+        if not message:
+            return
+        request = marshal.loads(message)
+        parser_of(command_in(request["arguments"]))
+        if os.fork() == 0:
+            requests.close()
+            attend(request, *fds)
+        for fd in fds:
+            os.close(fd)
+
+
+def command_in(arguments: Sequence[str]) -> tuple[str, ...]:
+    """The first words, as far as they name a command."""
+    from keelfs.cli.command_table import COMMANDS
+
+    count = 0
+    while count < len(arguments) and " ".join(arguments[: count + 1]) in COMMANDS:
+        count += 1
+    return tuple(arguments[:count])
+
+
+@functools.cache
+def parser_of(command: tuple[str, ...]) -> object:
+    """What typer makes of a command's signature. That takes as long as most commands, so the helper does it once."""
+    import typer.main
+
+    from keelfs.cli.main import make_app
+
+    parser = typer.main.get_command(make_app(command))
+    path: list[Any] = [parser]
+    for word in " ".join(command).split():
+        path.append(path[-1].commands[word])
+    for parameter in (one for level in path for one in level.params):
+        parameter.get_runtime_param()  # typer would build this validator at its first use, in each child
+    return parser
+
+
+def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
+    """Start the command, report its number, wait for its end, report its exit code."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    namespaces, fds = fds[: request["namespaces"]], fds[request["namespaces"] :]
+    for namespace in namespaces:
+        if _LIBC.setns(namespace, 0):  # one of processes takes effect in the child
+            raise OSError(ctypes.get_errno(), "setns")
+        os.close(namespace)
+    pid = os.fork()
+    if pid == 0:
+        os.setsid()
+        os.write(reports, _NUMBER.pack(os.getpid()))  # the number that it has in its own namespace
+        os.close(reports)
+        become(request, *fds)
+        run_main()
+    for fd in (0, 1, 2, *fds):
+        os.close(fd)
+    _, status = os.waitpid(pid, 0)
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # the test may have ended
+    os.write(reports, _NUMBER.pack(os.waitstatus_to_exitcode(status)))
+    os._exit(0)
+
+
+def become(request: dict[str, Any], *fds: int) -> None:
+    """Make this process look like one that was started with the request."""
+    if "umask" in request:
+        os.umask(request["umask"])
+    os.chdir(request["directory"])
+    os.environ.clear()
+    os.environ.update(request["env"])
+    sys.argv = ["keelfs", *request["arguments"]]
+    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])  # of the arguments, proc(5)
+    line = b"\0".join(map(os.fsencode, [sys.executable, "-m", *sys.argv]))[: end - start - 1]
+    ctypes.memmove(start, line.ljust(end - start, b"\0"), end - start)
+    wanted = (0, 1, 2, *request["more"])
+    free = max(*wanted, *fds) + 1
+    kept = [os.dup2(fd, free + at) for at, fd in enumerate(fds)]  # so that none takes the place of another
+    for fd in fds:
+        os.close(fd)
+    for fd, number in zip(kept, wanted, strict=True):
+        os.dup2(fd, number, inheritable=number <= 2)
+        os.close(fd)
+    if "PYTHONUNBUFFERED" not in os.environ:  # the helper may have had it, which would hide a missing flush
+        sys.stdout = open(1, "w", encoding=sys.stdout.encoding, errors=sys.stdout.errors, closefd=False)  # noqa: SIM115
+    if patch := request.get("patch"):
+        importlib.import_module(patch).patch()
+    if SOCKET in os.environ:
+        os.umask(umask := os.umask(0))
+        fork_background_commands(umask)
+
+
+def fork_background_commands(umask: int) -> None:
+    """What `-d` and `keelfs up` start comes from the zygote too."""
+
+    def start(command: list[str], *, stdout: IO[bytes] | None, pass_fds: list[int], env: dict[str, str], **_: object) -> Child:
+        arguments, requests = command[command.index("keelfs") + 1 :], int(os.environ[SOCKET])
+        with open(os.devnull, "rb") as nothing:
+            output = [1, 2] if stdout is None else [stdout.fileno()] * 2
+            streams, more = [nothing.fileno(), *output], [requests, *pass_fds]
+            return Child(arguments, send(requests, OWN_NAMESPACES, streams, more, arguments=arguments, env=env, umask=umask))
+
+    vars(sys.modules["keelfs.base.background"])["subprocess"] = SimpleNamespace(Popen=start, DEVNULL=subprocess.DEVNULL)
+
+
+def run_main() -> NoReturn:
+    """Run the command and exit as Python would, but without taking the program apart, which takes longer than most commands."""
+    import typer.main
+
+    import keelfs.cli.main
+
+    parser = parser_of(command_in(sys.argv[1:]))
+    typer.main.get_command = lambda _: parser
+    code: object = 1
+    try:
+        keelfs.cli.main.main()
+    except SystemExit as done:
+        code = done.code
+    except BaseException:
+        traceback.print_exc()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code if isinstance(code, int) else int(code is not None))
+
+
+if __name__ == "__main__":
+    with socket.socket(fileno=int(sys.argv[1])) as requests:
+        serve(requests)

@@ -1,0 +1,29 @@
+"""Damages the state of a stopped node, and checks it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+from keelfs.admin.fsck.findings import Findings
+from keelfs.admin.fsck.run import FsckOptions, run
+from keelfs.admin.fsck.source import StoppedNode
+from keelfs.core.errors import CorruptState
+from tests.kit.servers.corruptions import Corruption
+from tests.kit.servers.fsck_scene import Editor, Gone, Scene
+
+
+@contextlib.contextmanager
+def silent(_: str) -> Iterator[Callable[[int, int], None]]:
+    yield lambda count, size: None
+
+
+def fsck(node: StoppedNode, **options: bool) -> Findings:
+    return run(node, FsckOptions(**options), silent, lambda text: None)  # type: ignore[arg-type]
+
+
+def edit(scene: Scene, *corruptions: Corruption) -> None:
+    with contextlib.closing(Editor(scene)) as editor:
+        for one in corruptions:
+            with contextlib.suppress(*((Gone, CorruptState) if len(corruptions) > 1 else ())):  # another one was there first
+                one.edit(editor)

@@ -1,0 +1,68 @@
+"""A server with certificates in this process, and clients with grants."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from keelfs.core import entry as ops
+from keelfs.core.access import grant as grants
+from keelfs.core.access.grant import Grant, Role
+from keelfs.tls.certificates import make_missing
+from keelfs.tls.contexts import TlsFiles
+from tests.kit.servers.stream_peer import Harness, Peer, serving
+
+
+class Site:
+    """`admin` reaches the server as the first administrator."""
+
+    def __init__(self, served: Harness, certs: Path) -> None:
+        self.server = served.server
+        self.certs = certs
+        self._served = served
+        self._clients: dict[str, Harness] = {}
+        self.admin = self.client("admin")
+
+    def client(self, name: str) -> Harness:
+        """The server as reached with this client's certificate, which is made if it is missing."""
+        if name not in self._clients:
+            make_missing(self.certs, name, (), ())
+            self._clients[name] = Harness(self.server, self._served.listen, self._served.admin, TlsFiles.of(self.certs, name))
+        return self._clients[name]
+
+    async def apply(self, op: ops.Op) -> None:
+        assert self.server.leader_state is not None
+        result = await self.server.leader_state.writes.call(op)
+        assert not result.errno, result
+
+    async def grant(self, name: str, role: Role = Role.MOUNT, **terms: Any) -> None:
+        """A mount grant is for the volume "vol", unless the terms name another."""
+        terms = {"volume": "vol"} | terms if role is Role.MOUNT else terms
+        await self.apply(ops.AddGrant(grants.encode(Grant(name, role, **terms))))
+
+    async def revoke(self, name: str) -> None:
+        await self.apply(ops.RevokeGrant(name))
+
+    async def mounted(self, name: str, **terms: Any) -> Peer:
+        """A stream of a client with this mount grant, attached at the grant's directory."""
+        await self.grant(name, **terms)
+        return await self.client(name).peer(volume=terms.get("volume", "vol"), subdir=terms.get("path", b""))
+
+    async def close(self) -> None:
+        for client in self._clients.values():
+            await client.close_peers()
+
+
+@asynccontextmanager
+async def secured(directory: Path, **config: Any) -> AsyncIterator[Site]:
+    """A running server without volumes. With the same directory, it has the same state and certificates again."""
+    certs = directory / "certs"
+    make_missing(certs, "admin", ["server"], ["127.0.0.1"])
+    async with serving(directory / "data", volume=False, tls=TlsFiles.of(certs, "server"), **config) as served:
+        site = Site(served, certs)
+        try:
+            yield site
+        finally:
+            await site.close()

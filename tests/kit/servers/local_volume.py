@@ -1,0 +1,39 @@
+"""A volume with a file store, whose server and clients run in the test's process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import dataclass
+from pathlib import Path
+
+from keelfs.admin.stores.store_owner import take_ownership_at
+from keelfs.admin_client import AdminClient
+from keelfs.api.client import Client
+from keelfs.api.options import config_of
+from tests.kit.servers.stream_peer import serving
+
+
+@dataclass(frozen=True, slots=True)
+class LocalVolume:
+    """The calls of `admin` block, so they need a thread."""
+
+    url: str
+    admin: AdminClient
+    stack: AsyncExitStack
+
+    async def client(self) -> Client:
+        made = await Client.start(await asyncio.to_thread(config_of, self.url, {"insecure": True, "cache_size": 0}))
+        self.stack.push_async_callback(made.close)
+        return made
+
+
+@asynccontextmanager
+async def local_volume(directory: Path) -> AsyncIterator[LocalVolume]:
+    """Its name is `vol`, and its store is `objects` in the directory."""
+    (directory / "objects").mkdir()
+    async with serving(directory / "server", volume=False) as server, AsyncExitStack() as stack:
+        admin = stack.enter_context(closing(AdminClient(server.admin, insecure=True)))
+        await asyncio.to_thread(take_ownership_at, admin, await server.make_volume(store=f"file://{directory}/objects"))
+        yield LocalVolume(f"keel://{server.listen}/vol", admin, stack)

@@ -1,0 +1,65 @@
+"""Real scrapes, parsed by prometheus-client, and the tables of docs/reference/metrics.md."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import urllib.request
+from pathlib import Path
+from typing import NamedTuple
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from keelfs.metaserver.server import Server
+from keelfs.metrics import catalog, endpoint
+
+DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "reference" / "metrics.md"
+
+
+class Row(NamedTuple):
+    kind: str
+    labels: frozenset[str]
+    meaning: str
+
+
+class Scrape:
+    def __init__(self, text: str) -> None:
+        self.text = text
+        self.families = list(text_string_to_metric_families(text))
+        self.samples = [sample for family in self.families for sample in family.samples]
+        names = [family.name for family in self.families]
+        assert len(names) == len(set(names)), "Prometheus refuses a metric that is declared twice"
+
+    def values(self, name: str, /, **labels: str) -> list[float]:
+        return [one.value for one in self.samples if one.name == name and labels.items() <= one.labels.items()]
+
+    def __call__(self, name: str, /, **labels: str) -> float | None:
+        """The one series with these labels; None if it is absent."""
+        (value,) = self.values(name, **labels) or [None]
+        return value
+
+    def rows(self) -> dict[str, Row]:
+        return {
+            family.name + "_total" * (family.type == "counter"): Row(
+                family.type, frozenset(family.samples[0].labels) - {"le"}, family.documentation
+            )
+            for family in self.families
+        }
+
+
+def scrape_at(address: str) -> Scrape:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/metrics", timeout=60) as answer:
+        return Scrape(answer.read().decode())
+
+
+async def scrape(server: Server) -> Scrape:
+    """Of a server in this process."""
+    async with endpoint.serving("127.0.0.1:0", catalog.SERVER, server) as port:
+        return await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
+
+
+def documented(*headings: str) -> dict[str, Row]:
+    """The rows below these headings."""
+    sections = {one.partition("\n")[0]: one for one in DOCUMENT.read_text().split("\n## ")}
+    rows = re.findall(r"^\| `(\w+)` \| (\w+) \|(.*?)\| (.*) \|$", "\n".join(map(sections.__getitem__, headings)), re.MULTILINE)
+    return {name: Row(kind, frozenset(re.findall(r"`(\w+)`", labels)), meaning) for name, kind, labels, meaning in rows}

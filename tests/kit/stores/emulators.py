@@ -1,0 +1,194 @@
+"""MinIO, Azurite and gcp-storage-emulator, all with TLS. They are installed into the cache that all checkouts share."""
+
+from __future__ import annotations
+
+import base64
+import fcntl
+import hashlib
+import json
+import os
+import shutil
+import sys
+import uuid
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from datetime import datetime
+from functools import cached_property
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import parse_qsl, quote, urlsplit
+
+import pytest
+
+from keelfs.objects.stores import make_store
+from tests.kit.real import debian
+from tests.kit.real.programs import CACHE
+from tests.kit.stores.fake_store import Call, FakeStore, certificates, google_key
+from tests.kit.stores.object_servers import CREDENTIALS, KEY, SECRET, Processes, free_port
+
+MARKS: Final = (pytest.mark.clouds, pytest.mark.soak)
+EMULATED: Final = [pytest.param(name, marks=MARKS) for name in ("minio", "azurite", "gcs")]
+
+_CONDA: Final = ("minio-server=2025.01.20.14.49.07", "nodejs=22")
+_NPM: Final = ("azurite@3.35.0",)
+_PYPI: Final = ("gcp-storage-emulator==2026.7.19", "google-cloud-storage>=3,<4")
+PREFIX: Final = CACHE / f"clouds-{hashlib.sha256(repr((_CONDA, _NPM, _PYPI, sys.version_info[:2])).encode()).hexdigest()[:8]}"
+#: Starts a Python that has the packages of _PYPI.
+PYTHON: Final = ("env", f"PYTHONPATH={PREFIX}/python", sys.executable)
+_NODE: Final = ("env", f"PATH={PREFIX}/bin:{os.defpath}")
+_EMPTY_UPLOAD: Final = b"--b\r\n\r\n{}\r\n--b\r\nContent-Type: application/octet-stream\r\n\r\n\r\n--b--"
+_AZURE_KEY: Final = base64.b64encode(b"the key of the account").decode()
+
+
+def install() -> None:
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with PREFIX.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if (PREFIX / "complete").exists():
+            return
+        shutil.rmtree(PREFIX, ignore_errors=True)
+        debian.run("micromamba", "create", "-y", "-q", "-p", PREFIX, "--override-channels", "-c", "conda-forge", *_CONDA)
+        debian.run(*_NODE, "npm", "install", "--prefix", PREFIX / "npm", "--no-audit", "--no-fund", "--ignore-scripts", *_NPM)
+        debian.run(sys.executable, "-m", "pip", "install", "-q", "--no-compile", "--target", PREFIX / "python", *_PYPI)
+        (PREFIX / "complete").touch()
+
+
+class Emulators(ExitStack):
+    """Each starts when it is first used."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        install()
+        self._servers = self.enter_context(Processes(folder))
+        self._folder = folder
+        authority, self._certificate = certificates(folder)
+        self._front = _XmlFront(self._certificate, lambda: self._gcs)
+        self.enter_context(self._front.running())
+        (folder / "google.json").write_text(google_key(self._front.endpoint))
+        self.env = {
+            **CREDENTIALS,
+            **dict.fromkeys(("AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"), str(authority)),
+            "AZURE_STORAGE_ACCOUNT_KEY": _AZURE_KEY,
+            "GOOGLE_APPLICATION_CREDENTIALS": str(folder / "google.json"),
+            "no_proxy": "127.0.0.1",
+        }
+
+    def new_bucket(self, name: str, monkeypatch: pytest.MonkeyPatch) -> str:
+        """The URL of a prefix in it. The environment gets the credentials."""
+        for variable, value in self.env.items():
+            monkeypatch.setenv(variable, value)
+        place = f"b{uuid.uuid4().hex[:12]}/some/prefix"
+        url = {
+            "minio": lambda: f"s3://{place}?endpoint=https://127.0.0.1:{self._minio}",
+            "azurite": lambda: f"az://{place}?account=keelfs&endpoint=https://127.0.0.1:{self._azurite}/keelfs",
+            "gcs": lambda: f"gs://{place}?endpoint={self._front.endpoint}" if self._gcs else "",
+        }[name]()
+        assert make_store(url)
+        assert not make_store(url)
+        return url
+
+    def start_minio(self, *options: str) -> int:
+        keys, port = (f"MINIO_ROOT_USER={KEY}", f"MINIO_ROOT_PASSWORD={SECRET}", "MINIO_BROWSER=off"), free_port()
+        words = ("server", f"{self._folder}/minio-{port}", f"--address=127.0.0.1:{port}", *options)
+        return self._start(port, "env", *keys, "MINIO_UPDATE=off", "MINIO_CI_CD=on", f"{PREFIX}/bin/minio", *words)
+
+    @cached_property
+    def _minio(self) -> int:
+        (folder := self._folder / "certs").mkdir()
+        public, begin, private = self._certificate.read_text().partition("-----BEGIN PRIVATE")
+        (folder / "public.crt").write_text(public)
+        (folder / "private.key").write_text(begin + private)
+        return self.start_minio(f"--certs-dir={folder}")
+
+    @cached_property
+    def _azurite(self) -> int:
+        port, program = free_port(), f"{PREFIX}/npm/node_modules/.bin/azurite-blob"
+        options = ("--inMemoryPersistence", "--disableTelemetry", "--skipApiVersionCheck", "--silent", "--blobPort", str(port))
+        tls = ("--cert", str(self._certificate), "--key", str(self._certificate))
+        return self._start(port, *_NODE, f"AZURITE_ACCOUNTS=keelfs:{_AZURE_KEY}", program, *options, *tls)
+
+    @cached_property
+    def _gcs(self) -> int:
+        port = free_port()
+        return self._start(port, *PYTHON, "-m", "gcp_storage_emulator", "start", "-qM", "-H", "127.0.0.1", f"--port={port}")
+
+    def _start(self, port: int, *command: str) -> int:
+        self._servers.spawn(*command)
+        self._servers.wait_for_port(port)
+        return port
+
+
+class _XmlFront(FakeStore):
+    """Of the XML API, the emulator has only GET and PUT of an object. This adds HEAD, DELETE, listings, buckets, ETags,
+    metadata and conditions from its JSON API. It checks no signatures, and has no uploads in parts."""
+
+    def __init__(self, certificate: Path, port: Callable[[], int]) -> None:
+        super().__init__(certificate)
+        self._port = port
+
+    def answer(self, call: Call) -> None:
+        url = urlsplit(call.path)
+        name = url.path.split("/")[1]
+        if call.key:
+            self._object(call, f"/{name}/{quote(call.key)}", f"/storage/v1/b/{name}/o/{quote(call.key, safe='')}")
+        elif call.command == "PUT":
+            call.reply(self._json("POST", f"/storage/v1/b?project={call.headers['x-goog-project-id']}", {"name": name})[0])
+        elif call.command == "HEAD":
+            call.reply(self._json("GET", f"/storage/v1/b/{name}")[0])
+        else:
+            prefix = quote(dict(parse_qsl(url.query)).get("prefix", ""))
+            items = "".join(
+                f"<Contents><Key>{quote(one['name'])}</Key><Size>{one['size']}</Size><ETag>{_etag(one)}</ETag>"
+                f"<LastModified>{one['timeCreated']}</LastModified></Contents>"
+                for one in sorted(
+                    self._json("GET", f"/storage/v1/b/{name}/o?prefix={prefix}")[1].get("items", ()),
+                    key=lambda one: one["name"],
+                )
+            )
+            call.reply(200, f"<ListBucketResult><EncodingType>url</EncodingType>{items}</ListBucketResult>".encode())
+
+    def _object(self, call: Call, path: str, resource: str) -> None:
+        status, found = self._json("GET", resource)
+        if call.command == "PUT":
+            if status == 200 and call.headers["x-goog-if-generation-match"] == "0":
+                return call.refuse(412, "PreconditionFailed")
+            if call.body:
+                self._ask("PUT", path, call.body, {"Content-Type": "application/octet-stream"})
+            else:  # its XML API fails at an empty body
+                upload = f"/upload{resource.partition('/o/')[0]}/o?uploadType=multipart&name={quote(call.key)}"
+                self._ask("POST", upload, _EMPTY_UPLOAD, {"Content-Type": "multipart/related; boundary=b"})
+            if mtime := call.headers["x-goog-meta-mtime"]:
+                self._json("PATCH", resource, {"metadata": {"mtime": mtime}})
+            return call.reply(200, headers={"ETag": '"any"'})
+        if status != 200:
+            return call.refuse(404, "NoSuchKey")
+        if call.command == "DELETE":
+            return call.reply(self._json("DELETE", resource)[0])
+        if call.headers.get("If-Match", _etag(found)) != _etag(found):
+            return call.refuse(412, "PreconditionFailed")
+        span = call.headers.get("Range", "")
+        if span and int(span[6:].partition("-")[0] or 0) >= int(found["size"]):
+            return call.refuse(416, "InvalidRange")
+        status, data, headers = self._ask("GET", path, b"", {"Range": span} if span else {})
+        modified = call.date_time_string(datetime.fromisoformat(found["timeCreated"]).timestamp())
+        more = {name: headers[name] for name in ("Content-Range", "x-goog-meta-mtime")}
+        return call.reply(
+            status, data, more | {"ETag": _etag(found), "Last-Modified": modified, "x-goog-generation": found["generation"]}
+        )
+
+    def _json(self, method: str, path: str, value: object = None) -> tuple[int, Any]:
+        status, data, _ = self._ask(
+            method, path, json.dumps(value).encode() if value else b"", {"Content-Type": "application/json"}
+        )
+        return status, json.loads(data or "{}")
+
+    def _ask(self, method: str, path: str, body: bytes, headers: dict[str, str]) -> tuple[int, bytes, Any]:
+        with closing(HTTPConnection("127.0.0.1", self._port())) as connection:
+            connection.request(method, path, body, headers)
+            answer = connection.getresponse()
+            return answer.status, answer.read(), answer.headers
+
+
+def _etag(found: Any) -> str:
+    return f'"{base64.b64decode(found["md5Hash"]).hex()}"'

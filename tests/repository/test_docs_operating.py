@@ -1,0 +1,217 @@
+"""docs/reference/ and docs/operations/clusters.md say what the program does: their tables are compared with the command line,
+the settings, the exit codes and the JSON documents. Nothing may be missing and nothing invented."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from dataclasses import asdict, fields
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from keelfs.admin.backup.rehearsal import Rehearsed
+from keelfs.admin.fsck.quota_check import QuotaRecount
+from keelfs.admin.node import cluster_view, node_directory, node_settings, state_comparison
+from keelfs.admin.node.protection import VolumeProtection
+from keelfs.admin.volume.cloning import Cloned
+from keelfs.admin.volume.compaction import CompactionReport
+from keelfs.base.console import fields_of
+from keelfs.base.exit_codes import ExitCode, ServerExitCode
+from keelfs.changes import Change
+from keelfs.cli.command_table import COMMANDS as TABLE
+from keelfs.cli.command_table import CommandEntry
+from keelfs.cli.commands import backup, certs, clone, compact, gc, info, mirror, quota, status, summary, volume
+from keelfs.cli.commands.bench import Measurement
+from keelfs.cli.commands.cluster import verify
+from keelfs.cli.commands.observe import requests
+from keelfs.cli.main import make_app
+from keelfs.client.statistics.operation_log import LoggedOperation, OperationBatch
+from keelfs.config.settings import DEFAULTS, Settings
+from keelfs.fuseclient.mount import OPTIONS as MOUNT_OPTIONS
+from keelfs.metaserver.settings import fill
+from keelfs.objects import garbage
+from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos.attr_layout import ATTR_BYTES
+from keelfs.tls.certificates import make_ca
+from tests.command_reference import COMMANDS, PAGE, page
+from tests.kit.operating_docs import DOCS, codes, documented, section, tables
+from tests.kit.servers.fake_admin import FakeCluster, FakeNode, admin_of
+
+
+def test_the_reference_of_commands_is_up_to_date() -> None:
+    written = PAGE.read_text()
+    assert written == page(written), "run: python -m tests.command_reference"
+
+
+def test_every_command_and_group_explains_itself() -> None:
+    for name in ("", *TABLE):
+        done = CliRunner().invoke(make_app(name.split()), [*name.split(), "--help"])
+        assert (done.exit_code, f"Usage: keelfs {name}" in done.output) == (0, True), name
+        if not isinstance(TABLE.get(name), CommandEntry):
+            assert "...\n" not in done.output.partition("Options:")[2], f"{name} cuts a description off"
+
+
+def test_help_starts_with_what_a_new_user_needs() -> None:
+    sections = CliRunner().invoke(make_app(), ["--help"]).output.split("\n\n")
+    first = next(section for section in sections[3:] if section)
+    assert re.findall(r"^  (\w+)", first, re.MULTILINE) == ["up", "down", "format", "mount", "umount", "status"]
+
+
+def test_documents_and_messages_name_only_commands_that_exist() -> None:
+    """In code spans, quotes, advice and shell examples."""
+    pattern = r"(^|^\$ |[`']|with: )keelfs [a-z][a-z0-9 -]*"
+    places = ("docs", "README.md", "keelfs", "fuseclient", "metaserver", "packaging", ":!docs/PLAN.md")
+    found = subprocess.run(["git", "grep", "-ohIE", pattern, "--", *places], cwd=DOCS.parent, capture_output=True, text=True)
+    lines = {line.partition("keelfs ")[2] for line in found.stdout.splitlines()}
+    assert len(lines) > 100
+    assert sorted(line for line in lines if not _starts_with_a_command(line.split())) == []
+
+
+def _starts_with_a_command(words: list[str]) -> bool:
+    for count in range(1, len(words) + 1):
+        row = TABLE.get(" ".join(words[:count]))
+        if row is None or isinstance(row, CommandEntry):
+            return row is not None or words[count - 1].startswith("-")
+    return True
+
+
+def test_help_names_the_default_of_each_setting() -> None:
+    site = Settings()
+    for name in ("keelfs server", "keelfs mount"):
+        for option in COMMANDS[name].params:
+            if isinstance(default := getattr(site, option.name, None), str) and default:
+                assert option.show_default == default, option.name
+
+
+def test_the_settings() -> None:
+    rows = tables(section("## Settings"))[0]
+    assert [codes(row[0]) for row in rows] == [[name] for name in DEFAULTS]
+    for row in rows:
+        default = DEFAULTS[codes(row[0])[0]]
+        if default:
+            assert codes(row[1]) == ["true" if default is True else default]
+
+
+def test_the_exit_codes() -> None:
+    of_commands, of_server = tables(section("## Exit codes"))
+    assert {codes(row[1])[0]: int(row[0]) for row in of_commands} == {code.name: code.value for code in ExitCode}
+    real = {code.name: code.value for code in ServerExitCode}
+    assert {codes(row[1])[0]: int(row[0]) for row in of_server} == real
+
+
+def test_the_mount_options() -> None:
+    known = next(line for line in section("### keelfs mount").splitlines() if line.startswith("`-o` knows "))
+    assert sorted(codes(known)[1:]) == sorted(MOUNT_OPTIONS)
+
+
+def test_the_json_of_status() -> None:
+    facts = status.describe_server(admin_pb2.StatusReply(sessions=[admin_pb2.SessionStatus()], term=3))
+    assert sorted(documented("#### server")) == sorted(facts)
+    assert sorted(documented("#### server", 1)) == sorted(facts["sessions"][0])
+    assert facts["term"] == 3
+
+
+def test_the_json_of_a_cluster() -> None:
+    cluster = FakeCluster.of("n1")
+    view = cluster_view.look([admin_of("n1")], cluster.connect)
+    facts = status.describe(view, cluster_view.judge(view), admin_pb2.StatusReply())
+    assert sorted(documented("### keelfs status --json")) == sorted(facts)
+    assert sorted(documented("### keelfs status --json", 1)) == sorted(facts["nodes"][0])
+    facts = verify.describe(state_comparison.compare(FakeNode(cluster, "n1"), 1.0, cluster.connect))
+    assert sorted(documented("### keelfs cluster verify --json")) == sorted(facts)
+    assert sorted(documented("### keelfs cluster verify --json", 1)) == sorted(facts["nodes"][0])
+
+
+def test_the_json_of_backups() -> None:
+    assert documented("### keelfs backup list --json") == list(backup.describe(admin_pb2.Backup()))
+    assert sorted(documented("### keelfs backup verify --json")) == sorted(asdict(Rehearsed(1)))
+    row = next(row for row in tables(section("### keelfs status --json"))[0] if row[0] == "`backups`")
+    assert sorted(codes(row[2])) == sorted(one.name for one in fields(VolumeProtection))
+    rows = {codes(row[0])[0]: row[2] for row in tables(section("#### server"))[0]}
+    for key, message in {"backup": admin_pb2.BackupStatus, "backups": admin_pb2.VolumeBackup}.items():
+        assert sorted(codes(rows[key])) == sorted(message.DESCRIPTOR.fields_by_name)
+
+
+def test_the_json_of_certificates(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    make_ca(tmp_path)
+    certs.show(tmp_path / "ca.crt", as_json=True)
+    [facts] = json.loads(capsys.readouterr().out)
+    assert sorted(documented("### keelfs cluster certs show --json")) == sorted(facts)
+
+
+def test_the_files_of_a_data_directory(tmp_path: Path) -> None:
+    node_directory.found(tmp_path, node_settings.complete(name="n1", listen="127.0.0.1:1"))
+    written = {name.split("/")[0] for name in documented("## Data directory")}
+    assert {path.name for path in tmp_path.iterdir()} <= written
+    text = section("## Data directory")
+    assert all(f"`{key}`" in text for key in json.loads((tmp_path / "node.json").read_text()))
+
+
+def test_the_json_of_a_profile_and_a_log() -> None:
+    one = LoggedOperation(1, "read", "ok", 1.0, 0.0, 0.0, 1, "cat", 0, "/f", "", 1)
+    facts = requests.describe(OperationBatch([one], span_ns=(0, 1)), list(requests.By), 1)
+    assert documented("### keelfs client profile --json") == list(facts)
+    assert documented("### keelfs client profile --json", 1) == list(facts["total"])
+    assert documented("### keelfs client log --json") == list(requests.as_object(one))
+
+
+def test_the_json_of_a_clone() -> None:
+    facts = clone.describe("a", "b", Cloned(7, 1), 0.5)
+    assert sorted(documented("### keelfs file clone --json")) == sorted(facts)
+
+
+def test_the_json_of_a_volume() -> None:
+    assert sorted(documented("### keelfs volume show --json")) == sorted(
+        volume.describe(admin_pb2.Volume(settings_json='{"store": "file:///x"}'))
+    )
+    row = next(row for row in tables(section("### keelfs volume show --json"))[0] if row[0] == "`settings`")
+    assert sorted(codes(row[2])) == sorted(json.loads(fill('{"store": "file:///x"}', "u")))
+
+
+def test_the_json_of_an_inode() -> None:
+    reply = admin_pb2.InodeInfoReply(attr=bytes(ATTR_BYTES))
+    reply.chunks.add().extents.add()
+    facts = info.describe(reply)
+    assert sorted(documented("### keelfs file info --json")) == sorted(facts)
+    last = tables(section("### keelfs file info --json"))[0][-1]
+    chunk = facts["chunks"][0]
+    assert codes(last[2]) == [*chunk, *chunk["extents"][0]]
+
+
+def test_the_json_of_quotas_and_summaries() -> None:
+    found = admin_pb2.Quota(limits=admin_pb2.Limits(bytes=1))
+    assert sorted(documented("### keelfs quota get --json")) == sorted(quota.describe(found))
+    row = next(row for row in tables(section("### keelfs quota get --json"))[0] if row[0] == "`limits`")
+    assert codes(row[2]) == list(quota.describe(found)["limits"])
+    assert documented("### keelfs quota check --json") == list(QuotaRecount(1, 0, ()).describe())
+    tree = summary.describe(admin_pb2.SummaryReply(nodes=[admin_pb2.SummaryNode(type=4)]))
+    assert documented("### keelfs file summary --json") == list(tree)
+
+
+def test_the_json_of_garbage_and_compaction() -> None:
+    counts = dict.fromkeys(garbage.ObjectKind, garbage.ObjectCount())
+    found = gc.describe("v", garbage.GarbageReport(counts, [], []), garbage.ObjectCount())
+    assert documented("### keelfs gc --json") == list(found)
+    report = CompactionReport()
+    report.fail(b"f", "why")
+    facts = compact.describe(report)
+    assert documented("### keelfs compact --json") == list(facts)
+
+
+def test_the_json_of_the_benchmark() -> None:
+    assert documented("### keelfs client bench --json") == list(Measurement._fields)
+
+
+def test_the_json_of_the_changelog() -> None:
+    assert sorted(documented("### keelfs watch --range --json")) == sorted(fields_of(changelog_pb2.StatReply()))
+    text = (Path(__file__).resolve().parents[2] / "docs" / "reference/changelog.md").read_text()
+    rows = tables(text.split("\n## One change\n", 1)[1])[0]
+    assert [key for row in rows for key in codes(row[0])] == list(Change.of(changelog_pb2.Change()).as_json())
+
+
+def test_the_json_of_a_mirror() -> None:
+    assert sorted(documented("### keelfs mirror status --json")) == sorted(mirror.describe(changelog_pb2.MirrorStatusReply()))
+    assert sorted(documented("### keelfs mirror list --json")) == sorted(fields_of(changelog_pb2.KnownMirror()))

@@ -1,0 +1,157 @@
+"""Style is a test: the shape of files and functions, and what the repository may name. import-linter checks the imports."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import re
+import runpy
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.kit.repository import ROOT, lines_with
+
+PACKAGES = ("keelfs", "metaserver", "raft", "protos", "fuseclient")
+TOOLS = ("bench", "jepsen")  # that nothing of the product may import
+MODULES = sorted(
+    path
+    for package in (*PACKAGES, *TOOLS)
+    for path in (ROOT / package).rglob("*.py")
+    if "_pb2" not in path.name and "__pycache__" not in path.parts
+)
+
+#: The exceptions without another base: one for each package, which its callers can catch. Private ones are exempt.
+BASES = {
+    "FsError",
+    "FormatError",
+    "Disconnected",
+    "CorruptState",
+    "StoreError",
+    "MetaserverError",
+    "ReplicationError",
+    "ClientError",
+    "BenchError",
+    "HarnessError",
+}
+
+VAGUE = {"utils", "util", "common", "helpers", "helper", "misc"}
+FUNCTION_LINES_MAX = 70
+MODULE_LINES_MAX = 800
+
+
+def relative(path: Path) -> str:
+    return path.relative_to(ROOT).as_posix()
+
+
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Like ast.walk, but it skips expressions, which are most of the nodes and contain no statement."""
+    yield node
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.expr):
+            yield from statements(child)
+
+
+def faults_of_shape(path: Path, text: str, tree: ast.Module, nodes: list[ast.AST]) -> Iterator[str]:
+    if path.stem in VAGUE:
+        yield "name the noun it owns"
+    if not ast.get_docstring(tree):
+        yield "does not say what it owns"
+    if len(text.splitlines()) > MODULE_LINES_MAX:
+        yield "holds more than one noun"
+    # It loses a cancellation that comes with the result (Python 3.11, gh-86296): a task that is to end goes on.
+    if "asyncio.wait_for(" in text:
+        yield "use asyncio.timeout"
+    for node in nodes:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            lines = (node.end_lineno or node.lineno) - node.lineno + 1
+            if lines > FUNCTION_LINES_MAX:
+                yield f"{node.name} is {lines} lines long"
+
+
+@functools.cache
+def survey() -> tuple[list[str], set[str]]:
+    """Parse each module once. Returns the faults of their shapes, and the exceptions that have no base of ours."""
+    faults, roots = [], set()
+    for path in MODULES:
+        tree = ast.parse(text := path.read_text())
+        nodes = list(statements(tree))
+        faults += [f"{relative(path)}: {fault}" for fault in faults_of_shape(path, text, tree, nodes)]
+        classes = [node for node in nodes if isinstance(node, ast.ClassDef)]
+        roots |= {node.name for node in classes if {"Exception", "ValueError"} & {ast.unparse(base) for base in node.bases}}
+    return faults, roots
+
+
+def test_files_and_functions_keep_their_shape() -> None:
+    faults, _ = survey()
+    assert faults == []
+
+
+def test_each_package_has_one_base_for_its_exceptions() -> None:
+    _, roots = survey()
+    assert {name for name in roots if not name.startswith("_")} == BASES
+
+
+def test_the_state_machine_imports_no_library() -> None:
+    """Replicas must compute the same, whatever is installed. import-linter can only forbid libraries by name."""
+    nodes = [node for path in (ROOT / "keelfs/core").rglob("*.py") for node in statements(ast.parse(path.read_text()))]
+    modules = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
+    modules |= {node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)}
+    assert {module.partition(".")[0] for module in modules} - sys.stdlib_module_names == {"keelfs"}
+
+
+@pytest.mark.parametrize("package", PACKAGES[1:])
+def test_a_top_level_folder_is_imported_only_below_keelfs(package: str) -> None:
+    """Its classes would exist twice, and `except` and `isinstance` would miss the other copy."""
+    with pytest.raises(ImportError, match=f"import keelfs.{package}, not {package}"):
+        runpy.run_path(str(ROOT / package / "__init__.py"), run_name=package)
+
+
+def test_no_two_test_files_have_one_name() -> None:
+    """pytest cannot collect both in one run."""
+    names = [path.name for path in (ROOT / "tests").rglob("test_*.py")]
+    assert {name for name in names if names.count(name) > 1} == set()
+
+
+def test_no_test_file_is_imported() -> None:
+    """What two of them share belongs in a module beside them, or in tests/kit."""
+    assert lines_with(r"^\s*(from|import) ([\w.]+\.)?test_|^\s*from tests[\w.]* import (.*, )?test_", "*.py") == []
+
+
+def test_nothing_names_a_private_machine() -> None:
+    """No file names the place of this clone, a package index, or a package's address."""
+    if len(ROOT.parts) > 2:  # a place such as /src is part of many paths
+        assert lines_with(rf"(?<![\w.]){re.escape(str(ROOT))}\b") == []
+    assert lines_with(r"\w://[\w./-]+(/simple\b|\.whl\b)") == []
+    assert lines_with("://", "*.lock") == []
+
+
+def test_no_test_empties_the_caches_of_the_machine() -> None:
+    """That slows down all other tests. Use tests/kit/real/kernel_caches.py or posix_fadvise."""
+    assert lines_with(r"drop_caches|os\.sync\(", "tests", f":!{relative(Path(__file__))}") == []
+
+
+#: All but the first run in a container, where they cannot import the first.
+MAY_SLEEP = {"tests/kit/waiting.py", "tests/kubernetes/harness/node_init.py", "tests/kubernetes/training_loop.py"}
+MAY_SLEEP |= {f"tests/kubernetes/stand_ins/{name}.py" for name in ("sidecar", "provisioner")}  # the real programs' timers
+MAY_SLEEP |= {f"tests/sim/coherence/{name}.py" for name in ("cluster", "hosts", "workload")}  # their clock is simulated
+
+
+def test_no_test_sleeps() -> None:
+    """A sleep is too long on an idle machine and too short on a busy one. Use tests/kit/waiting.py."""
+    files = {line.partition(":")[0] for line in lines_with(r"sleep\(", "tests/*.py")} - MAY_SLEEP
+    sleeps = [
+        f"{name}:{node.lineno}"
+        for name in sorted(files)
+        for node in ast.walk(ast.parse((ROOT / name).read_text()))
+        if isinstance(node, ast.Call) and re.match(r"(time\.|asyncio\.)?sleep\((?!0[,)])", ast.unparse(node))
+    ]
+    assert sleeps == []
+
+
+def test_the_product_leaves_the_programs_random_numbers_alone() -> None:
+    """The Python API drew its jitter from them, in a thread. That changed the sequence of a program that had seeded them."""
+    product = [path for path in MODULES if not relative(path).startswith(TOOLS)]
+    assert [relative(path) for path in product if re.search(r"(?<![\w.])random\.[a-z]+\b", path.read_text())] == []

@@ -1,0 +1,294 @@
+"""Disasters with real servers, mounts and commands: the store alone brings a cluster back (invariants B1 to B5)."""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import json
+import os
+import shutil
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.metaserver.backup import archiver, volume_backups
+from tests.kit.real.cluster import VOLUME, Cluster, keelfs
+from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.waiting import wait_for
+
+OLD, NEW = os.urandom(200_000), os.urandom(200_001)
+
+
+pytestmark = pytest.mark.fuse
+
+
+def patch() -> None:
+    """For a server: it uploads and retries sooner."""
+    archiver.INTERVAL_S = volume_backups.INTERVAL_S = 0.1  # type: ignore[misc]
+
+
+def quick(home: Path, **more: Any) -> Cluster:
+    cluster = Cluster(home, **more)
+    cluster.server.patch = "tests.system.admin.backup.test_recovery"
+    return cluster
+
+
+def told(*words: object) -> Any:
+    return json.loads(keelfs(*words, "--json").stdout)
+
+
+def write(path: Path, data: bytes) -> None:
+    path.write_bytes(data)
+    sync_file_system(path.parent)
+
+
+def back_up(cluster: Cluster, volume: str = VOLUME) -> str:
+    [made] = told("backup", "run", cluster.url_of(volume))
+    return str(made["name"])
+
+
+def is_archived(cluster: Cluster) -> bool:
+    """Only looks, so that the leader uploads at its own pace."""
+    with cluster.admin() as client:
+        return not any(one.status(brief=True).backup.lag_ms for one in client.each_group().values())
+
+
+def restore(cluster: Cluster, *options: object) -> str:
+    said = keelfs("backup", "restore", cluster.store, "--data", cluster.data(), *options).stderr
+    cluster.server.start()
+    return said
+
+
+def collect(cluster: Cluster) -> None:
+    keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
+
+
+def copy_of(cluster: Cluster, backup: str, name: str) -> Path:
+    keelfs("backup", "restore", cluster.url, cluster.url_of(name), "--backup", backup)
+    return cluster.mount(name, url=cluster.url_of(name))
+
+
+@pytest.mark.soak
+def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 1, "--trash-days", 1)
+        keelfs("format", cluster.url_of("models"), "--store", f"file://{home}/other", "--group", 2)
+        keelfs("volume", "attach", "models", f"{cluster.url}/models")
+        root = cluster.mount("mnt")
+        (root / "data").mkdir()
+        write(root / "data" / "labels", OLD)
+        keelfs("snapshot", "create", root / "data", "v1")
+        keelfs("snapshot", "hold", root / "data", "v1", "paper")
+        keelfs("snapshot", "schedule", root / "data", "--daily", 7)
+        keelfs("quota", "set", root / "data", "--bytes", "1GiB")
+        keelfs("grant", "add", "team", f"{cluster.url}/data")
+        earlier = back_up(cluster)
+        write(root / "removed", b"in the trash")
+        (root / "removed").unlink()
+        write(root / "models" / "weights", NEW)
+        write(root / "data" / "labels", NEW)
+        questions = [("quota", "list", cluster.url), ("trash", "list", cluster.url), ("grant", "list", cluster.address)]
+        before = [keelfs(*one).stdout for one in questions]
+        assert [one["errors"] + one["warnings"] for one in told("backup", "verify", cluster.address)] == [[], []]
+        refused = keelfs("backup", "restore", cluster.store, "--data", home / "early", check=False)
+        assert (refused.returncode, "still runs" in refused.stderr) == (1, True)
+        write(root / "last", b"after everything")
+        wait_for(lambda: is_archived(cluster), "the log to reach the store")
+
+        cluster.lose()
+        assert "2 volumes" in restore(cluster)
+        root = cluster.mount("mnt")
+        assert (root / "last").read_bytes() == b"after everything"
+        assert (root / "data" / "labels").read_bytes() == (root / "models" / "weights").read_bytes() == NEW
+        assert (root / "data" / ".snapshots" / "v1" / "labels").read_bytes() == OLD
+        assert "paper" in keelfs("snapshot", "list", root / "data").stdout
+        assert "7 daily" in keelfs("snapshot", "schedule", root / "data").stdout
+        assert [keelfs(*one).stdout for one in questions] == before
+        write(root / "models" / "more", OLD)
+        with cluster.admin() as client:
+            assert client.kept_for_backups(VOLUME) == 0  # nothing was lost, so snapshots keep all that backups need
+
+        said = keelfs("backup", "restore", cluster.url, cluster.url_of("old"), "--backup", earlier).stderr
+        assert "cannot change these volumes: models" in said
+        old = cluster.mount("old", url=cluster.url_of("old"))
+        assert (old / "data" / "labels").read_bytes() == OLD
+        (old / "models").rmdir()
+        assert (root / "models" / "weights").read_bytes() == NEW
+        keelfs("backup", "verify", cluster.address)
+        keelfs("status", "--check", cluster.address)
+
+
+@pytest.mark.parametrize("how", ["until", "old copy"])
+@pytest.mark.sampled(2)
+def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> None:
+    with quick(home) as cluster:
+        root = cluster.start_mounted()
+        write(root / "yesterday", OLD)
+        cluster.unmount("mnt")
+        cluster.server.stop()
+        shutil.copytree(cluster.data(), home / "copy")
+        then = datetime.now(UTC)
+        cluster.server.start()
+        write(cluster.mount("mnt") / "today", NEW)
+        listed = back_up(cluster)
+        write(root / "tonight", NEW + OLD)
+        wait_for(lambda: is_archived(cluster), "the log to reach the store")
+
+        cluster.lose()
+        if how == "until":
+            restore(cluster, "--until", then.isoformat())
+        else:
+            (home / "copy").rename(cluster.data())
+            cluster.server.start()
+        assert os.listdir(cluster.mount("mnt")) == ["yesterday"]
+        (root / "yesterday").unlink()
+        cluster.unmount("mnt")
+        collect(cluster)
+        with cluster.admin() as client:
+            client.flush_backups()
+        names = [one["name"] for one in told("backup", "list", cluster.url) if one["name"] != "latest"]
+        assert names[0] == listed
+        for at, name in enumerate(names):
+            copy = copy_of(cluster, name, f"copy{at}")
+            wanted = {"yesterday": OLD, "today": NEW} | ({"tonight": NEW + OLD} if at else {})
+            assert {one.name: one.read_bytes() for one in copy.iterdir()} == wanted
+            cluster.unmount(copy.name)
+            keelfs("volume", "destroy", cluster.url_of(copy.name), "--yes", "--force")
+            keelfs("backup", "delete", cluster.url, name, "--yes")
+        assert len(names) == 2
+        cluster.mount("mnt")
+        wait_for(lambda: not cluster.objects(f"*_0_{len(OLD)}"), "the delete queue to go on")
+        collect(cluster)
+        assert how == "old copy" or not cluster.objects("*_0_*")  # a copy does not know that it has skipped their numbers
+
+
+def test_a_store_that_is_away_stops_nothing_and_loses_no_data(home: Path) -> None:
+    with quick(home) as cluster:
+        root, store = cluster.start_mounted(), home / "backups"
+        keelfs("backup", "setup", cluster.address, "--store", f"file://{store}")
+        write(root / "f", OLD)
+        wait_for(lambda: is_archived(cluster), "the log to reach the store")
+        store.rename(home / "away")
+        (root / "f").unlink()
+        write(root / "g", NEW)
+        wait_for(lambda: "the leader keeps trying" in keelfs("status", cluster.address).stdout, "the status to say so")
+        assert keelfs("status", "--check", cluster.address, check=False).returncode == 3
+        assert keelfs("gc", cluster.url, "--delete", "--older-than", "0s", check=False).returncode == 1
+        keelfs("backup", "restore", f"file://{home}/away", cluster.url_of("stale"), "--volume", VOLUME)
+        assert (cluster.mount("stale", url=cluster.url_of("stale")) / "f").read_bytes() == OLD
+        cluster.unmount("stale")
+        (home / "away").rename(store)
+        wait_for(lambda: not keelfs("status", "--check", cluster.address, check=False).returncode, "the backups to go on")
+        keelfs("backup", "verify", cluster.address)
+
+        ended = keelfs("backup", "restore", cluster.store, "--data", home / "new", check=False)
+        assert (ended.returncode, f"its backups go to file://{store}" in ended.stderr) == (1, True)
+
+
+def test_a_restore_asks_which_cluster_is_meant_and_names_the_missing_key(home: Path) -> None:
+    (home / "drill").mkdir()
+    with quick(home) as real, quick(home / "drill") as drill:
+        write(real.start_mounted() / "state", b"January")
+        back_up(real)
+        drill.server.start()
+        keelfs("backup", "restore", real.store, drill.url)
+        assert "no backup protects volume test" in keelfs("status", drill.address).stdout
+        keelfs("backup", "setup", drill.address, "--store", real.store, "--recovery-key", home / "drill.key")
+        write(real.mountpoint / "state", b"June")
+        back_up(real)
+        own, other = (one.status()["backup"] for one in (real, drill))
+        real.lose()
+
+        asked = keelfs("backup", "restore", real.store, "--data", real.data(), check=False)
+        assert (asked.returncode, own["archive"] in asked.stderr, other["archive"] in asked.stderr) == (2, True, True)
+        keyless = keelfs("backup", "list", real.store, "--cluster", other["archive"], check=False)
+        assert f"need the recovery key {other['key_id']}" in keyless.stderr
+        restore(real, "--cluster", own["archive"])
+        assert (real.mount("mnt") / "state").read_bytes() == b"June"
+
+
+def test_damage_is_reported_by_a_rehearsal_and_by_a_restore_and_a_new_base_heals_it(home: Path) -> None:
+    with quick(home) as cluster:
+        root = cluster.start_mounted()
+        for name in "ab":
+            write(root / name, OLD)
+            with cluster.admin() as client:
+                client.flush_backups()
+        sorted((home / "objects" / "_backups").glob("*/log/1/*/*"))[-2].unlink()
+        broken = keelfs("backup", "restore", cluster.store, cluster.url_of("copy"), "--volume", VOLUME, check=False)
+        assert (broken.returncode, "has a gap" in broken.stderr, "--until" in broken.stderr) == (1, True, True)
+        assert "has a gap" in keelfs("backup", "verify", cluster.address, check=False).stderr
+        assert "rehearsal of a restore has failed" in keelfs("status", cluster.address).stdout
+        wait_for(lambda: not keelfs("backup", "verify", cluster.address, check=False).returncode, "a new base")
+        keelfs("status", "--check", cluster.address)
+
+        min(cluster.objects("*_0_*")).unlink()
+        assert "is missing" in keelfs("backup", "verify", cluster.address, check=False).stderr
+
+
+def test_a_cluster_that_comes_back_after_its_restore_leaves_the_backups_alone(home: Path) -> None:
+    (home / "new").mkdir()
+    with quick(home) as old, quick(home / "new", store=old.store) as new:
+        write(old.start_mounted() / "f", OLD)
+        old.unmount("mnt")
+        back_up(old)
+        old.server.kill()
+        restore(new)
+        back_up(new)
+        new.server.stop()  # it would go on writing
+        written = sorted((home / "objects").rglob("*"))
+        old.server.start()
+        wait_for(lambda: "has taken over these backups" in keelfs("status", old.address).stdout, "the old one to notice")
+        assert keelfs("backup", "run", old.url, check=False).returncode == 1
+        assert sorted((home / "objects").rglob("*")) == written
+
+
+def test_the_leader_rehearses_by_itself_and_nothing_shows_the_recovery_key(home: Path) -> None:
+    with quick(home, options=("--rehearsal-interval", "1s")) as cluster:
+        cluster.server.env = {**cluster.server.env, "KEELFS_LOG_LEVEL": "debug"}
+        cluster.server.start()
+        said = [keelfs("backup", "setup", cluster.address, "--store", cluster.store, "--recovery-key", home / "key")]
+        said.append(keelfs("format", cluster.url, "--store", cluster.store))
+        with cluster.admin() as client:
+            found = wait_for(lambda: (one := client.status(brief=True).backup).rehearsed_s and one, "a rehearsal", every_s=0.1)
+            assert (found.rehearsal_error, found.rehearsal_warning) == ("", "")
+            key, status = client.backup_settings().secret, client.status().SerializeToString()
+        wait_for(lambda: not (cluster.data() / "rehearsal").exists(), "its directory to go")
+        assert (key.hex() in (home / "key").read_text(), (home / "key").stat().st_mode & 0o777) == (True, 0o600)
+        said += [
+            keelfs(*words.split(), cluster.address) for words in ("watch --history", "watch --history --json", "status --json")
+        ]
+        assert "set_backups" in said[-2].stdout
+        said.append(keelfs("doctor", cluster.url, "--bundle", home / "bundle.tar.gz", check=False))
+        stored = [path.read_bytes() for path in (home / "objects").rglob("[!.]*") if path.is_file()]
+        texts = [cluster.log("n1"), *[one.stdout + one.stderr for one in said]]
+        shown = b"".join([status, gzip.decompress((home / "bundle.tar.gz").read_bytes()), *stored, *map(str.encode, texts)])
+        forms = (key, key.hex().encode(), base64.b64encode(key), repr(key)[2:-1].encode())
+        assert [form for form in forms if form in shown] == []
+
+
+@pytest.mark.soak
+def test_three_nodes_are_restored_as_one_to_which_the_others_are_added(home: Path) -> None:
+    with Cluster(home, 3) as cluster:
+        write(cluster.start_mounted() / "before", OLD)
+        cluster.kill(cluster.leader())
+        write(cluster.mountpoint / "after the failover", NEW)
+        cluster.leader()
+        wait_for(lambda: not keelfs("backup", "verify", cluster.address, check=False).returncode, "the new leader's backups")
+        assert len(list((home / "objects").glob("_backups/*/bases/1/*/*"))) == 1
+        cluster.lose()
+        for name, node in cluster.nodes.items():
+            place = ("--data", cluster.data(name), "--name", name, "--listen", cluster.place(name).listen)
+            begin = ("backup", "restore", cluster.store) if name == "n1" else ("cluster", "add", cluster.address)
+            cluster.keelfs(*begin, *place, "--certs", cluster.plan.certs)
+            node.start()
+            if name != "n1":
+                cluster.keelfs("cluster", "promote", name, cluster.address)
+        cluster.same_state()
+        cluster.kill("n1")
+        root = cluster.mount("mnt")
+        assert {one.name: one.read_bytes() for one in root.iterdir()} == {"before": OLD, "after the failover": NEW}
+        write(root / "later", OLD)
+        keelfs("backup", "verify", cluster.address)

@@ -1,0 +1,57 @@
+"""`keelfs fsck` on volumes in use: it reports nothing where nothing is wrong, and repairs while others write."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.waiting import wait_for
+from tests.system.admin.fsck.damage import damage
+from tests.system.admin.fsck.writers import Writers
+
+ROUNDS = 2
+
+
+def fsck(*arguments: object) -> tuple[int, dict[str, Any]]:
+    done = keelfs("fsck", *arguments, "--json", check=False)
+    assert done.stdout, done.stderr
+    return done.returncode, json.loads(done.stdout)
+
+
+def test_a_healthy_volume_under_load_is_clean(cluster: Cluster) -> None:
+    with Writers(cluster.mountpoint, 3) as writers:
+        for _ in range(ROUNDS):
+            before = writers.steps
+            code, found = fsck(cluster.mountpoint, "--deep")
+            assert (code, found["findings"], found["trouble"]) == (0, [], [])
+            assert writers.steps > before, "nobody wrote meanwhile"
+    assert not writers.errors
+
+
+def test_a_volume_is_repaired_while_others_write(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start_mounted()
+        quiet = cluster.mountpoint / "quiet"
+        quiet.mkdir()
+        (quiet / "nameless").write_bytes(b"whole" * 30_000)
+        (quiet / "counted").write_bytes(b"counted")
+        cluster.unmount("mnt")
+        assert cluster.server.stop() == 0
+        damage(home / "n1")
+        cluster.server.start()
+        cluster.mount("mnt")
+        assert (quiet / "counted").stat().st_nlink == 5
+        with Writers(cluster.mountpoint, 2) as writers:
+            code, planned = fsck(cluster.mountpoint, "--repair")
+            assert (code, planned["repair"]["repaired"]) == (4, 0)
+            assert {"I3", "I14", "I27"} <= planned["counts"].keys()
+            code, repaired = fsck(cluster.mountpoint, "--repair", "--yes")
+            assert code == 1, repaired
+            assert fsck(cluster.mountpoint)[0] == 0
+        assert not writers.errors
+        assert writers.steps
+        wait_for(lambda: (quiet / "counted").stat().st_nlink == 1, "the mount to learn of the repair")
+        (found,) = (cluster.mountpoint / "lost+found").iterdir()
+        assert found.read_bytes() == b"whole" * 30_000

@@ -1,0 +1,29 @@
+"""`keelfs fsck --resume` against a real server."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from keelfs.base.exit_codes import FsckExitCode
+from tests.kit.real.cluster import Cluster
+
+
+def test_a_check_resumes_with_its_copy_when_the_store_is_back_but_not_in_another_store(home: Path) -> None:
+    with Cluster(home) as cluster:
+        top = cluster.start_mounted("-o", "sync")
+        (top / "old").write_bytes(bytes(100_000))
+        store, command = Path(cluster.store.removeprefix("file://")), ("fsck", cluster.url, "--deep", "--json", "--resume")
+        store.rename(home / "away")
+        store.touch()
+        failed = [cluster.keelfs(*command, home / name, check=False) for name in ("one", "two")]
+        assert [one.returncode for one in failed] == [FsckExitCode.OPERATIONAL] * 2
+        store.unlink()
+        (home / "away").rename(store)
+        (top / "new").mkdir()
+
+        found = json.loads(cluster.keelfs(*command, home / "one").stdout)
+        assert (found["clean"], found["objects"], found["index"]) == (True, 1, json.loads(failed[0].stdout)["index"])
+        assert not any((home / "one").iterdir())
+        cluster.keelfs("volume", "set", cluster.url, "--store", f"file://{home}/moved")
+        assert "belongs to another" in cluster.keelfs(*command, home / "two", check=False).stderr

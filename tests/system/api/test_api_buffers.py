@@ -1,0 +1,112 @@
+"""Which threads copy the bytes of the Python API, and when they may touch a caller's memory."""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import random
+import threading
+from pathlib import Path
+from typing import Any
+
+import numpy
+import pytest
+
+import keelfs
+from keelfs.api.async_file import parts_of_read
+from keelfs.api.lent import Lent
+from keelfs.api.runner import may_wait
+from keelfs.base import buffers
+from keelfs.base.workers import Workers
+from keelfs.client.data.file_data import FILE_SIZE_MAX
+from tests.kit.waiting import DEADLINE_S, wait_for
+
+MIB = 1 << 20
+DATA = random.Random(0).randbytes(13 * MIB + 5)
+
+
+def test_the_event_loop_copies_no_large_read_and_a_write_is_copied_once(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    copy, copied = buffers.copy, list[tuple[str, object]]()
+
+    def noting(target: memoryview, source: memoryview) -> None:
+        if len(source) >= MIB:
+            copied.append((threading.current_thread().name, source.obj))
+        copy(target, source)
+
+    def threads() -> set[str]:
+        names = {name for name, _ in copied}
+        copied.clear()
+        return names
+
+    monkeypatch.setattr(buffers, "copy", noting)
+    with keelfs.Volume(url, buffer_size="32MiB") as volume, volume.open("file", "w+b", buffering=0) as file:
+        file.write(data := bytearray(DATA))
+        assert [source is data for _, source in copied] == [True] * 4
+        del copied[:], data[:]  # it is not lent any more
+        file.fsync()
+        threads()
+        assert file.pread(2 * MIB, 0) == DATA[: 2 * MIB]
+        assert file.preadinto(target := bytearray(MIB), MIB) == MIB
+        assert (target, threads()) == (DATA[MIB : 2 * MIB], {threading.current_thread().name})
+        assert file.preadinto(target := bytearray(30 * MIB), 3) == len(DATA) - 3
+        assert target == DATA[3:].ljust(30 * MIB, b"\0")
+        assert (volume.read_bytes("file"), volume.read_ranges([("file", 1, 2 * MIB)])) == (DATA, [DATA[1 : 2 * MIB]])
+        assert threads() == {"copy"}
+
+
+def test_data_may_have_any_layout(volume: keelfs.Volume, here: Path) -> None:
+    matrix: Any = numpy.arange(12, dtype=">f2").reshape(3, 4)
+    for data in (matrix, matrix.T, matrix[:0], memoryview(b"abcdef")[::2], b""):
+        assert volume.write_bytes("file", data) == memoryview(data).nbytes
+        assert (here / "file").read_bytes() == bytes(memoryview(data))
+
+
+def test_a_write_that_fails_lets_go_of_the_callers_buffer(volume: keelfs.Volume) -> None:
+    """The traceback kept a view. So closing the mapping raised BufferError, which hid the error."""
+    with volume.open("file", "wb", buffering=0) as file:
+        with pytest.raises(OSError) as caught, mmap.mmap(-1, 10) as mapping:  # noqa: PT011
+            file.pwrite(mapping, FILE_SIZE_MAX)
+        assert caught.value.errno == errno.EFBIG
+
+
+def test_an_interrupted_caller_waits_for_the_copy_under_way_and_no_other_begins() -> None:
+    lent, left = Lent(memory := bytearray(4)), threading.Event()
+
+    def leave() -> None:
+        with lent:
+            pass
+        left.set()
+
+    def is_refused() -> bool:
+        try:
+            with lent.used():
+                return False
+        except ValueError:
+            return True
+
+    with lent.used() as view:
+        threading.Thread(target=leave).start()
+        wait_for(is_refused, "the caller to begin to leave")
+        view[:] = b"last"
+        assert not left.is_set()
+    assert left.wait(DEADLINE_S)
+    memory += b"!"
+    assert memory == b"last!"
+
+
+@pytest.mark.parametrize("buffer_mib", [16, 33, 300, 64 << 10])
+def test_a_long_read_takes_a_quarter_of_the_buffer(buffer_mib: int) -> None:
+    size, width = parts_of_read(buffer_mib * MIB)
+    assert buffer_mib * MIB // 8 < size * width <= buffer_mib * MIB // 4
+
+
+@pytest.mark.parametrize("size", [0, 7, buffers.LARGE_BYTES, MIB])
+def test_views_become_bytes(size: int) -> None:
+    made = buffers.as_bytes([memoryview(DATA)[: size // 2], b"", bytearray(DATA[size // 2 : size])])
+    assert (type(made), made, hash(made)) == (bytes, DATA[:size], hash(DATA[:size]))
+
+
+async def test_a_file_that_is_collected_in_a_thread_of_the_data_path_does_not_wait_for_that_thread() -> None:
+    workers = Workers("upload", 1)
+    assert (may_wait(), await workers.run(may_wait)) == (True, False)
+    workers.close()

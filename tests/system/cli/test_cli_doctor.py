@@ -1,0 +1,356 @@
+"""`keelfs doctor` with real servers, mounts and faults."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import resource
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import threading
+import time
+
+import pytest
+
+from jepsen.clock import Clock
+from jepsen.network import run
+from keelfs.admin.doctor.scope import scope_of
+from keelfs.fuseclient.kernel import mount as kernel_mount
+from keelfs.fuseclient.kernel import protocol
+from keelfs.tls.certificates import make_client, renew
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.network_lab import CLIENT, Lab, NetworkCluster, why_not
+from tests.kit.servers.planted_secrets import PLANTED, planted_log
+from tests.kit.stores.object_servers import CREDENTIALS
+from tests.kit.stores.strict_s3 import StrictS3
+from tests.kit.waiting import wait_for
+
+#: Their warnings depend on the machine that runs the tests, and on its load.
+OF_THE_MACHINE = {
+    "fuse-features",
+    "python",
+    "memory",
+    "clock-sync",
+    "descriptors",
+    "space",
+    "fsync",
+    "store-latency",
+    "ports",
+    "hints",
+}
+PATIENT = ("--timeout", "30s")
+
+
+class Report:
+    """The answer of one run."""
+
+    def __init__(self, done: subprocess.CompletedProcess[str]) -> None:
+        assert done.stdout, done.stderr
+        self.code = done.returncode
+        self.findings = json.loads(done.stdout)["findings"]
+        assert "bug in KeelFS" not in done.stdout, self
+
+    def checks(self, status: str) -> set[str]:
+        return {one["check"] for one in self.findings if one["status"] == status}
+
+    def says(self, check: str, status: str) -> str:
+        found = (one for one in self.findings if (one["check"], one["status"]) == (check, status))
+        return "\n".join(f"{one['subject']}: {one['text']} -> {one['advice']}" for one in found)
+
+    def __repr__(self) -> str:
+        return "\n".join(str(one) for one in self.findings if one["status"] != "ok")
+
+
+def doctor(*words: object, **how) -> Report:
+    return Report(keelfs("doctor", "--json", *PATIENT, *words, check=False, **how))
+
+
+def hasty(target: object, check: str, words: str, **how) -> Report:
+    """For a fault that uses up the time limit. On a busy machine other probes may do so too, so this tries again."""
+    reports = []
+
+    def is_found() -> bool:
+        reports.append(doctor(target, "--timeout", f"{0.5 * (len(reports) + 1)}s", **how))
+        return words in reports[-1].says(check, "problem")
+
+    wait_for(is_found, f"{check}: {words}")
+    return reports[-1]
+
+
+@pytest.fixture(scope="module")
+def shared(module_home):
+    with Cluster(module_home, 3) as cluster:
+        cluster.start_mounted()
+        (cluster.mountpoint / "team").mkdir()
+        subprocess.run(["sync", cluster.mountpoint], check=True)
+        yield cluster
+
+
+@pytest.fixture
+def three(shared):
+    shared.healthy()
+    return shared
+
+
+def client(cluster: Cluster, name: str, *grant: object, days: int = 100) -> tuple[object, ...]:
+    """The options of a new client with this grant."""
+    cert = make_client(cluster.plan.certs, name, days=days)
+    cluster.keelfs("grant", "add", name, *grant)
+    return "--tls-ca", cert.with_name("ca.crt"), "--tls-cert", cert, "--tls-key", cert.with_suffix(".key")
+
+
+def refusals(cluster: Cluster) -> list[dict[str, int]]:
+    found = []
+    for name in cluster.nodes:
+        with cluster.admin(name) as node:
+            found.append(dict(node.status().refusals))
+    return found
+
+
+def test_a_healthy_mount_passes_every_check_and_keeps_no_trace(three, tmp_path):
+    report = doctor(three.mountpoint / "team", env=three.env | {"TMPDIR": str(tmp_path)})
+    assert (report.code, report.checks("problem"), report.checks("warning") - OF_THE_MACHINE) == (0, set(), set()), report
+    expected = (
+        "fuse alive connected unstored mount-version descriptors certificate key grants health session mtu versions store"
+    )
+    assert report.checks("ok") >= set(expected.split()), report
+    assert [line[:2] for line in report.says("clock", "ok").splitlines()] == ["n1", "n2", "n3"]
+    assert "hints" not in report.checks("skipped"), report
+    assert not three.objects("probe-*")
+    assert len(report.says("server", "ok").splitlines()) == 3
+    assert str(tmp_path) not in run("cat", "/proc/self/mountinfo")
+    assert not list(tmp_path.iterdir())
+    with three.admin(three.leader()) as leader:
+        assert not [one for one in leader.status().sessions if "doctor" in one.client]
+
+
+def test_gc_and_fsck_ignore_a_probe_object_that_stays_behind(three):
+    left = three.home / "objects/probe-0123456789abcdef"
+    left.write_bytes(b"KeelFS was here")
+    try:
+        assert "probe-" not in three.keelfs("gc", three.url, "--json").stdout + three.keelfs("fsck", three.url).stdout
+    finally:
+        left.unlink()
+
+
+def test_directories_and_this_machine_lead_to_servers_and_mounts(three):
+    lines = keelfs("doctor", three.data("n2"), *PATIENT).stdout.splitlines()
+    assert f"  ok       server          {three.data('n2')}: process {three.nodes['n2'].pid} runs" in lines
+    assert {"machine", "mount", "credentials", "cluster", "store"} <= set(lines)
+    assert lines[-1].startswith("no problems, ")
+    here = scope_of("", "")  # a whole run would probe the mounts of other tests
+    assert {three.data(name) for name in three.nodes} <= {one.path for one in here.directories}
+    assert three.mountpoint in {one.mountpoint for one in here.mounts}
+    wrong = keelfs("doctor", three.plan.certs, check=False)
+    assert (wrong.returncode, "is neither on a KeelFS mount" in wrong.stderr) == (2, True)
+
+
+def test_each_role_gets_its_checks_without_a_refusal(three, tmp_path):
+    url, before = f"{three.url}/team", refusals(three)
+    tenant = client(three, "team", url, "--mode", "read-only", days=3)
+    keelfs("token", "create", url, "--mode", "read-only", "--out", tmp_path / "token", *tenant)
+    for options in (tenant, (*tenant[:2], "--token-file", tmp_path / "token")):
+        report = doctor(url, *options)
+        assert report.code == 0, report
+        assert report.checks("skipped") == {"health", "clock", "versions", "hints"}, report
+        assert report.checks("ok") >= {"session", "mtu", "certificate", "grants" if options is tenant else "token"}
+        assert "writing was not tried" in report.says("store", "ok")
+        assert ("client team or its CA expires" in report.says("certificate", "warning")) == (options is tenant)
+    report = doctor(url, *client(three, "olga", three.address, "--role", "operator"))
+    assert (report.code, report.checks("skipped")) == (0, {"store"}), report
+    assert refusals(three) == before
+    report = doctor(three.url, *tenant)
+    assert (report.code, "team has no grant for" in report.says("session", "problem")) == (3, True), report
+
+
+def test_a_mount_whose_token_this_command_lacks_is_no_problem(three, monkeypatch):
+    token = keelfs("token", "create", three.url, env=three.env).stdout.strip()
+    without = {"KEELFS_TLS_CA": three.env["KEELFS_TLS_CA"], **os.environ}
+    monkeypatch.setattr(three, "env", without | {"KEELFS_TOKEN": token})
+    path = three.mount("with-token")
+    report = doctor(path, env=without)
+    three.unmount("with-token")
+    assert (report.code, report.checks("skipped") - {"space"}) == (0, {"token", "health", "store"}), report
+
+
+@pytest.mark.leases
+def test_it_recalls_no_lease(three):
+    def leases() -> tuple[int, int]:
+        with three.admin(three.leader()) as leader:
+            status = leader.status()
+        return status.directories_leased, status.leases_recalled
+
+    os.makedirs(three.mountpoint / "own/below")
+    (three.mountpoint / "own/below/file").touch()
+    subprocess.run(["sync", three.mountpoint], check=True)
+    held, recalled = leases()
+    assert "session" in doctor(f"{three.url}/own/below").checks("ok")
+    assert "alive" in doctor(three.mountpoint).checks("ok")
+    assert held
+    assert leases()[1] == recalled
+
+
+def test_a_frozen_and_then_killed_mount(three):
+    path = three.mount("other")
+    process = three.mounts["other"]
+    process.tell(signal.SIGSTOP)
+    wait_for(lambda: process.stopped)
+    try:
+        hasty(path, "alive", f"kill -CONT {process.pid}")
+    finally:
+        process.kill()
+    report = doctor(path)
+    assert (report.code, report.checks("problem")) == (3, {"alive"}), report
+    assert f"is dead: its process has ended -> mount it again, with its previous options: keelfs umount {path}" in report.says(
+        "alive", "problem"
+    )
+    three.kill_mount("other")
+
+
+def test_a_probe_that_cannot_be_killed_does_not_keep_the_command(home):
+    """The kernel lets no signal end a request that the file system has read and not answered."""
+    mounted = kernel_mount.mount(home, kernel_mount.MountOptions(fsname="keel://127.0.0.1:1/v"))
+    unique = protocol.IN_HEADER.unpack_from(os.read(mounted.fd, 2 << 20))[2]
+    body = protocol.INIT_OUT.pack(7, 31, 0, 0, 1, 1, 4096, 1, 1, 0, 0, 0)
+    os.write(mounted.fd, protocol.OUT_HEADER.pack(protocol.OUT_HEADER.size + len(body), 0, unique) + body)
+    opcodes, done = [], threading.Event()
+
+    def swallow() -> None:
+        while not done.is_set():
+            if select.select([mounted.fd], [], [], 0.01)[0]:
+                opcodes.append(protocol.IN_HEADER.unpack_from(os.read(mounted.fd, 2 << 20))[1])
+
+    thread = threading.Thread(target=swallow)
+    thread.start()
+    try:
+        words = [sys.executable, "-m", "keelfs", "doctor", home, "--json", "--timeout", "1s"]
+        report = Report(subprocess.run(words, capture_output=True, text=True, check=False, timeout=120))  # through pipes
+        wait_for(lambda: protocol.Opcode.STATFS in opcodes)
+    finally:
+        done.set()
+        thread.join()
+        mounted.close()
+        mounted.unmount()
+    assert f"connections/{mounted.device.partition(':')[2]}/abort" in report.says("alive", "problem")
+    assert (report.code, "health" in report.checks("problem")) == (11, True), report
+
+
+def test_a_low_limit_a_broken_store_an_open_key_and_an_expiring_node(three):
+    pid, objects, certs = three.mounts["mnt"].pid, three.home / "objects", three.plan.certs
+    with contextlib.ExitStack() as mend:
+        limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+        mend.callback(resource.prlimit, pid, resource.RLIMIT_NOFILE, limits)
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, (300, limits[1]))
+        mend.callback(objects.rename(three.home / "away").rename, objects)
+        mend.callback((certs / "admin.key").chmod, 0o600)
+        (certs / "admin.key").chmod(0o644)
+        mend.callback(renew, certs / "n3.crt")
+        renew(certs / "n3.crt", days=2)
+        report = doctor(three.home)
+    assert (report.code, report.checks("problem") - {"backups"}) == (3, {"store", "key", "health"}), report
+    assert f"prlimit --pid {pid}" in report.says("descriptors", "warning")
+    assert f"chmod 600 {certs}/admin.key" in report.says("key", "problem")
+    assert "n3: the certificate of node n3 or its CA expires" in report.says("certificate", "warning")
+
+
+@pytest.mark.parametrize("means", ["jepsen", pytest.param("faketime", marks=pytest.mark.soak)])  # it makes threads slow
+def test_a_skewed_clock(three, tmp_path, means):
+    if means == "jepsen":
+        Clock(tmp_path / "clock").set(3600, 1)
+        start = [sys.executable, "-m", "jepsen.clock", tmp_path / "clock"]
+    elif shutil.which("faketime"):
+        start = ["faketime", "-m", "-f", "+1h", sys.executable, "-m"]
+    else:
+        pytest.skip("needs faketime")
+    words = [*start, "keelfs", "doctor", three.url, "--json", *PATIENT]
+    env = three.env | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    report = Report(subprocess.run(words, capture_output=True, text=True, check=False, env=env, timeout=120))
+    assert (report.code, report.checks("problem") - {"backups"}) == (3, {"clock"}), report
+    assert report.says("clock", "problem").count(" minutes behind this machine's") == 3
+
+
+def test_a_bundle_has_the_states_and_no_secret(three, tmp_path):
+    token = keelfs("token", "create", three.url, "--grant", "admin", env=three.env).stdout.strip()
+    keys = [line for key in three.plan.certs.glob("*.key") for line in key.read_text().splitlines()[1:-1]]
+    variables = {"AWS_SECRET_ACCESS_KEY": "shapeless-1", "AWS_SESSION_TOKEN": "shapeless-2", "DB_PASSWORD": "shapeless-3"}
+    (tmp_path / "aws").write_text("[default]\naws_secret_access_key = shapeless-4\n")
+    (tmp_path / "keelfs.toml").write_text(f'token_file = "/nowhere/{token[:200]}"\ncache_dir = "https://u:shapeless-5@h"\n')
+    planted = f"{planted_log()}{token}\n{(three.plan.certs / 'ca.key').read_text()}"
+    planted += "".join(f"it was shapeless-{number} then\n" for number in (1, 2, 3, 4, 6)) + "the end of the log\n"
+    with open(three.home / "n1.log", "a") as log:
+        log.write(planted)
+    (tmp_path / "journal").write_text(planted)
+    (tmp_path / "journalctl").write_text(f"#!/bin/sh\ncat {tmp_path}/journal\n")
+    (tmp_path / "journalctl").chmod(0o755)
+    env = three.env | variables | {"PATH": f"{tmp_path}:{os.environ['PATH']}", "UNLISTED": "shapeless-7"}
+    env |= {"AWS_SHARED_CREDENTIALS_FILE": f"{tmp_path}/aws", "KEELFS_CONFIG": f"{tmp_path}/keelfs.toml"}
+    env |= {"https_proxy": "http://bob:shapeless-6@proxy.example.org"}
+    done = keelfs("doctor", three.home, "--bundle", tmp_path / "bundle.tar.gz", *PATIENT, env=env, check=False)
+    assert "It does contain names" in done.stderr
+    with tarfile.open(tmp_path / "bundle.tar.gz") as archive:
+        files = {one.name.removeprefix("keelfs-doctor/"): archive.extractfile(one).read().decode() for one in archive}
+    for secret in (*(secret for secret, _ in PLANTED), *token.split("."), token[:60], *keys, "shapeless"):
+        assert not [name for name, text in files.items() if secret in text], secret
+    documents = {name.removesuffix(".json"): json.loads(text) for name, text in files.items() if name.endswith(".json")}
+    assert {one["name"] for one in documents["manifest"]["files"]} == files.keys() - {"manifest.json"}
+    assert documents["manifest"]["missing"] == {}
+    assert documents["settings"]["environment"]["https_proxy"] == "http://[redacted]@proxy.example.org"
+    assert documents["states/mount-1"]["mountpoint"] == str(three.mountpoint)
+    assert documents["states/status-n2"]["name"] == documents["states/members-n2"]["name"] == "n2"
+    assert {"findings", "versions", "states/activity", "states/mounts", "states/volumes"} <= documents.keys()
+    assert sum("the end of the log" in text for text in files.values()) == 2
+
+
+def test_a_dead_node_and_then_no_majority(three):
+    first, second = three.nodes.keys() - {three.leader()}
+    three.kill(first)
+    report = doctor(three.home)
+    assert (report.code, report.checks("problem") - {"backups"}) == (3, {"server"}), report
+    assert f"{first} does not answer" in report.says("health", "skipped")
+    assert f"keelfs server -d --data {three.data(first)}" in report.says("server", "problem")
+    three.kill(second)
+    try:
+        wait_for(lambda: not three.view().leader, "the leader to step down")
+        report = hasty(three.mountpoint, "connected", "not connected")
+        assert report.code == 11, report
+        assert "abort" not in report.says("alive", "problem")
+    finally:
+        three.start_nodes([first, second])
+
+
+def test_s3_with_keys_and_with_presigned_urls(home):
+    with StrictS3().running() as bucket:
+        store = f"s3://bucket/p?endpoint=http://127.0.0.1:{bucket.port}"
+        without = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+        without |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
+        with Cluster(home, store=store, env=CREDENTIALS) as cluster:
+            cluster.server.env |= CREDENTIALS
+            cluster.start()
+            assert "written, read and deleted" in doctor(cluster.url, env=cluster.env).says("store", "ok")
+            assert "no credentials" in doctor(cluster.url, env=without).says("store", "problem")
+            wrong = cluster.env | {"AWS_ACCESS_KEY_ID": "other"}
+            assert "AccessDenied" in doctor(cluster.url, env=wrong).says("store", "problem")
+            cluster.keelfs("volume", "set", cluster.url, "--data-access", "presigned")
+            bucket.now = lambda: time.time() + 7300
+            report = doctor(cluster.url, env=without)
+            assert "the store accepts them" in report.says("store", "ok"), report
+            assert "ahead of this machine's; S3 refuses" in report.says("store-clock", "problem")
+            assert "X-Amz" not in json.dumps(report.findings)
+
+
+def test_a_small_mtu_and_lost_large_packets(home):
+    if why := why_not():
+        pytest.skip(why)
+    with Lab(["n1"]) as lab, NetworkCluster(home, lab, ["n1"]) as cluster:
+        cluster.start()
+        how = {"env": cluster.env, "network": cluster.client_network}
+        run(*lab.prefix("n1"), "iptables", "-w", "-A", "INPUT", "-m", "length", "--length", "1400:", "-j", "DROP")
+        hasty(cluster.url, "mtu", "MTU of 1500 is probably too large", **how)
+        lab.heal()
+        run("ip", "-n", lab.namespace(CLIENT), "link", "set", "eth0", "mtu", 1000)
+        assert "MTU is only 1000" in doctor(cluster.url, **how).says("mtu", "warning")

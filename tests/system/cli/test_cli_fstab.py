@@ -1,0 +1,46 @@
+"""mount(8) and an fstab, with the helper where mount(8) looks for it; in a mount namespace, so that /sbin stays as it is."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from keelfs.client.session.tls import ClientTlsFiles
+from keelfs.config import own_certificates
+from tests.kit.real.cluster import Cluster, keelfs
+
+pytestmark = pytest.mark.skipif(shutil.which("unshare") is None, reason="needs unshare")
+
+SCRIPT = """
+set -e
+mount --bind "$1/sbin" "$(realpath /sbin)"
+mount --fstab "$1/fstab" --verbose "$1/boot"
+mount --fstab "$1/fstab" --all  # mounts nothing twice: the source is as fstab has it, and not in its canonical form
+echo from fstab > "$1/boot/file"
+umount "$1/boot"
+mount --types keelfs --options ro,cache_siez=1 "$2" "$1/boot" && exit 99
+echo "exit code $?"
+"""
+
+
+def test_a_volume_is_mounted_from_fstab_without_an_environment(cluster: Cluster, home: Path) -> None:
+    for name in ("sbin", "boot"):
+        (home / name).mkdir()
+    keelfs("client", "install-mount-helper", "--dir", home / "sbin")
+    (home / "env").write_text("KEELFS_LOG_FORMAT=json\n")
+    (home / "env").chmod(0o600)
+    files = own_certificates.remembered([cluster.address])
+    assert isinstance(files, ClientTlsFiles)
+    tls = f"tls_ca={files.ca},tls_cert={files.cert},tls_key={files.key}"
+    options = f"_netdev,nofail,x-systemd.automount,cache_size=0,{tls},credentials={home}/env"
+    (home / "fstab").write_text(f"{cluster.url}/ {home}/boot keelfs {options} 0 0\n")
+    command = ["unshare", "--mount", "--propagation", "private", "sh", "-c", SCRIPT, "sh", home, cluster.url]
+    done = subprocess.run(command, env={"PATH": os.defpath}, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "there is no mount option 'cache_siez'" in done.stderr
+    assert done.stdout.endswith("exit code 1\n")
+    assert (cluster.mountpoint / "file").read_text() == "from fstab\n"

@@ -1,0 +1,143 @@
+"""A node runs a server for each Raft group. tests/system/cluster/test_cluster_groups.py has the cases with several nodes."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+from pathlib import Path
+
+import pytest
+
+from keelfs.admin.node import local_plan
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.volume_url import parse_address
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.group_commands import listed, volumes
+from tests.kit.waiting import wait_for
+
+
+def test_the_server_of_a_group_is_restarted_adopted_and_stopped(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        killed = cluster.group_pid("n1", 2)
+        assert killed is not None
+        os.kill(killed, signal.SIGKILL)
+        restarted = wait_for(lambda: (pid := cluster.group_pid("n1", 2)) != killed and pid, "a restart", every_s=0.2)
+
+        cluster.server.kill()
+        cluster.server.start()
+        wait_for(lambda: "runs already" in cluster.log("n1"), "the adoption")
+        wait_for(lambda: listed(cluster.address)[1]["leader"], "a leader", every_s=0.2)
+        assert cluster.group_pid("n1", 2) == restarted
+        assert [one["volumes"] for one in listed(cluster.address)] == [0, 1]
+
+        assert cluster.server.stop() == 0
+        assert cluster.group_pid("n1", 2) is None
+
+
+@pytest.mark.soak
+def test_a_server_is_ready_when_its_groups_serve_or_have_failed_to_start(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start()
+        cluster.stop()
+        keelfs("cluster", "init", "--data", cluster.data(), "--name", "n1", "--listen", cluster.address, "--groups", 3)
+        port = parse_address(cluster.address).port
+        cluster.server.start()
+        for group in (2, 3):  # one that it had, and one that it creates
+            socket.create_connection(("127.0.0.1", port + 3 * (group - 1))).close()
+        cluster.stop()
+        with socket.create_server(("127.0.0.1", port + 6)):
+            cluster.server.start()
+            assert "needs the ports of the first group plus 6" in cluster.log("n1")
+
+
+@pytest.mark.soak
+def test_up_starts_groups_and_down_ends_those_of_a_killed_server(home: Path) -> None:
+    url = keelfs("up", "-d", "--groups", 3, home).stdout.strip()
+    try:
+        assert [bool(one["leader"]) for one in listed(url)] == [True] * 3
+        for lock in (home / "up.lock", home / "meta/state/keelfs.lock"):
+            os.kill(int(lock.read_text()), signal.SIGKILL)
+        assert len(local_plan.group_servers(home / "meta")) == 2
+    finally:
+        keelfs("down", home)
+    assert local_plan.group_servers(home / "meta") == {}
+
+
+@pytest.mark.soak
+def test_other_options_restart_a_server_that_was_left(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start()
+        before = cluster.group_pid("n1", 2)
+        cluster.server.kill()
+        cluster.server.arguments += ["--max-sessions", "77"]
+        cluster.server.start()
+        after = wait_for(lambda: (pid := cluster.group_pid("n1", 2)) != before and pid, "a restart", every_s=0.2)
+        assert b"--max-sessions\x0077" in Path(f"/proc/{after}/cmdline").read_bytes()
+
+
+@pytest.mark.soak
+def test_a_busy_port_is_named_and_the_group_starts_when_it_is_free(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start()
+        port = parse_address(cluster.address).port + 6
+        with socket.create_server(("127.0.0.1", port)):
+            done = cluster.keelfs("cluster", "group", "add", cluster.address, "--timeout", "1s", check=False)
+            assert done.returncode == ExitCode.PARTIAL
+            assert f"Raft group 3 needs 127.0.0.1:{port}" in done.stderr
+            wait_for(lambda: "needs the ports of the first group plus 6" in cluster.log("n1"), "the reason")
+        wait_for(lambda: listed(cluster.address)[2]["leader"], "the third group", every_s=0.5)
+
+
+@pytest.mark.soak
+def test_a_group_is_never_founded_again(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.stop()
+        shutil.rmtree(cluster.data() / "groups")
+        cluster.server.start()
+        wait_for(lambda: "groups/2 has no data" in cluster.log("n1"), "the refusal")
+        assert not (cluster.data() / "groups/2").exists()
+
+
+@pytest.mark.soak
+def test_init_converts_the_groups_of_a_single_server_and_adds_more(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.stop()
+        keelfs("cluster", "init", "--data", cluster.data(), "--name", "n1", "--listen", cluster.address, "--groups", 3)
+        cluster.server.start()
+        wait_for(lambda: [one["leader"] for one in listed(cluster.address)] == ["n1"] * 3, "three groups", every_s=0.5)
+        assert volumes(cluster, 2) == ["test"]
+        wait_for(lambda: not (cluster.data() / "groups-wanted").exists())
+
+
+@pytest.mark.soak
+def test_a_single_server_restores_a_lost_group_but_not_as_a_node(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.keelfs("backup", "run", cluster.url)
+        cluster.stop()
+        shutil.rmtree(cluster.data() / "groups/2")
+        restore = ("backup", "restore", cluster.store, "--data", cluster.data(), "--group", 2)
+        refused = keelfs(*restore, "--name", "n1", "--listen", cluster.address, check=False)
+        assert (refused.returncode, "belongs to a single server" in refused.stderr) == (2, True)
+        keelfs(*restore)
+        cluster.server.start()
+        wait_for(lambda: [one["volumes"] for one in listed(cluster.address)] == [0, 1], "both groups", every_s=0.5)
+        cluster.keelfs("backup", "verify", cluster.address)
+
+
+@pytest.mark.soak
+def test_down_ends_the_mounts_of_other_volumes_too(home: Path) -> None:
+    """A mount of a URL below a junction is one of them. It used to stay, with changes that it could no longer send."""
+    url = keelfs("up", "-d", home / "keel").stdout.strip().rpartition("/")[0] + "/other"
+    (mount := home / "mnt").mkdir()
+    try:
+        keelfs("format", url, "--store", f"file://{home}/other")
+        keelfs("mount", "-d", url, mount)
+    finally:
+        keelfs("down", home / "keel")
+    assert not mount.is_mount()

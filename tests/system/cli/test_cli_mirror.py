@@ -1,0 +1,123 @@
+"""A source is killed, its mirror is promoted, and the source comes back: it is fenced, says what was lost, and follows."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.admin.node.free_ports import free_ports
+from tests.kit.real.cluster import Process
+from tests.kit.waiting import wait_for
+from tests.system.cli.local_cluster import LocalCluster
+
+
+class Sites(LocalCluster):
+    """Two clusters of one node each."""
+
+    def __init__(self, home: Path) -> None:
+        super().__init__(home)
+        self.old, self.new = (f"127.0.0.1:{port}" for port in free_ports(2, 3))
+        self.servers: dict[str, Process] = {}
+
+    def serve(self, name: str, *options: object) -> None:
+        if name in self.servers:
+            self.servers[name].wait()  # it was killed, or has ended as it should
+        self.servers[name] = Process(["server", "--data", self.home / name, *options], self.home / f"{name}.log")
+        self.servers[name].start()
+
+    def end(self) -> None:
+        for server in self.servers.values():
+            server.kill()
+        super().end()
+
+    def standing(self, server: str) -> dict[str, Any]:
+        found: dict[str, Any] = self.json("mirror", "status", server)
+        return found
+
+    def await_mirror(self, server: str) -> None:
+        def follows() -> bool:
+            found = self.standing(server)
+            return bool(found["mirrors"] and not found["trouble"] and found["index"] == found["source_index"])
+
+        wait_for(follows, f"{server} to follow")
+
+
+@pytest.fixture
+def sites(home: Path) -> Iterator[Sites]:
+    made = Sites(home)
+    try:
+        yield made
+    finally:
+        made.end()
+
+
+def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(sites: Sites) -> None:
+    home, old, new = sites.home, sites.old, sites.new
+    sites.serve("old", "--listen", old)
+    sites.ok("format", f"keel://{old}/home", "--store", f"file://{home}/objects")
+    sites.mountpoint.mkdir()
+    sites.ok("mount", "-d", f"keel://{old}/home", sites.mountpoint)
+    (sites.mountpoint / "kept").write_text("kept")
+    sites.ok("mirror", "create", "--source", old, "--data", home / "new", "--name", "m", "--listen", new)
+    [known] = sites.json("mirror", "list", old)
+    sites.serve("new")
+    sites.await_mirror(new)
+    wait_for(lambda: sites.json("mirror", "list", old)[0]["has_reported"], "the mirror's word")
+    sites.refused(1, "it still owns its data", "mirror", "lost", old)
+    sites.servers["new"].kill()
+    (sites.mountpoint / "lost").write_text("lost")
+    os.rename(sites.mountpoint / "kept", sites.mountpoint / "moved")
+    sites.servers["old"].kill()
+
+    sites.serve("new")
+    wait_for(lambda: "no server listens there" in sites.standing(new)["trouble"], "the mirror to miss its source")
+    assert "behind   unknown\n" in sites.ok("mirror", "status", new)
+    promoted = json.loads(sites.ok("mirror", "promote", new, "--yes", "--json"))
+    assert (promoted["epoch"], promoted["complete"]) == (1, False)
+    sites.serve("old", "--listen", old)
+    with pytest.raises(OSError, match="Read-only"):
+        (sites.mountpoint / "late").touch()
+    found = sites.standing(old)
+    assert (found["replaced_by_cluster"], found["replaced_at"]) == (known["cluster"], promoted["index"])
+    lost = [json.loads(line) for line in sites.ok("mirror", "lost", old, "--json").splitlines()]
+    assert [(one["op"], one["path"], one["path2"]) for one in lost] == [
+        ("create", "/lost", None),
+        ("commit_slices", "/lost", None),
+        ("rename", "/kept", "/moved"),
+    ]
+    sites.ok("umount", sites.mountpoint)
+
+    sites.ok("mirror", "demote", "--data", home / "old", "--name", "o", "--listen", old)
+    report = (home / f"old.lost-{promoted['index']}.jsonl").read_text()
+    assert [json.loads(line) for line in report.splitlines()] == lost
+    assert (home / "old.old-1" / "state").is_dir()
+    sites.serve("old")
+    sites.await_mirror(old)
+
+    sites.ok("mirror", "create", "--replace", "--data", home / "old")  # as one that is too far behind
+    assert (home / "old.old-2" / "state").is_dir()
+    sites.serve("old")
+    sites.await_mirror(old)
+    assert len(sites.json("mirror", "list", new)) == 1  # the one before is forgotten
+    assert json.loads(sites.ok("mirror", "promote", old, "--yes", "--json"))["complete"]
+    sites.ok("mount", "-d", f"keel://{old}/home", sites.mountpoint)
+    assert (sites.mountpoint / "kept").read_text() == "kept"
+    (sites.mountpoint / "written").write_text("again")
+    sites.ok("umount", sites.mountpoint)
+
+
+@pytest.mark.soak
+def test_a_mirror_and_a_new_node_of_a_cluster_of_up_get_certificates_that_it_trusts(sites: Sites) -> None:
+    url = sites.up(3)
+    sites.ok("mirror", "create", "--source", url, "--data", sites.home / "new", "--name", "m", "--listen", sites.new)
+    sites.ok("cluster", "add", url, "--data", sites.home / "old", "--name", "n4", "--listen", sites.old)
+    sites.env["KEELFS_CONFIG"] = ""  # the commands must find the mirror's credentials by its address
+    sites.serve("new")
+    sites.serve("old")
+    sites.await_mirror(sites.new)
+    wait_for(lambda: sites.run("cluster", "promote", "n4", url).returncode == 0, "n4 to catch up")

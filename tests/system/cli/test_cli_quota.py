@@ -1,0 +1,185 @@
+"""Quotas as users meet them: the commands, df, attributes, and what a program is told when nothing is left."""
+
+from __future__ import annotations
+
+import errno
+import json
+import mmap
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.base.exit_codes import ExitCode
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.waiting import wait_for
+
+MIB = 1 << 20
+QUOTA = {
+    "volume": str,
+    "kind": str,
+    "number": int,
+    "path": str | None,
+    "bytes_used": int,
+    "inodes_used": int,
+    "files": int,
+    "dirs": int,
+    "limits": dict | None,
+    "trash": dict | None,
+    "kept": dict,
+    "inherited": bool,
+    "soft_exceeded_since_ns": int | None,
+    "grace_left_s": int | None,
+}
+
+
+@pytest.fixture
+def document() -> Callable[..., Any]:
+    """What a command says with --json."""
+
+    def read(*arguments: object) -> Any:
+        done = keelfs(*arguments, "--json", check=False)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    return read
+
+
+def sizes(path: Path) -> tuple[int, int]:
+    """What df says: total and available."""
+    found = os.statvfs(path)
+    return found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize
+
+
+def test_a_directory_from_its_limit_to_its_end(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
+    made = document("quota", "set", here, "--bytes", "1MiB", "--inodes", "1k", "--soft-bytes", "512KiB", "--grace", "1h")
+    assert made.keys() == QUOTA.keys()
+    assert all(isinstance(made[key], kind) for key, kind in QUOTA.items())
+    assert made["path"] == f"/{here.name}"
+    limits = {"bytes": MIB, "inodes": 1000, "soft_bytes": MIB // 2, "soft_inodes": 0, "grace_s": 3600}
+    assert made["limits"] == limits | {"trash_bytes": 0, "trash_inodes": 0}
+    assert made["trash"] == {"bytes_used": 0, "inodes_used": 0, "bytes_max": MIB, "inodes_max": 1000}
+    assert sizes(here) == (MIB, MIB)
+    assert sizes(cluster.mountpoint)[0] > 1 << 40
+    url = f"{cluster.url}/{here.name}"
+    inside = cluster.mount("inside", url=url)
+    assert sizes(inside) == (MIB, MIB)
+    cluster.unmount("inside")
+
+    with (here / "f").open("wb", buffering=0) as file:
+        file.write(bytes(1000 << 10))
+        assert file.write(bytes(100 << 10)) == 24 << 10  # what fits
+        with pytest.raises(OSError, match="quota") as full:
+            file.write(b"x")
+        assert full.value.errno == errno.EDQUOT
+        file.seek(0)
+        assert file.write(b"y" * 5000) == 5000  # nothing new
+    assert (here / "f").read_bytes() == b"y" * 5000 + bytes(MIB - 5000)
+    found = document("quota", "get", url)
+    assert (found["bytes_used"], found["files"]) == (MIB, 1)
+    assert 3500 < found["grace_left_s"] <= 3600
+    assert os.getxattr(here, "keel.rsize") == b"%d" % MIB
+    assert os.getxattr(here, "keel.quota").startswith(b"bytes=1048576 inodes=1000 ")
+    assert os.listxattr(here) == []
+
+    document("quota", "set", url, "--bytes", "2MiB")
+    (here / "g").write_bytes(bytes(MIB))
+    document("quota", "set", here, "--bytes", "600KiB")  # less than there is
+    (here / "f").unlink()
+    with pytest.raises(OSError, match="quota"):
+        (here / "h").write_bytes(b"x")
+    assert document("quota", "unset", cluster.url, "--path", here.name)["limits"] is None
+    (here / "h").write_bytes(b"x")
+
+
+def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
+    document("quota", "set", cluster.url, "--uid", "4001", "--bytes", "8KiB")
+    document("quota", "set", here, "--default-group", "--inodes", "1")
+    listed = document("quota", "list", here)
+    assert [(one["kind"], one["number"]) for one in listed] == [("user", 4001), ("group", 2**32 - 1)]
+    (here / "mine").write_bytes(bytes(8192))
+    os.chown(here / "mine", 4001, 4002)
+    assert document("quota", "get", here, "--gid", "4002")["inherited"]
+    (here / "more").touch()
+    with pytest.raises(OSError, match="quota"):
+        os.chown(here / "more", -1, 4002)
+    os.chown(here / "more", 4001, -1)
+    with pytest.raises(OSError, match="quota"), (here / "more").open("wb", buffering=0) as file:
+        file.write(b"x")
+    assert any(one["number"] == 4002 for one in document("quota", "list", here, "--all"))
+    people = keelfs("quota", "list", here, check=False).stdout
+    assert re.search(r"user 4001 .* 8194 ", people)  # the limit of inodes that 8 KiB imply
+    assert "new groups" in people
+    document("quota", "unset", here, "--uid", "4001")
+    document("quota", "unset", here, "--default-group")
+    assert "no quotas found" in keelfs("quota", "list", here, check=False).stderr
+
+
+def test_a_volume_grows_and_shrinks(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
+    used = document("volume", "show", cluster.url)["bytes_used"]
+    assert re.search(r"capacity_inodes +270336\n", keelfs("volume", "set", cluster.url, "--capacity", "1GiB").stdout)
+    changed = document("volume", "set", cluster.url, "--capacity", str(used + MIB), "--inodes", "1M")
+    assert changed["settings"]["capacity_inodes"] == 1_000_000
+    wait_for(lambda: sizes(here) == (used + MIB, MIB), "df to follow")
+    with (here / "f").open("wb", buffering=0) as file:
+        assert file.write(bytes(MIB)) == MIB
+        with pytest.raises(OSError, match="space") as full:
+            file.write(b"x")
+        assert full.value.errno == errno.ENOSPC
+    document("volume", "set", cluster.url, "--capacity", "0", "--inodes", "0")
+    (here / "g").write_bytes(bytes(MIB))
+
+
+def test_a_mapping_that_does_not_fit_is_told_of(document: Callable[..., Any], here: Path) -> None:
+    """The kernel writes pages behind: what it could not store it has to tell by msync or fsync."""
+    document("quota", "set", here, "--bytes", "64KiB")
+    with (here / "f").open("w+b", buffering=0) as file:
+        file.truncate(256 << 10)
+        with mmap.mmap(file.fileno(), 256 << 10) as pages:
+            pages[:] = b"m" * (256 << 10)
+            with pytest.raises(OSError):  # noqa: PT011  # EIO or EDQUOT, as the kernel likes
+                pages.flush()
+    document("quota", "unset", here)
+
+
+def test_a_tree_in_sum_and_by_its_largest(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
+    (here / "a/b").mkdir(parents=True)
+    (here / "a/b/big").write_bytes(bytes(50_000))
+    (here / "small").write_bytes(b"x")
+    (here / "link").symlink_to("small")
+    found = document("file", "summary", here, "--depth", "3", "--entries", "1")
+    assert (found["bytes"], found["files"], found["dirs"], found["truncated"]) == (53248 + 4096, 3, 2, False)
+    largest, others = found["entries"]
+    assert (largest["name"], largest["type"], largest["bytes"]) == ("a", "directory", 53248)
+    assert largest["entries"][0]["entries"][0]["name"] == "big"
+    assert (others["name"], others["files"]) == (None, 2)
+    assert document("file", "summary", f"{cluster.url}/{here.name}", "--depth", "0")["entries"] == []
+    people = keelfs("file", "summary", here, "--entries", "1", check=False).stdout
+    assert "a/" in people
+    assert "(all others)" in people
+
+
+def test_all_accounts_are_right(document: Callable[..., Any], here: Path) -> None:
+    (here / "f").write_bytes(b"x")
+    found = document("quota", "check", here)
+    assert found["wrong"] == []
+    assert found["accounts"] > 3
+
+
+@pytest.mark.parametrize(
+    ("words", "why"),
+    [
+        (("set", "{here}"), "say what to limit"),
+        (("set", "{here}", "--uid", "1", "--gid", "1", "--bytes", "1"), "name one of"),
+        (("set", "{here}", "--uid", "nobody at all", "--bytes", "1"), "give its number"),
+        (("get", "/"), "not on a KeelFS mount"),
+        (("set", "{here}", "--inodes", "many"), "not a count"),
+    ],
+)
+def test_wrong_words(here: Path, words: tuple[str, ...], why: str) -> None:
+    done = keelfs("quota", *[word.format(here=here) for word in words], check=False)
+    assert done.returncode == ExitCode.USAGE
+    assert why in done.stderr

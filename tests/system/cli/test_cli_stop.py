@@ -1,0 +1,140 @@
+"""`keelfs down` ends everything that runs in a directory, however it was started or left behind."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from keelfs.admin.node.free_ports import free_port_pair
+from keelfs.admin.node.local_plan import holder
+from tests.kit.real.cluster import keelfs
+from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.usefixtures("real_children")  # `down` asks which mount is a child of `up`
+
+
+def test_up(home: Path) -> None:
+    said = keelfs("up", "--background", home / "data", home / "mnt").stderr
+    assert "a restore needs the recovery key" in said  # only its log had that
+    (home / "mnt" / "file").write_bytes(b"stays")
+    again = keelfs("up", "--background", home / "data", home / "other", check=False)
+    assert again.returncode != 0
+    assert "keelfs down" in again.stderr
+    keelfs("down", home / "data")
+    assert not (home / "mnt").is_mount()
+    assert holder(home / "data/meta/state/keelfs.lock") is None
+    assert "nothing runs" in keelfs("down", home / "data", check=False).stderr
+
+    keelfs("up", "--background", home / "data", home / "mnt")
+    assert (home / "mnt" / "file").read_bytes() == b"stays"
+    supervisor = holder(home / "data/up.lock")
+    assert supervisor is not None
+    os.kill(supervisor, signal.SIGKILL)
+    wait_for(lambda: holder(home / "data/up.lock") is None, "the end of the supervisor")
+    ended = keelfs("down", home / "data").stderr
+    assert str(home / "mnt") in ended
+    assert "the server in" in ended
+    assert not (home / "mnt").is_mount()
+    assert holder(home / "data/meta/state/keelfs.lock") is None
+
+
+def test_server(home: Path) -> None:
+    keelfs("server", "--background", "--data", home / "node", "--listen", f"127.0.0.1:{free_port_pair()}")
+    assert holder(home / "node/state/keelfs.lock") is not None
+    keelfs("down", home / "node")
+    assert holder(home / "node/state/keelfs.lock") is None
+
+
+def test_a_directory_of_something_else(home: Path) -> None:
+    done = keelfs("down", home, check=False)
+    assert done.returncode == 2
+    assert "is not a directory of" in done.stderr
+
+
+def test_nothing_is_stopped_while_another_mount_is_in_use(home: Path) -> None:
+    """Its programs would hang without the server."""
+    keelfs("up", "--background", home / "data", home / "mnt")
+    address = (home / "data" / "address").read_text().strip()
+    (home / "second").mkdir()
+    keelfs("mount", "--background", f"keel://{address}/main", home / "second")
+    with open(home / "second" / "file", "w"):
+        done = keelfs("down", home / "data", check=False)
+        assert done.returncode != 0
+        assert "is in use" in done.stderr
+        assert (home / "mnt").is_mount()
+        assert (home / "second" / "file").exists()
+    keelfs("down", home / "data")
+    assert not (home / "second").is_mount()
+    assert not (home / "mnt").is_mount()
+
+
+def mount_of(supervisor: int) -> int | None:
+    """The `keelfs mount` among the children of any of the supervisor's threads."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a thread has ended meanwhile
+        for thread in Path(f"/proc/{supervisor}/task").iterdir():
+            for pid in (thread / "children").read_text().split():
+                if b"\0keelfs\0mount\0" in Path(f"/proc/{pid}/cmdline").read_bytes():
+                    return int(pid)
+    return None
+
+
+def status_of(pid: int, field: str) -> str:
+    return Path(f"/proc/{pid}/status").read_text().partition(f"\n{field}:")[2].split()[0]
+
+
+def awaits_sigterm(pid: int) -> bool:
+    return bool(int(status_of(pid, "ShdPnd"), 16) & 1 << signal.SIGTERM - 1)
+
+
+@contextlib.contextmanager
+def up_with_mount(home: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+    """`keelfs up` and its mount's process, as soon as that exists."""
+    words = [sys.executable, "-u", "-m", "keelfs", "up", home / "data", home / "mnt"]
+    with subprocess.Popen(words, stdout=subprocess.PIPE) as up:
+        try:
+            yield up, wait_for(lambda: mount_of(up.pid), "the mount's process", 120)
+        finally:
+            keelfs("down", home / "data", check=False)
+
+
+def test_a_second_sigterm_does_not_cut_the_stop_short(home: Path) -> None:
+    """A second `down` sends it. If `up` ended then, `down` would stop the server under a mount that still stores data."""
+    with up_with_mount(home) as (up, mount):
+        assert up.stdout is not None
+        assert up.stdout.readline().startswith(b"keel://")
+        os.kill(mount, signal.SIGSTOP)
+        try:
+            wait_for(lambda: status_of(mount, "State") == "T", "the mount to pause")
+            up.terminate()
+            wait_for(lambda: awaits_sigterm(mount), "the signal to the mount")
+            up.terminate()
+            wait_for(lambda: not awaits_sigterm(up.pid), "the delivery of the second signal")
+        finally:
+            os.kill(mount, signal.SIGCONT)
+        up.wait()
+        assert holder(home / "data/meta/state/keelfs.lock") is None
+
+
+def test_a_mount_that_is_still_starting_is_stopped_too(home: Path) -> None:
+    with up_with_mount(home) as (up, mount):
+        up.terminate()
+        up.wait()
+        assert not Path(f"/proc/{mount}").exists()
+        assert not (home / "mnt").is_mount()
+
+
+def test_up_refuses_the_data_directory_of_a_server(home: Path) -> None:
+    """It would start a second, empty file system there, and `down` would no longer find the first server."""
+    keelfs("server", "--background", "--data", home / "node", "--listen", f"127.0.0.1:{free_port_pair()}")
+    done = keelfs("up", "--background", home / "node", check=False)
+    keelfs("down", home / "node")
+    assert done.returncode == 2
+    assert "keelfs server --data" in done.stderr
+    assert holder(home / "node/state/keelfs.lock") is None

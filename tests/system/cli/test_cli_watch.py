@@ -1,0 +1,15 @@
+"""The options of `keelfs watch`. The examples of docs/reference/changelog.md test what it shows."""
+
+from __future__ import annotations
+
+import pytest
+
+from keelfs.base.exit_codes import ExitCode
+from tests.kit.real.cluster import keelfs
+
+
+@pytest.mark.parametrize("option", ["--history", "--all", "--after=3"])
+def test_range_refuses_the_options_that_it_would_ignore(option: str) -> None:
+    done = keelfs("watch", "127.0.0.1:1", "--range", option, check=False)
+    assert done.returncode == ExitCode.USAGE
+    assert "--range shows no changes" in done.stderr

@@ -1,0 +1,163 @@
+"""Real mounts and `keelfs client cache` in one group, with members that are killed, frozen, damaged and full."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import mmap
+import os
+import random
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.kit.real.cluster import Cluster, Process
+from tests.kit.waiting import wait_for
+
+BLOCK = 512 << 10
+BLOCKS = 24
+DATA = random.Random(0).randbytes(BLOCKS * BLOCK)
+GROUP = ("--cache-group", "g")
+PATIENT = ("--group-timeout", "60s")
+READER = (*GROUP, "--cache-size", "0", "--buffer-size", "4MiB")  # keeps hardly anything itself
+
+
+@contextlib.contextmanager
+def cache(cluster: Cluster, name: str, *options: object) -> Iterator[Process]:
+    words = ["client", "cache", cluster.url, *GROUP, "--cache-dir", cluster.home / f"{name}.cache", *options]
+    process = Process(words, cluster.home / f"{name}.log", env=cluster.env)
+    process.start()
+    try:
+        yield process
+    finally:
+        process.tell(signal.SIGCONT)
+        process.stop()
+
+
+def members(cluster: Cluster) -> list[int]:
+    """The size of each member's group."""
+    leader = cluster.place(cluster.leader()).listen if cluster.founded else cluster.address  # only it knows the sessions
+    sessions = json.loads(cluster.keelfs("status", leader, "--json").stdout)["server"]["sessions"]
+    return [one["cache_group_members"] for one in sessions if one["cache_group"] == "g"]
+
+
+def cached(cluster: Cluster, name: str = "*") -> list[Path]:
+    return [path for path in cluster.home.glob(f"{name}.cache/blocks/*/*/chunks/*/*/*") if not path.name.startswith(".")]
+
+
+def check(path: Path, seed: int = 0) -> None:
+    """Small reads at random, then all of the file, without the kernel's cache."""
+    rng, fd = random.Random(seed), os.open(path, os.O_RDONLY | os.O_DIRECT)
+    try:
+        with mmap.mmap(-1, 4096) as page, mmap.mmap(-1, BLOCK) as whole:
+            for buffer, at in [
+                *((page, 4096 * rng.randrange(len(DATA) // 4096)) for _ in range(50)),
+                *((whole, BLOCK * number) for number in range(BLOCKS)),
+            ]:
+                assert os.preadv(fd, [buffer], at) == len(buffer)
+                assert buffer[:] == DATA[at : at + len(buffer)]
+    finally:
+        os.close(fd)
+
+
+def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start("--block-size", "512KiB")
+        with cache(cluster, "one", *PATIENT) as one, cache(cluster, "two", *PATIENT) as two:
+            writer, reader = (cluster.mount(name, *READER, *PATIENT) for name in ("writer", "reader"))
+            assert members(cluster) == [4] * 4
+            assert re.search(r"\bg +test +4\b", cluster.keelfs("status", cluster.address).stdout)
+            (writer / "model").write_bytes(DATA)
+            cluster.unmount("writer")
+            stored = cluster.objects("[0-9]*_*_*")  # a flush by the timer leaves shorter blocks
+            assert len(stored) >= BLOCKS
+            assert sorted(path.stem for path in cached(cluster)) == sorted(path.name for path in stored)
+            for path in stored:
+                path.rename(f"{path}.away")
+            check(reader / "model")
+            for path in stored:
+                os.rename(f"{path}.away", path)
+
+            for path in cached(cluster):
+                path.write_bytes(bytes([(intact := path.read_bytes())[0] ^ 1]) + intact[1:])
+            said = cluster.keelfs("fsck", cluster.url, "--cache", home / "one.cache", check=False)
+            assert ".group is damaged" in said.stdout + said.stderr
+            check(reader / "model", 1)
+            hasty = cluster.mount("hasty", *READER, "--group-timeout", "200ms")
+            wait_for(lambda: "the cache group has changed" in cluster.log("hasty"), "the list of members")
+            one.tell(signal.SIGSTOP)
+            check(hasty / "model", 2)
+            assert "avoiding a member" in cluster.log("hasty")
+            two.kill()
+            check(hasty / "model", 3)
+        assert one.wait() == 0
+        assert "Traceback" not in "".join(map(cluster.log, ("one", "two", "reader", "writer", "hasty")))
+
+
+def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) -> None:
+    def copied_bytes() -> int:
+        return int(json.loads(cluster.keelfs("compact", cluster.url, "--json").stdout)["copied_bytes"])
+
+    with Cluster(home) as cluster:
+        cluster.start("--block-size", BLOCK)
+        writer = cluster.mount("writer")
+        (writer / "packed").mkdir()
+        files = {f"packed/{number}": DATA[number : 9000 + number] for number in range(5)} | {"large": DATA[: 3 * BLOCK + 5]}
+        for name, data in files.items():
+            (writer / name).write_bytes(data)
+        files |= {"pieces": DATA[:200_000], "clone": files["large"]}
+        with open(writer / "pieces", "wb", buffering=0) as file:
+            for at in range(0, 200_000, 10_000):
+                file.write(DATA[at : at + 10_000])
+                os.fsync(file.fileno())
+        with open(writer / "large", "rb") as source, open(writer / "clone", "wb") as target:
+            assert os.copy_file_range(source.fileno(), target.fileno(), 4 * BLOCK) == len(files["large"])
+        cluster.unmount("writer")
+        assert copied_bytes() >= len(files["pieces"])
+        cluster.keelfs("volume", "dump", cluster.url, home / "dump")
+        cluster.keelfs("volume", "load", home / "dump", cluster.url_of("loaded"))
+
+        reader = cluster.mount("reader", *GROUP, *PATIENT, "--no-prefetch", url=cluster.url_of("loaded"))
+        assert {name: (reader / name).read_bytes() for name in files} == files
+        cluster.unmount("reader")
+        assert {path.suffix for path in cached(cluster, "reader")} == {".group"}  # it would keep other blocks for itself
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
+def test_delays_are_bounded_with_a_full_disk_frozen_members_and_a_failover(home: Path, driver: str) -> None:
+    def timed(seed: int) -> float:
+        began_s = time.monotonic()
+        check(reader / "model", seed)
+        return round(time.monotonic() - began_s, 2)
+
+    with Cluster(home, 3) as cluster, contextlib.ExitStack() as stack:
+        cluster.start("--block-size", "512KiB")
+        (home / "full.cache").mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=128k", "none", home / "full.cache"], check=True)
+        stack.callback(subprocess.run, ["umount", "-l", home / "full.cache"], check=True)
+        _, frozen, killed = (stack.enter_context(cache(cluster, name)) for name in ("full", "frozen", "killed"))
+        (cluster.mount("writer") / "model").write_bytes(DATA)
+        reader = cluster.mount("reader", *READER, "--driver", driver)
+        took_s = {"full disk": timed(0)}
+        assert not cached(cluster, "full")
+
+        changes = cluster.log("reader").count("the cache group has changed")
+        cluster.kill(cluster.leader())
+        cluster.leader()
+        wait_for(lambda: members(cluster) == [4] * 4, "the members to return", every_s=0.2)
+        assert cluster.log("reader").count("the cache group has changed") == changes
+
+        frozen.tell(signal.SIGSTOP)
+        took_s |= {"frozen": timed(1), "still frozen": timed(2)}
+        killed.kill()
+        took_s["killed"] = timed(3)
+        wait_for(lambda: max(members(cluster)) <= 3, "the killed member to be removed", every_s=0.2)
+        print(took_s)
+        assert 2 <= took_s.pop("frozen") < 3.9
+        assert max(took_s.values()) < 1.9

@@ -1,0 +1,142 @@
+"""Three nodes on which an operation fails while it is applied: one volume pays for it, or the operator waives the entry."""
+
+from __future__ import annotations
+
+import errno
+import re
+from pathlib import Path
+
+import pytest
+
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.cluster_view import Level
+from keelfs.admin.node.local_plan import LocalNode
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ServerExitCode
+from keelfs.core.codec import encode_counter
+from keelfs.core.entry import Repair
+from keelfs.core.model import KeyChange
+from keelfs.metaserver.replica import log_format
+from keelfs.protos import raft_pb2
+from tests.kit.real import failing_apply
+from tests.kit.real.cluster import Cluster, Process
+from tests.kit.waiting import wait_for
+
+WAIVE = "keelfs cluster waive ([0-9]+) --data"
+
+
+class FailingCluster(Cluster):
+    """Its nodes, or those that are named, fail on what is called `poison`."""
+
+    def __init__(self, home: Path, failing: tuple[str, ...] = ("n1", "n2", "n3")) -> None:
+        self._failing = failing
+        super().__init__(home, 3)
+
+    def process(self, node: LocalNode) -> Process:
+        process = super().process(node)
+        if node.name in self._failing:
+            process.patch = failing_apply.__name__
+        return process
+
+    def add_volume(self, name: str) -> None:
+        self.keelfs("format", self.url_of(name), "--store", f"file://{self.home}/objects-{name}")
+
+    def started(self) -> None:
+        """All nodes serve again; a damaged volume is no hindrance."""
+        self.start_nodes()
+
+        def together() -> bool:
+            view = self.view()
+            return view is not None and view.together == len(self.nodes)
+
+        wait_for(together, "all nodes together")
+
+    def fail(self) -> list[str]:
+        """Until a majority has ended, each with what to do: the last node can commit nothing, and waits. Then that one is
+        stopped."""
+
+        def ended() -> list[str]:
+            return [name for name, node in self.nodes.items() if not node.runs and node.wait()]
+
+        wait_for(lambda: len(ended()) >= 2, "a majority to fail")
+        failed = ended()
+        self.stop()
+        return [name for name in failed if re.search(WAIVE, self.log(name))]
+
+
+def refusal_of(path: Path) -> int | None:
+    """The errno of making a file, None when it is made."""
+    try:
+        path.write_bytes(b"data")
+    except OSError as error:
+        return error.errno
+    return None
+
+
+def test_an_apply_that_fails_costs_one_volume_its_writes(home: Path) -> None:
+    with FailingCluster(home) as cluster:
+        cluster.start()
+        cluster.add_volume("other")
+        main, other = cluster.mount("main"), cluster.mount("other", url=cluster.url_of("other"))
+        (main / "before").write_bytes(b"kept")
+
+        assert refusal_of(main / "poison") == errno.EIO
+        assert refusal_of(main / "after") == errno.EROFS
+        assert refusal_of(other / "free") is None
+        assert (main / "before").read_bytes() == b"kept"
+        view = cluster.view()
+        assert view is not None
+        verdict = cluster_view.judge(view)
+        assert verdict.level is Level.DEGRADED
+        assert ["'test' is damaged" in problem.text for problem in verdict.problems] == [True]
+        assert "damaged, read-only" in cluster.keelfs("volume", "list", cluster.url).stdout
+
+        cluster.stop()
+        cluster.started()
+        assert refusal_of(main / "after") == errno.EROFS
+        assert refusal_of(other / "free again") is None
+
+        repaired = cluster.keelfs("fsck", cluster.url, "--repair", "--yes", check=False)
+        assert repaired.returncode == 1, f"{repaired.stdout}{repaired.stderr}"
+        wait_for(lambda: refusal_of(main / "after") is None, "the mount to take changes again")
+        assert sorted(path.name for path in main.iterdir()) == ["after", "before"]
+        cluster.same_state()
+
+
+def test_a_leader_that_fails_alone_is_found_out_and_no_program_notices(home: Path) -> None:
+    with FailingCluster(home, failing=("n1",)) as cluster:
+        cluster.start()
+        main = cluster.mount("main")
+        cluster.healthy()
+        if cluster.leader() != "n1":
+            cluster.keelfs("cluster", "transfer", cluster.url, "--to", "n1")
+        assert refusal_of(main / "poison") is None
+        assert refusal_of(main / "after") is None
+        assert sorted(path.name for path in main.iterdir()) == ["after", "poison"]
+        assert cluster.nodes["n1"].wait() == ServerExitCode.CORRUPT
+        assert "damaged, read-only" not in cluster.keelfs("volume", "list", cluster.url).stdout
+
+
+def test_an_entry_that_no_volume_owns_is_waived_and_nothing_acknowledged_is_lost(home: Path) -> None:
+    with FailingCluster(home) as cluster:
+        cluster.start()
+        main = cluster.mount("main")
+        (main / "before").write_bytes(b"kept")
+        repair = raft_pb2.Repair()
+        log_format.fill_repair(repair, Repair((KeyChange(failing_apply.POISON, b"", encode_counter(9)),)))
+        with cluster.admin(cluster.leader()) as client, pytest.raises(ClientError):
+            client.repair(repair)
+        failed = cluster.fail()
+        assert len(failed) >= 2
+        cluster.start_nodes()
+        assert len(cluster.fail()) >= 2, "they fail again at each start"
+
+        found = re.search(WAIVE, (home / f"{failed[0]}.log").read_text())
+        assert found is not None
+        for node in cluster.plan.nodes:
+            cluster.keelfs("cluster", "waive", found[1], "--data", cluster.plan.data(node))
+        cluster.started()
+        assert (main / "before").read_bytes() == b"kept"
+        assert refusal_of(main / "after") is None
+        cluster.add_volume("another")
+        cluster.same_state()

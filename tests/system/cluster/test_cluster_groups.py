@@ -1,0 +1,408 @@
+"""Nodes with several Raft groups: their loss and replacement, more machines, backups and mirrors."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from keelfs.admin.node import cluster_view, processes
+from keelfs.admin.stores import mirror_copying
+from keelfs.admin.stores.mirror_copying import MirrorCopier
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.rate import Pace
+from keelfs.metaserver.mirror.site_loss import best_cover
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.group_commands import create, listed, volumes
+from tests.kit.waiting import DEADLINE_S, wait_for
+
+pytestmark = pytest.mark.soak
+
+ALL = ["n1", "n2", "n3"]
+
+
+def voters(cluster: Cluster) -> list[list[str]]:
+    return [[m["name"] for m in one["members"] if m["voter"] and m["reachable"]] for one in listed(cluster.address)]
+
+
+def leaders(cluster: Cluster) -> list[str]:
+    return [one["leader"] for one in listed(cluster.address)]
+
+
+def until(condition: Any, what: str) -> None:
+    wait_for(condition, what, 2 * DEADLINE_S, every_s=1)
+
+
+def store(file: Path, text: str) -> None:
+    with file.open("w") as opened:
+        opened.write(text)
+        opened.flush()
+        os.fsync(opened.fileno())
+
+
+def add_node(cluster: Cluster, name: str) -> None:
+    place = ("--data", cluster.data(name), "--name", name, "--listen", cluster.place(name).listen)
+    cluster.keelfs("cluster", "add", cluster.address, *place, "--certs", cluster.plan.certs)
+    cluster.nodes[name].start()
+    cluster.keelfs("cluster", "promote", name, cluster.address)
+
+
+def test_the_other_groups_serve_and_start_without_the_first(home: Path) -> None:
+    with Cluster(home, 3, groups=3) as cluster:
+        cluster.start("--group", 2)
+        mount = cluster.mount("mnt")
+        until(lambda: leaders(cluster) == ALL, "spread leaders")
+        cluster.kill(*ALL)
+        store(mount / "a", "without the first group")
+
+        processes.end(pid for name in ("n1", "n2") for group in (2, 3) if (pid := cluster.group_pid(name, group)))
+        cluster.nodes["n1"].start()  # alone in the first group
+        store(mount / "b", "with n1 and n3")
+
+        left = cluster.group_pid("n3", 2)
+        cluster.start_nodes(["n2", "n3"])
+        until(lambda: voters(cluster) == [ALL] * 3, "all voters")
+        assert cluster.group_pid("n3", 2) == left
+        assert len(json.loads(cluster.keelfs("cluster", "verify", cluster.address, "--json").stdout)) == 3
+
+
+def test_a_rolling_restart_hands_over_and_the_leaders_spread_again(home: Path) -> None:
+    with Cluster(home, 3, groups=3) as cluster:
+        cluster.start("--group", 3)
+        mount = cluster.mount("mnt")
+        until(lambda: leaders(cluster) == ALL, "spread leaders")
+        for name in reversed(ALL):
+            assert cluster.nodes[name].stop() == 0
+            assert [cluster.group_pid(name, group) for group in (2, 3)] == [None, None]
+            store(mount / name, name)
+            cluster.nodes[name].start()
+            until(lambda: voters(cluster) == [ALL] * 3, "all voters")
+        assert any("was transferred" in line and "group=3" in line for line in cluster.log("n3").splitlines())
+        assert "newest format" in cluster.keelfs("cluster", "finalize", cluster.address).stderr
+        until(lambda: leaders(cluster) == ALL, "spread leaders")
+        assert "n1 leads" in cluster.keelfs("cluster", "transfer", cluster.address, "--group", 3, "--to", "n1").stderr
+        with cluster.admin() as client:
+            assert [client.of_group(group).members().chosen for group in (1, 3)] == [False, True]
+
+
+def test_a_machine_and_a_lost_directory_of_the_founder_are_replaced(home: Path) -> None:
+    with Cluster(home, 3, groups=3) as cluster:
+        cluster.start("--group", 2)
+        store(cluster.mount("mnt") / "a", "kept")
+        cluster.kill("n3")
+        for group in (2, 3):
+            os.kill(cluster.group_pid("n3", group) or 0x7FFFFFFF, signal.SIGKILL)
+        shutil.rmtree(cluster.data("n3"))
+        cluster.keelfs("cluster", "remove", "n3", cluster.address)
+        assert [len(one["members"]) for one in listed(cluster.address)] == [2] * 3
+        add_node(cluster, "n3")
+        assert voters(cluster) == [ALL] * 3
+
+        cluster.nodes["n1"].stop()
+        shutil.rmtree(cluster.data("n1") / "groups")
+        cluster.nodes["n1"].start()
+        until(lambda: voters(cluster) == [ALL] * 3, "the founder as a new member")
+        cluster.keelfs("cluster", "verify", cluster.address)
+        assert (cluster.mount("again") / "a").read_text() == "kept"
+
+
+def test_a_group_lives_on_learners_and_moves_between_nodes(home: Path) -> None:
+    with Cluster(home, 3, groups=2, learners=2) as cluster:
+        cluster.start()
+        cluster.keelfs("cluster", "group", "add", cluster.address, "--nodes", "n3")
+        assert voters(cluster) == [["n1"], ["n1"], ["n3"]]
+        assert not (cluster.data("n1") / "groups/3").exists()
+        create(cluster, "far", 3)
+        mount = cluster.mount("mnt", url=cluster.url_of("far"))
+        store(mount / "a", "kept")
+        refused = cluster.keelfs("cluster", "remove", "n3", cluster.address, check=False)
+        assert "Raft group 3 has no other voter than n3" in refused.stderr
+
+        for name in ("n2", "n3"):
+            cluster.keelfs("cluster", "group", "set", 3, cluster.address, "--nodes", name)
+            assert voters(cluster)[2] == [name]
+            store(mount / name, name)
+        until(lambda: (cluster.data("n2") / "groups/3.removed").exists(), "the old directory aside")
+        assert cluster.group_pid("n2", 3) is None
+        assert (cluster.mount("again", url=cluster.url_of("far")) / "a").read_text() == "kept"
+
+
+def test_one_group_is_recovered_on_its_last_node(home: Path) -> None:
+    with Cluster(home, 3, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.keelfs("cluster", "verify", cluster.address)
+        cluster.stop()
+        for name in ("n1", "n2"):
+            shutil.rmtree(cluster.data(name) / "groups/2")
+        keelfs("cluster", "recover", "--data", cluster.data("n3"), "--group", 2, "--yes-i-accept-data-loss")
+        cluster.start_nodes()
+        until(lambda: voters(cluster) == [ALL] * 2, "all voters")
+        assert volumes(cluster, 2) == ["test"]
+
+
+def test_the_advice_after_a_recovery_spares_groups_that_are_only_on_other_nodes(home: Path) -> None:
+    """The command told the operator to empty the directories, which had the only copy of group 3."""
+    with Cluster(home, 3, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.keelfs("cluster", "group", "add", cluster.address, "--nodes", "n3")
+        create(cluster, "far", 3)
+        cluster.keelfs("cluster", "verify", cluster.address)
+        cluster.stop()
+        recover = ("cluster", "recover", "--data", cluster.data("n1"))
+        assert "`groups-started` if it has them; delete groups/2" in keelfs(*recover, check=False).stderr
+        said = keelfs(*recover, "--group", 1, "--yes-i-accept-data-loss").stderr
+        assert "keep `groups` and `groups-started` if it has them. Then add" in said
+
+        cluster.nodes["n1"].start()
+        for name in ("n2", "n3"):
+            for path in cluster.data(name).iterdir():
+                if not path.name.startswith("groups"):
+                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+            add_node(cluster, name)
+        until(lambda: voters(cluster) == [ALL, ALL, ["n3"]], "all voters")
+        assert (volumes(cluster, 2), volumes(cluster, 3)) == (["test"], ["far"])
+
+
+def test_a_drained_group_is_empty_and_add_revives_it(home: Path) -> None:
+    with Cluster(home, groups=3) as cluster:
+        cluster.start("--group", 2)
+        create(cluster, "other", 2)
+        for _ in range(2):
+            cluster.keelfs("cluster", "group", "drain", 2, cluster.address)
+        assert volumes(cluster, 2) == []
+        assert sorted(volumes(cluster, 1) + volumes(cluster, 3)) == ["other", "test"]
+        cluster.keelfs("cluster", "group", "add", cluster.address)
+        assert [one["draining"] for one in listed(cluster.address)] == [False] * 3
+
+
+def test_the_backups_restore_all_groups_or_one(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        store(cluster.mount("mnt") / "a", "kept")
+        cluster.unmount("mnt")
+        cluster.keelfs("backup", "verify", cluster.address)
+        cluster.stop()
+        assert "clean" in keelfs("fsck", "--data", cluster.data(), "--group", 2).stdout
+        shutil.rmtree(cluster.data())
+
+        restore, node = (
+            ("backup", "restore", cluster.store, "--data", cluster.data()),
+            ("--name", "n1", "--listen", cluster.address),
+        )
+        keelfs(*restore, *node)
+        cluster.server.start()
+        until(lambda: leaders(cluster) == ["n1"] * 2, "both groups")
+        assert (cluster.mount("mnt") / "a").read_text() == "kept"
+        cluster.unmount("mnt")
+
+        before = datetime.now(UTC).isoformat()
+        create(cluster, "later", 2)
+        cluster.keelfs("backup", "verify", cluster.address)
+        cluster.stop()
+        for path in cluster.data().iterdir():
+            if not path.name.startswith("groups"):
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+        assert "not empty" in keelfs(*restore, *node, check=False).stderr
+        assert "--name and --listen" in keelfs(*restore, "--group", 1, check=False).stderr
+        keelfs(*restore, *node, "--group", 1, "--until", before)
+        cluster.server.start()
+        until(lambda: [one["volumes"] for one in listed(cluster.address)] == [0, 2], "the catalog with the later volume")
+
+        cluster.stop()
+        shutil.rmtree(cluster.data() / "groups/2")
+        keelfs(*restore, "--group", 2, "--until", before)
+        cluster.server.start()
+        until(lambda: leaders(cluster) == ["n1"] * 2, "both groups")
+        assert volumes(cluster, 2) == ["test"]
+
+
+def mirror_groups(mirror: Cluster) -> list[dict[str, Any]]:
+    said = keelfs("mirror", "status", mirror.address, "--json", check=False).stdout
+    found: list[dict[str, Any]] = json.loads(said or "{}").get("groups", [])
+    return found
+
+
+def follows(mirror: Cluster, count: int) -> bool:
+    found = mirror_groups(mirror)
+    return len(found) == count and all(one["mirrors"] and 0 < one["source_index"] <= one["index"] for one in found)
+
+
+def test_a_mirror_has_all_groups_also_later_ones_and_is_promoted(home: Path) -> None:
+    with Cluster(home, groups=2) as source:
+        source.start("--group", 2)
+        with source.mirror("mirror") as mirror:
+            mirror.server.start()
+            source.keelfs("cluster", "group", "add", source.address)
+            create(source, "later", 3)
+            store(source.mount("mnt", url=source.url_of("later")) / "a", "kept")
+            source.unmount("mnt")
+            until(lambda: follows(mirror, 3), "three mirrored groups")
+            assert len(json.loads(keelfs("mirror", "list", source.address, "--json").stdout)) == 3
+            mount = mirror.mount("mnt", url=mirror.url_of("later"))
+            wait_for(lambda: (mount / "a").exists() and (mount / "a").read_text() == "kept")
+            mirror.unmount("mnt")
+
+            assert json.loads(keelfs("mirror", "promote", mirror.address, "--yes", "--json").stdout)["complete"]
+            assert [bool(one["replaced_by"]) for one in mirror_groups(source)] == [True] * 3
+            store(mirror.mount("new", url=mirror.url_of("later")) / "b", "at the new owner")
+            keelfs("volume", "move", mirror.url, "--group", 3)
+
+            keelfs("mirror", "demote", "--data", source.data(), "--name", "n1", "--listen", source.address)
+            source.server.wait()
+            source.server.start()
+            until(lambda: follows(source, 3), "the old source as a mirror")
+
+
+def has_data(source: Cluster, mirror: Cluster) -> bool:
+    """Whether the mirror's store has all data of an idle source, in every group."""
+    with source.admin() as client:
+        newest = [one.changelog_stat().last for one in client.each_group().values()]
+    return [one["data_index"] for one in mirror_groups(mirror)] == newest
+
+
+def test_a_mirror_with_its_own_store_has_all_files_of_all_groups_when_the_source_and_its_store_are_lost(home: Path) -> None:
+    files: dict[str, dict[str, bytes]] = {"test": {}, "later": {}, "moved": {}}
+
+    def write(cluster: Cluster, name: str, *names: str) -> None:
+        for volume in names:
+            mount = cluster.mount(volume, url=cluster.url_of(volume))
+            assert {path.name: path.read_bytes() for path in mount.iterdir()} == files[volume]
+            files[volume][name] = os.urandom(300_000)
+            (mount / name).write_bytes(files[volume][name])
+            cluster.unmount(volume)
+
+    with Cluster(home, groups=2) as source:
+        source.server.start()  # with one group
+        for volume in ("test", "moved"):
+            source.keelfs("format", source.url_of(volume), "--store", source.store)
+        write(source, "first", "test")
+        with source.mirror("mirror", "--store", f"file://{home}/own") as mirror:
+            source.keelfs("cluster", "group", "add", source.address)
+            mirror.server.start()
+            source.keelfs("format", source.url_of("later"), "--store", source.store, "--group", 2)
+            until(lambda: follows(mirror, 2), "the later group")
+            write(source, "second", "later")
+            mirror.freeze("n1")  # the first group sees the next file only when its volume has gone
+            try:
+                write(source, "before the move", "moved")
+                with source.admin() as client:
+                    client.move_volume("moved", 2)
+                    until(lambda: client.volume("moved").group == 2, "the move")
+            finally:
+                mirror.thaw("n1")
+            source.keelfs("volume", "move", source.url_of("moved"), "--group", 2)
+            until(lambda: has_data(source, mirror), "all data")
+            with source.admin() as client:
+                view = cluster_view.look_at_groups(client.addresses, source.connect)
+            assert not cluster_view.judge(view).problems
+            assert all(best_cover(one.mirrors, "moved") for one in view.groups)
+
+            with mirror.admin() as client, closing(MirrorCopier(client, pace=Pace(0))) as copier:
+                copier.once()
+                with patch.multiple(mirror_copying, YOUNG_S=-60.0, DELAY_S=0.0):
+                    assert copier.remove_garbage() == 0
+            shutil.rmtree(next(home.glob("own/later*/chunks")))
+            assert json.loads(keelfs("mirror", "copy", mirror.address, "--json").stdout)["blocks"] == 1
+
+            until(lambda: has_data(source, mirror), "all data")
+            source.kill("n1")
+            os.kill(source.group_pid("n1", 2) or 0x7FFFFFFF, signal.SIGKILL)
+            shutil.rmtree(home / "objects")
+            until(lambda: all(one["trouble"] for one in mirror_groups(mirror)), "the mirror to miss its source")
+            keelfs("mirror", "promote", mirror.address, "--yes")
+            write(mirror, "at the new owner", *files)
+            with mirror.admin() as client:
+                assert not any("/objects" in one.settings_json for one in client.volumes())
+
+
+def test_all_groups_of_a_mirror_get_its_store_and_its_choice(home: Path) -> None:
+    def stores() -> set[str]:
+        return {one["store"].rpartition("/")[2] for one in mirror_groups(mirror)}
+
+    with Cluster(home, groups=2) as source:
+        source.start("--group", 2)
+        mount = source.mount("mnt")
+        (mount / "chosen").mkdir()
+        (mount / "chosen/a").write_bytes(os.urandom(100_000))
+        (mount / "other").write_bytes(os.urandom(200_000))
+        source.unmount("mnt")
+        words = ("--source", source.address, "--data", home / "no", "--name", "m", "--listen", "127.0.0.1:1")
+        assert (
+            "cannot follow a cluster with several" in keelfs("mirror", "create", *words, "--volume", "test", check=False).stderr
+        )
+        with source.mirror("mirror", "--store", f"file://{home}/own", "--only", "test/chosen") as mirror:
+            mirror.server.start()
+            until(lambda: has_data(source, mirror), "the chosen data")
+            assert [one["only"] for one in mirror_groups(mirror)] == [
+                ["test (a directory in another Raft group)"],
+                ["test/chosen"],
+            ]
+            assert [path.name.split("_")[-1] for path in home.glob("own/*/chunks/**/*_*")] == ["100000"]
+            keelfs("mirror", "store", f"file://{home}/second", mirror.address)
+            assert stores() == {"second"}
+            until(lambda: len([*home.glob("second/*/chunks/**/*_*")]) == 2, "all data")
+            keelfs("mirror", "store", "none", mirror.address)
+            assert stores() == {""}
+
+
+def test_an_interrupted_promotion_still_takes_the_groups_off_the_nodes_of_the_source(home: Path) -> None:
+    with Cluster(home, groups=2) as source:
+        source.start("--group", 2)
+        source.keelfs("cluster", "group", "set", 2, source.address, "--nodes", "single")
+        with source.mirror("mirror") as mirror:
+            mirror.server.start()
+            until(lambda: follows(mirror, 2), "two mirrored groups")
+            with mirror.admin() as client:
+                client.promote_mirror(force=False)  # only the first group
+                assert client.groups(at_leader=True)[1].nodes == ["single"]
+                keelfs("mirror", "promote", mirror.address, "--yes")
+                assert not client.groups(at_leader=True)[1].nodes
+
+
+def test_further_nodes_of_a_mirror_join_its_groups(home: Path) -> None:
+    with Cluster(home, groups=2) as source:
+        source.start("--group", 2)
+        (home / "second").mkdir()
+        with source.mirror("mirror") as mirror, Cluster(home / "second", groups=2) as second:
+            mirror.server.start()
+            keelfs("cluster", "add", mirror.address, "--data", second.data(), "--name", "m2", "--listen", second.address)
+            second.server.start()
+            keelfs("cluster", "promote", "m2", mirror.address)
+            source.keelfs("cluster", "group", "add", source.address)
+            until(lambda: voters(mirror) == [["m2", "n1"]] * 3, "three groups on both nodes")
+            until(lambda: follows(mirror, 3), "three mirrored groups")
+
+
+def test_a_mirror_that_lacks_a_group_or_half_of_a_move_is_not_promoted(home: Path) -> None:
+    with Cluster(home, groups=2) as source:
+        source.start("--group", 1)
+        with source.mirror("mirror") as mirror:
+            mirror.server.start()
+            until(lambda: follows(mirror, 2), "both mirrored groups")
+            mirror.stop()
+            corrupt = mirror.data() / "groups/2/identity.json"
+            identity = corrupt.read_bytes()
+            corrupt.write_bytes(b"?")
+            mirror.server.start()
+            for command in (("status",), ("promote", "--yes")):
+                done = keelfs("mirror", *command, mirror.address, check=False)
+                assert done.returncode in (ExitCode.PARTIAL, ExitCode.FAILURE)
+                assert "Raft group 2 is missing or down here" in done.stderr
+
+            with source.admin() as client:  # or the source would keep the volume for it
+                client.of_group(2).forget_mirror(client.of_group(2).mirrors()[0].cluster)
+            keelfs("volume", "move", source.url, "--group", 2, "--force")
+            until(lambda: listed(mirror.address)[1]["volumes"] == 1, "the first half of the move")
+            source.stop()
+            corrupt.write_bytes(identity)
+            until(lambda: [bool(one["mirrors"] and one["trouble"]) for one in mirror_groups(mirror)] == [True] * 2, "no source")
+            assert "only a part of a volume's move" in keelfs("mirror", "promote", mirror.address, "--yes", check=False).stderr
+            assert all(one["mirrors"] for one in mirror_groups(mirror))

@@ -1,0 +1,187 @@
+"""A source of three nodes and its mirrors, each node in a network of its own, with mounts at every site that write all the
+time, while links between the sites are cut and nodes are killed on both sides.
+
+ - No program on any mount sees an error, and what was acknowledged at one site is at all of them.
+ - A mirror has what the source had at the end of a fault within 5 s.
+ - After the death of the source, a mount at a mirror writes again within 10 s of its promotion.
+
+KEELFS_NETWORK_SEED repeats the faults of a run, though not their moments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from jepsen.founding import start_and_join
+from jepsen.network import Lab, why_not
+from keelfs.base.directory_syncs import sync_directory
+from keelfs.core.access.grant import NODE, Grant, Role, encode
+from keelfs.tls.certificates import make_node
+from tests.kit.real.cluster import keelfs
+from tests.kit.real.network_lab import NetworkCluster
+from tests.kit.waiting import let_pass, wait_for
+from tests.system.cluster.steady_writer import SteadyWriter
+
+CATCH_UP_S = 5.0
+PROMOTION_S = 10.0
+#: Characters of each node's and mount's log that a failure shows.
+LOG_SHOWN = 6000
+#: Nodes of one machine that are started and elected side by side take turns on its cores.
+SOURCE = ("n1", "n2", "n3")
+#: Sessions live as long as they do by default: on a busy machine a killed node may take 20 s to serve again.
+OPTIONS = ("--session-ttl", "60s")
+
+
+class Site(NetworkCluster):
+    """A mirror."""
+
+    def __init__(self, home: Path, lab: Lab, names: Sequence[str], source: NetworkCluster) -> None:
+        super().__init__(home, lab, names, OPTIONS)
+        self._source = source
+
+    def start(self) -> None:
+        plan, first = self.plan, self.plan.nodes[0]
+        shutil.copytree(self._source.plan.certs, plan.certs)
+        for node in plan.nodes:
+            make_node(plan.certs, node.name, [self.lab.address[node.name], "127.0.0.1"])
+        options = ["--source", self._source.plan.nodes[0].listen, "--data", plan.data(first), "--name", first.name]
+        options += ["--listen", first.listen, "--peer", first.peer, "--certs", plan.certs]
+        keelfs("mirror", "create", *options, network=self.lab.file(first.name))
+        start_and_join(plan, self.nodes, self.connect)
+        with self._source.admin(self._source.leader()) as source:
+            for node in plan.nodes[1:]:  # `keelfs cluster add` would do this
+                source.add_grant(encode(Grant(NODE + node.name, Role.MIRROR)))
+
+    def index(self) -> int:
+        """Of the source, as far as this mirror has come; 0 while nobody leads."""
+        view = self.view()
+        if view is None or not view.leader:
+            return 0
+        with self.admin(view.leader) as leader:
+            status = leader.mirror_status()
+        assert not status.halted, status.trouble
+        return status.index
+
+
+@contextlib.contextmanager
+def sites(home: Path, *mirrors: Sequence[str]) -> Iterator[tuple[NetworkCluster, list[Site]]]:
+    """A source and its mirrors, each mounted at mnt of its folder."""
+    if reason := why_not():
+        pytest.skip(f"a network of the test's own {reason}")
+    with contextlib.ExitStack() as stack:
+        lab = stack.enter_context(Lab([*SOURCE, *[name for names in mirrors for name in names]]))
+        (home / "source").mkdir()
+        source = stack.enter_context(NetworkCluster(home / "source", lab, SOURCE, OPTIONS))
+        source.start()
+        source.mount("mnt")
+        copies = []
+        for number, names in enumerate(mirrors, 1):
+            place = home / f"mirror{number}"
+            place.mkdir()
+            copy = stack.enter_context(Site(place, lab, names, source))
+            copy.start()
+            copy.mount("mnt")
+            copies.append(copy)
+        try:
+            yield source, copies
+        except BaseException:
+            for path in sorted(home.glob("*/*.log")):
+                print(f"--- {path.relative_to(home)}\n" + path.read_text(errors="replace")[-LOG_SHOWN:])
+            raise
+
+
+def last_index(source: NetworkCluster) -> int:
+    with source.admin(source.leader()) as leader:
+        return leader.changelog_stat().last
+
+
+def everything(folder: Path) -> dict[str, bytes]:
+    """All files, with the bytes of those that were written to: the writers' tens of thousands are empty."""
+    found = {}
+    for top, _, names in os.walk(folder):
+        found.update({f"{top[len(str(folder)) :]}/{name}": b"" for name in names})
+    return {name: (folder / name[1:]).read_bytes() if "/data" in name else data for name, data in found.items()}
+
+
+def break_and_mend(chance: random.Random, source: NetworkCluster, copies: Sequence[Site]) -> float:
+    """One fault, for a moment; how long the slowest mirror then took to have what the source had."""
+    copy = chance.choice(copies)
+    cluster = chance.choice([source, copy])
+    name = chance.choice(list(cluster.nodes))
+    fault = chance.choice(["cut", "kill", "both"])
+    print(f"{fault} {name}")
+    if fault != "kill":
+        for one in copy.nodes:
+            source.lab.cut(one, SOURCE)
+    if fault != "cut":
+        cluster.kill(name)
+    let_pass(chance.random() * 2, "the fault lasts")
+    source.lab.heal()
+    if fault != "cut":
+        cluster.nodes[name].start()
+    for one in (source, *copies):
+        one.healthy()
+    wanted, healed = last_index(source), time.monotonic()
+    for one in copies:
+        wait_for(lambda one=one: one.index() >= wanted, "a mirror to catch up")
+    return time.monotonic() - healed
+
+
+def faults(home: Path, rounds: int, *mirrors: Sequence[str]) -> None:
+    seed = int(os.environ.get("KEELFS_NETWORK_SEED") or random.SystemRandom().randrange(10**6))
+    print(f"KEELFS_NETWORK_SEED={seed}")
+    chance = random.Random(seed)
+    with sites(home, *mirrors) as (source, copies):
+        tops = [one.home / "mnt" for one in (source, *copies)]
+        with contextlib.ExitStack() as stack:
+            writers = [stack.enter_context(SteadyWriter(top / f"site{number}")) for number, top in enumerate(tops)]
+            for writer in writers:
+                writer.more(20)
+            took = []
+            for number in range(rounds):
+                took.append(break_and_mend(chance, source, copies))
+                for at, top in enumerate(tops):
+                    (top / f"site{at}" / f"data{number}").write_bytes(chance.randbytes(chance.randrange(200_000)))
+                for writer in writers:
+                    writer.more(5)
+        print(f"caught up after {max(took):.2f} s at most; files by site: {[len(writer.done) for writer in writers]}")
+        assert max(took) <= CATCH_UP_S
+        sync_directory(tops[0] / "site0", strict=True)  # changes under a lease reach the changelog with their write-back
+        wanted = last_index(source)
+        for copy in copies:
+            wait_for(lambda copy=copy: copy.index() >= wanted, "a mirror to have everything")
+            copy.same_state()
+        source.same_state()
+        first = everything(tops[0])
+        assert len(first) >= sum(len(writer.done) for writer in writers)
+        for top in tops[1:]:
+            assert everything(top) == first
+        promote(source, copies[0])
+
+
+def promote(source: NetworkCluster, copy: Site) -> None:
+    source.kill(*source.nodes)
+    began = time.monotonic()
+    with copy.admin(copy.leader()) as leader:
+        leader.promote_mirror(force=True)
+    (copy.home / "mnt" / "after the end").write_text("it goes on")
+    took = time.monotonic() - began
+    print(f"a mount wrote {took:.2f} s after the promotion was asked for")
+    assert took <= PROMOTION_S
+
+
+def test_sites_through_a_few_faults(home: Path) -> None:
+    faults(home, 3, ["m1"])
+
+
+@pytest.mark.soak
+def test_sites_through_sixty_faults(home: Path) -> None:
+    faults(home, 60, ["m1"], ["k1", "k2", "k3"])

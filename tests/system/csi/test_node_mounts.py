@@ -1,0 +1,252 @@
+"""The life of a mount: its pods, its token, and what the CSI node plugin does when they fail."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from grpc import StatusCode
+
+from keelfs.csi.secret import VOLUME_KEY
+from keelfs.csi.serving import Mode
+from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET
+from keelfs.metaserver.access import tokens
+from keelfs.metaserver.access.caller import Token
+from tests.kit.csi.controller_scene import capability
+from tests.kit.csi.node_process import MISSING_IMAGE
+from tests.kit.csi.node_scene import Scene, refused, staging
+from tests.kit.real.backed import SIZE, require_kernel
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.waiting import wait_for
+
+
+@pytest.fixture
+def scene(cluster: Cluster, home: Path) -> Iterator[Scene]:
+    with staging(cluster, home) as made:
+        yield made
+
+
+def wait_for_one_pod(scene: Scene, image: str, but: str = "") -> str:
+    """The name of the pod with this image, once it serves and is alone."""
+
+    def alone() -> list[str]:
+        pods, status = scene.pods(), json.loads((scene.state() / "status.json").read_text())
+        found = [(pod["metadata"]["name"], pod["spec"]["containers"][0]["image"]) for pod in pods]
+        return [status["holder"]] if found == [(status["holder"], image)] and status["holder"] != but else []
+
+    wait_for(alone, f"one pod with {image}", every_s=0.05)
+    return alone()[0]
+
+
+def token(scene: Scene) -> Token:
+    return tokens.parse((scene.state() / "token").read_text())
+
+
+def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -> None:
+    with (scene.use() / "log").open("wb", buffering=0) as log:
+        first = wait_for_one_pod(scene, "keelfs:1")
+        log.write(b"a")
+        scene.kill_driver()
+        log.write(b"b")
+        scene.start()
+        scene.insist("PublishVolume")  # a driver that answers has the spare descriptor
+        scene.kill_pods()
+        log.write(b"c")
+        second = wait_for_one_pod(scene, "keelfs:1", but=first)
+        (scene.state() / "leaving").write_text(f"{second}\n")  # as the hook of a pod that is evicted
+        wait_for_one_pod(scene, "keelfs:1", but=second)
+        log.write(b"d")
+    scene.kill_pods()  # the unmount waits for a pod that stores the takeover records
+    scene.leave()
+    assert (scene.shared / "a/log").read_bytes() == b"abcd"
+
+
+@pytest.mark.soak
+def test_a_snapshot_has_its_own_mount_which_outlives_the_directory(scene: Scene) -> None:
+    for name in ("read", "unread"):
+        (scene.shared / "a" / name).write_text(name)
+    scene.cluster.keelfs("snapshot", "create", scene.shared / "a", "s")
+    given = {"path": f"{scene.name}/a/.snapshots/s", "mountSharing": "class"}
+    read_only = {"volume_capability": capability(Mode.MULTI_NODE_READER_ONLY, volume_mount_group="7")}
+    first = scene.use("a", "p1", given, **read_only)
+    assert ((first / "read").read_text(), token(scene).limit.path.decode()) == ("read", given["path"])
+    with pytest.raises(OSError, match="Read-only"):
+        (first / "new").touch()
+    scene.cluster.keelfs("file", "remove", scene.shared / "a")
+    (scene.shared / "a").mkdir()  # a restored claim of the same name
+    scene.kill_pods()  # the next pod must resume the session
+    assert (first / "unread").read_text() == "unread"
+    assert sorted(os.listdir(scene.use("b", "p1", given, **read_only))) == ["read", "unread"]
+    assert not scene.call("GetVolumeStats").volume_condition.abnormal
+    scene.leave("a")
+    scene.leave("b")
+    scene.cluster.keelfs("snapshot", "delete", scene.shared / "a", "s")
+
+
+def test_the_node_plugin_warms_up_and_registers_the_copies_of_a_mount_pod(scene: Scene) -> None:
+    require_kernel()
+    scene.kill_driver()
+    scene.configure(cacheDirs=[str(scene.directory)])
+    scene.start()
+    data, options = os.urandom(2 * SIZE), capability()  # so large that the warm-up does not read it
+    options.mount.mount_flags.append("passthrough=1GiB")
+    (scene.shared / "a/model").write_bytes(data)
+    given = {"cache": f"hostPath:{scene.directory}", "cacheSize": "1Gi", "warmup": "/", "warmupSeconds": "600"}
+    model = scene.use(given=given, volume_capability=options) / "model"
+    assert (scene.state() / BROKER_SOCKET).is_socket()
+    with model.open("rb") as file:
+        assert file.read() == data
+        [copy] = scene.state().glob("cache/copies/*/*")
+        copy.write_bytes(b"only the copy has this")
+        assert os.pread(file.fileno(), 100, 0) == b"only the copy has this"
+    scene.leave()
+
+
+@pytest.mark.soak
+def test_a_failed_upgrade_leaves_the_old_pod_and_a_rule_for_the_node_mends_it(scene: Scene) -> None:
+    with (scene.use() / "log").open("wb", buffering=0) as log:
+        scene.configure(MISSING_IMAGE)
+        wait_for(lambda: "p1 MountUpgradeFailed" in scene.events() and "ErrImagePull" in scene.events())
+        log.write(b"a")
+        rules = [{"nodeLabels": {"disk": disk}, "parameters": {"mountImage": f"keelfs:{disk}"}} for disk in ("ssd", "hdd")]
+        scene.configure(MISSING_IMAGE, rules=rules)
+        wait_for_one_pod(scene, "keelfs:ssd")
+        log.write(b"b")
+    scene.leave()
+    assert (scene.shared / "a/log").read_bytes() == b"ab"
+
+
+@pytest.mark.soak
+def test_a_mount_without_any_descriptor_is_made_again_and_reaches_running_containers(scene: Scene) -> None:
+    target = scene.use()
+    scene.call("PublishVolume", "a", "p2", readonly=True)
+    (scene.shared / "a/note").write_text("hello\n")
+    script = f"echo started; read line; cat {target}/note"
+    command = ["unshare", "--mount", "--propagation=slave", "sh", "-c", script]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as container:
+        assert container.stdout
+        container.stdout.readline()
+        scene.kill_driver()
+        scene.kill_pods()
+        scene.start()
+        wait_for(lambda: "p2 MountRecreated" in scene.events(), "the event")
+        assert container.communicate("\n")[0] == "hello\n"
+    assert len(scene.mounts()) == 5  # one more on each target
+    assert os.statvfs(scene.target("a", "p2")).f_flag & os.ST_RDONLY
+    scene.leave("a", "p1", "p2")
+
+
+@pytest.mark.soak
+def test_a_reboot_leaves_nothing_behind(scene: Scene) -> None:
+    scene.use()
+    scene.lose_power()
+    (scene.plugin / "mounts/damaged").mkdir()
+    (scene.plugin / "mounts/damaged/record.json").touch()
+    [pod] = scene.pods()
+    scene.write("pods/orphan.json", pod | {"metadata": pod["metadata"] | {"name": "orphan"}})
+    scene.start()
+    scene.insist("UnpublishVolume")
+
+
+def test_tokens_are_narrow_and_follow_the_secret(scene: Scene) -> None:
+    scene.use(volume_capability=capability(Mode.MULTI_NODE_READER_ONLY))
+    first = token(scene)
+    assert (first.limit.path.decode(), first.limit.mode, first.label) == (f"{scene.name}/a", "read-only", "node1")
+    small = [
+        path for path in scene.state().iterdir() if path.is_file() and path.stat().st_size < 100_000
+    ]  # not the takeover records
+    assert not [path for path in small if b"PRIVATE" in path.read_bytes()]
+    assert "eyJ" not in json.dumps(scene.pods())
+
+    victim = scene.directory / "victim"
+    victim.touch()
+    (scene.directory / "link").symlink_to(victim)
+    (scene.directory / "link").replace(scene.state() / "store-keys")
+    wait_for(lambda: not (scene.state() / "store-keys").is_symlink() and token(scene).starts_s > first.starts_s, "a renewal")
+    assert not victim.read_text()
+
+    scene.grant("other")
+    scene.write("secret.json", scene.secret_of("other"))
+    wait_for(lambda: "another name" in (scene.directory / "driver.log").read_text())
+    assert token(scene).chain == first.chain
+    scene.write("secret.json", scene.secret_of(scene.name))
+    wait_for(lambda: token(scene).chain != first.chain, "a token of the new certificate")
+    assert os.listdir(scene.target()) == []
+    scene.leave()
+
+
+def test_the_key_of_a_volume_stays_in_memory_and_a_successor_gets_the_rotated_one(cluster: Cluster, home: Path) -> None:
+    old, new, url, given = "a1" * 32, "b2" * 32, cluster.url_of("vault"), {"volume": "vault", "directory": "", "path": ""}
+
+    def with_keys(*words: str, keys: str) -> None:
+        keelfs(*words, env={**cluster.env, "KEELFS_KEY": keys})
+
+    with_keys("format", url, "--store", cluster.store, keys=old)
+    with staging(cluster, home, maintenance_s=3600) as scene:
+        cluster.keelfs("grant", "add", scene.name, url)
+        for more, where, why in (
+            ({}, given, "lacks the encrypted volume's key"),
+            ({VOLUME_KEY: new}, given, "lacks the encrypted volume's key"),
+            ({VOLUME_KEY: ""}, given, "wrong value for volume.key"),
+            ({VOLUME_KEY: old}, {}, "not encrypted"),
+        ):
+            with refused(StatusCode.INVALID_ARGUMENT, why):
+                scene.call("StageVolume", "a", "p1", where, secrets=scene.secret | more)
+        scene.secret[VOLUME_KEY] = old
+        with (scene.use(given=given) / "log").open("w+b", buffering=0) as log:
+            log.write(b"a")
+            os.fsync(log.fileno())
+            with_keys("volume", "key", "rotate", url, keys=f"{new}\n{old}")
+            scene.write("secret.json", scene.secret | {VOLUME_KEY: new})
+            scene.kill_pods()
+            log.write(b"b")
+            assert os.pread(log.fileno(), 9, 0) == b"ab"
+        [key] = home.glob(f"keys/*/{VOLUME_KEY}")
+        wait_for_one_pod(scene, "keelfs:1")
+        [pod] = scene.pods()
+        assert (key.stat().st_uid, key.stat().st_mode & 0o077) == (pod["spec"]["securityContext"]["runAsUser"], 0)
+        small = [path for path in scene.state().iterdir() if path.is_file() and path.stat().st_size < 100_000]
+        others = [*small, *home.glob("*.log"), *home.glob("pods/*.json"), home / "events", scene.state().parent / "record.json"]
+        assert not [path for path in others for one in (old, new) if one.encode() in path.read_bytes()]
+        scene.leave()
+
+
+def test_a_mount_that_cannot_start_says_why_and_goes_when_nobody_asks_again(cluster: Cluster, home: Path) -> None:
+    with staging(cluster, home, unclaimed_s=1) as scene:
+        with refused(StatusCode.UNAVAILABLE, "ErrImagePull", "check mountImage"):
+            scene.call("StageVolume", "a", "p1", {"mountImage": MISSING_IMAGE})
+        (home / "no-pods").touch()
+        with refused(StatusCode.UNAVAILABLE, "exceeded quota", "admission policies"):
+            scene.call("StageVolume", "b")
+
+
+@pytest.mark.soak
+def test_a_frozen_mount_is_reported_and_holds_up_no_call(cluster: Cluster, home: Path) -> None:
+    with staging(cluster, home, usage_s=0.5) as scene:
+        scene.use()
+        scene.call("PublishVolume", "a", "p2")
+        [pod] = scene.pods()
+        os.killpg(pod["pid"], signal.SIGSTOP)
+        condition = scene.call("GetVolumeStats").volume_condition
+        assert condition.abnormal
+        assert "did not answer" in condition.message
+        assert "p1 MountUnavailable" in scene.events()
+        scene.call("UnpublishVolume", "a", "p2")
+        os.killpg(pod["pid"], signal.SIGCONT)
+        scene.leave()
+
+
+@pytest.mark.soak
+def test_a_grant_that_squashes_users_works_for_all_of_them(scene: Scene) -> None:
+    scene.directory.chmod(0o755)  # the other user walks through it
+    os.chown(scene.shared / "a", 500, 500)
+    (scene.shared / "a").chmod(0o700)
+    scene.grant(scene.name, "--as", "500:500", "--replace")
+    subprocess.run(["touch", scene.use(volume_capability=capability(volume_mount_group="7")) / "file"], user=1000, check=True)
+    scene.leave()
+    assert (scene.shared / "a/file").stat().st_uid == 500

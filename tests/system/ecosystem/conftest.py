@@ -1,0 +1,19 @@
+"""The tests with large libraries are collected only by `make ecosystem`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.system.ecosystem.container import Team, running
+
+collect_ignore = [] if "KEELFS_TEST_ECOSYSTEM" in os.environ else ["test_libraries.py"]
+
+
+@pytest.fixture(scope="module")
+def team(module_home: Path) -> Iterator[Team]:
+    with running(module_home) as made:
+        yield made

@@ -1,0 +1,31 @@
+"""`make ecosystem`: the large libraries by URL in a container, beside a mount; and a tiny run of the benchmark."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from tests.kit.real import programs
+from tests.system.ecosystem.container import GUIDE, PYTHON, ROOT
+
+
+@pytest.mark.parametrize(
+    "library", ["pandas", "polars", "zarr", "datasets", "safetensors-torch", "loader-fork", "loader-spawn"]
+)
+def test_a_library_agrees_with_a_mount(team, library):
+    team.exchange(library)
+
+
+@pytest.mark.examples(page=GUIDE)
+def test_the_guide_works_with_the_libraries(team):
+    team.follow_guide("ecosystem")
+
+
+def test_the_benchmark_runs(home):
+    programs.install()
+    options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--scale=0.02", "--turns=1"]
+    done = subprocess.run([PYTHON, "-m", "bench.urls", *options], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count(" MB/s, s3fs ") == 6
+    assert not list(home.iterdir())

@@ -1,0 +1,130 @@
+"""`keelfs file clone` on a mount: what a user sees, with the bytes compared."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import json
+import os
+import random
+import stat
+import subprocess
+from pathlib import Path
+
+from keelfs.admin.volume import cloning
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import settings
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.users import ALICE, as_user
+from tests.kit.waiting import wait_for
+
+
+def facts(top: Path) -> list[tuple[object, ...]]:
+    """Everything that a copy has to have, in a fixed order, with the SHA-256 of files and which names are one file."""
+    found: list[tuple[object, ...]] = []
+    first_names: dict[int, str] = {}
+    for folder, folders, files in os.walk(top):
+        folders.sort()
+        for name in ["", *sorted(files)]:
+            path = os.path.join(folder, name) if name else folder
+            relative = os.path.relpath(path, top)
+            about = os.lstat(path)
+            content: object = None
+            if stat.S_ISLNK(about.st_mode):
+                content = os.readlink(path)
+            elif stat.S_ISREG(about.st_mode):
+                with open(path, "rb") as file:
+                    content = hashlib.file_digest(file, "sha256").hexdigest()
+            extra = {one: os.getxattr(path, one, follow_symlinks=False) for one in os.listxattr(path, follow_symlinks=False)}
+            plain = (about.st_mode, about.st_uid, about.st_gid, about.st_size, about.st_rdev, about.st_mtime_ns)
+            found.append((relative, plain, content, extra, first_names.setdefault(about.st_ino, relative)))
+    return found
+
+
+def fill(top: Path) -> None:
+    rng = random.Random(7)
+    (top / "d/e").mkdir(parents=True)
+    for n, size in enumerate((0, 100, 5000, 300_000, 5_000_000)):
+        (top / f"d/f{n}").write_bytes(rng.randbytes(size))
+    os.link(top / "d/f2", top / "d/e/hard")
+    os.symlink("../f1", top / "d/e/soft")
+    os.mknod(top / "null", 0o020666, os.makedev(1, 3))
+    os.mkfifo(top / "pipe")
+    os.setxattr(top / "d/f1", "user.note", b"kept")
+    subprocess.run(["chown", "7:8", top / "d/f1"], check=True)
+    (top / "d/f1").chmod(0o4751)
+    os.utime(top / "d/f1", ns=(10**18, 10**18 + 1))
+    os.utime(top / "d", ns=(10**18, 10**18 + 5))
+
+
+def test_a_tree_is_cloned_with_all_it_has_and_both_live_on(cluster: Cluster, here: Path) -> None:
+    fill(here / "src")
+    subprocess.run(["sync", here], check=True)  # small files are stored in the background
+    before = facts(here / "src")
+    objects = cluster.objects()
+    told = json.loads(keelfs("file", "clone", here / "src", here / "copy", "--json").stdout)
+    assert (told["ino"], told["inodes"]) == (os.stat(here / "copy").st_ino, 11)
+    assert facts(here / "copy") == before
+    assert cluster.objects() == objects
+    # Each goes its own way, and what one lets go of the other keeps.
+    with open(here / "src/d/f4", "r+b") as file:
+        file.write(b"changed")
+    (here / "copy/d/f3").write_bytes(b"other")
+    assert (here / "src/d/f3").stat().st_size == 300_000
+    subprocess.run(["rm", "-r", here / "src"], check=True)
+    wait_for(lambda: cluster.status()["slices_pending_deletion"] == 0, "the objects of what is gone are deleted")
+    after = facts(cluster.mount("cold") / here.name / "copy")  # with an empty cache
+    cluster.unmount("cold")
+    assert [one for one in after if one not in before] == [one for one in after if one[0] == "d/f3"]
+    assert len(after) == len(before)
+
+
+def test_by_url_and_what_is_refused(cluster: Cluster, here: Path) -> None:
+    (here / "src").mkdir()
+    (here / "src/f").write_bytes(b"x" * 10_000)
+    below = f"{cluster.url}/{here.name}"
+    keelfs("file", "clone", f"{below}/src/f", f"{below}/f")
+    assert (here / "f").read_bytes() == b"x" * 10_000
+
+    def refusal(source: object, target: object, **how: object) -> tuple[int, str]:
+        done = keelfs("file", "clone", source, target, check=False, **how)
+        assert "Traceback" not in done.stderr
+        return done.returncode, done.stderr
+
+    assert "exists" in refusal(here / "src", here / "f")[1]
+    assert "inside its source" in refusal(here / "src", here / "src/x")[1]
+    assert os.strerror(errno.ENOENT) in refusal(here / "none", here / "x")[1]
+    assert refusal(f"{cluster.url}/none", here / "x")[0] == 1
+    assert refusal(here / "src", f"keel://{cluster.address}/other/x")[0] == 1
+    assert refusal("/etc", here / "x")[0] == ExitCode.USAGE
+
+
+def test_another_user_gets_his_own_and_only_what_he_can_read(cluster: Cluster, here: Path) -> None:
+    (here / "src").mkdir()
+    (here / "src/f").write_bytes(b"x")
+    home = here / "home"
+    home.mkdir()
+    os.chown(home, ALICE.uid, ALICE.gid)
+    access = settings().access(VolumeUrl.parse(cluster.url).addresses)  # she was given a certificate
+    "server".encode("idna")  # TLS loads this codec from files that she cannot read
+
+    def clone(name: str) -> str:
+        """What the command does after it has read its arguments; as Alice, who cannot start this interpreter."""
+        source, target = cloning.existing(str(here / "src")), cloning.to_be(str(home / name))
+        try:
+            asyncio.run(cloning.clone(source, target, access, lambda done, total: None))
+        except ClientError as error:
+            return f"{error.exit_code}: {error}"
+        return ""
+
+    assert as_user(ALICE, lambda: clone("copy")) == ""
+    for path in (home / "copy", home / "copy/f"):
+        assert (path.stat().st_uid, path.stat().st_gid) == (ALICE.uid, ALICE.gid)
+    (here / "src/f").chmod(0o600)
+    told = as_user(ALICE, lambda: clone("again"))
+    assert told.startswith(f"{ExitCode.DENIED:d}: ")
+    assert f"f cannot be read by user {ALICE.uid}" in told
+    assert os.listdir(home) == ["copy"]

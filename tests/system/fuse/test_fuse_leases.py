@@ -1,0 +1,98 @@
+"""Directories that a mount holds exclusively: who sees that, and which mounts do without."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.kit.real.cluster import Cluster
+from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.leases
+
+
+@pytest.fixture(scope="module")
+def leasing(module_home: Path) -> Iterator[Cluster]:
+    """One server that grants leases, and two mounts: `mnt` and `other`."""
+    with Cluster(module_home) as cluster:
+        cluster.start()
+        cluster.server.stop()
+        cluster.server.start()  # now it knows at once that the volume has no limits
+        cluster.mount("mnt")
+        cluster.mount("other")
+        yield cluster
+
+
+def info(path: Path, cluster: Cluster) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(cluster.keelfs("file", "info", path, "--json").stdout)
+    return found
+
+
+def test_info_on_another_mount_names_the_holder_and_recalls_nothing(leasing: Cluster) -> None:
+    (leasing.mountpoint / "held").mkdir()
+    (leasing.mountpoint / "held" / "f").write_bytes(b"contents")
+    before = leasing.status()
+    assert before["directories_leased"]
+    for path in ("held", "held/f"):
+        found = info(leasing.home / "other" / path, leasing)
+        assert found["paths"] == [f"/{path}"]
+        assert str(leasing.mountpoint) in found["leased_to"]
+        assert found["leased_directory"] == "/held"
+    assert leasing.status()["leases_recalled"] == before["leases_recalled"]
+    assert (leasing.home / "other" / "held" / "f").read_bytes() == b"contents"
+    after = leasing.status()
+    assert after["leases_recalled"] == before["leases_recalled"] + 1
+    assert str(leasing.mountpoint) in after["slowest_recall_client"]
+    assert info(leasing.mountpoint / "held", leasing)["leased_to"] is None
+
+
+def test_info_follows_symbolic_links_above_the_file(leasing: Cluster) -> None:
+    folder = leasing.mountpoint / "linked"
+    (folder / "below").mkdir(parents=True)
+    (folder / "f").touch()
+    (folder / "below" / "g").touch()
+    (leasing.mountpoint / "link").symlink_to("linked/below")
+    assert info(leasing.mountpoint / "link" / ".." / "f", leasing)["paths"] == ["/linked/f"]
+    assert info(leasing.mountpoint / "link" / "g", leasing)["paths"] == ["/linked/below/g"]
+
+
+@pytest.mark.parametrize("option", ["sync", "dirsync"])
+def test_a_synchronous_mount_holds_nothing(leasing: Cluster, option: str) -> None:
+    mount = leasing.mount(option, "-o", option)
+    try:
+        (mount / f"made-by-{option}").mkdir()
+        assert info(mount / f"made-by-{option}", leasing)["leased_to"] is None
+        lines = [line.split() for line in Path("/proc/self/mountinfo").read_text().splitlines()]
+        shown = next(line for line in lines if line[4] == str(mount))
+        assert option in shown[-1].split(",")
+    finally:
+        leasing.unmount(option)
+
+
+def test_what_was_written_to_a_synchronous_mount_survives_its_death(leasing: Cluster) -> None:
+    writer = os.open(leasing.mount("dies", "-o", "sync") / "written", os.O_CREAT | os.O_WRONLY)
+    os.write(writer, b"contents")
+    leasing.kill_mount("dies")
+    assert (leasing.mountpoint / "written").read_bytes() == b"contents"
+    with pytest.raises(OSError, match="not connected"):
+        os.close(writer)
+
+
+def test_umount_fails_if_the_mount_is_killed_before_it_has_stored_everything(home: Path) -> None:
+    with Cluster(home) as cluster, ThreadPoolExecutor(1) as pool:
+        cluster.start_mounted()
+        (cluster.mountpoint / "d").mkdir()
+        cluster.server.tell(signal.SIGSTOP)
+        os.chmod(cluster.mountpoint / "d", 0o700)
+        unmounting = pool.submit(cluster.keelfs, "umount", cluster.mountpoint, check=False)
+        wait_for(lambda: f" {cluster.mountpoint} " not in Path("/proc/self/mountinfo").read_text(), "the unmount")
+        cluster.kill_mount("mnt")
+        cluster.server.tell(signal.SIGCONT)
+        assert unmounting.result().returncode == 3

@@ -1,0 +1,124 @@
+"""Privileges are capabilities in the mount's user namespace, whatever a process claims (keelfs/client/files/permission.py).
+
+The kernel checks most calls. The ioctls that 32-bit programs set inode flags with are passed on unchecked when a 64-bit program
+uses them, and so an ordinary user could make root's files immutable.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+import struct
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NODUMP, get_flags, set_flags
+from tests.kit.real.users import BOB, as_user
+from tests.system.fuse.namespaces import NEW_USER, apart, forked
+
+SETFLAGS: Final = {"64-bit": 0x40086602, "32-bit": 0x40046602}
+NEW_PID: Final = 0x20000000
+
+SET_IMMUTABLE: Final = """
+import fcntl, os, struct, sys
+fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), int(sys.argv[2]), struct.pack("<Q", 0x10))
+"""
+
+
+def flagging(path: Path, flags: int, number: int) -> Callable[[], Any]:
+    def call() -> None:
+        fd = os.open(path, os.O_RDONLY)
+        try:
+            fcntl.ioctl(fd, number, struct.pack("<Q", flags))
+        finally:
+            os.close(fd)
+
+    return call
+
+
+@pytest.fixture
+def owned(here: Path) -> Iterator[dict[str, Path]]:
+    """A file of root's and one of BOB's, in a directory that everybody may read."""
+    here.chmod(0o755)
+    files = {"root's": here / "root", "bob's": here / "bob"}
+    for path in files.values():
+        path.write_bytes(b"contents")
+    os.chown(files["bob's"], BOB.uid, BOB.gid)
+    yield files
+    for path in files.values():
+        set_flags(path, 0)
+
+
+@pytest.mark.parametrize("number", SETFLAGS.values(), ids=SETFLAGS)
+@pytest.mark.parametrize("namespaces", [0, NEW_USER, NEW_USER | NEW_PID], ids=["none", "user", "user-and-pid"])
+def test_no_user_namespace_gives_inode_flags(cluster: Cluster, owned: dict[str, Path], namespaces: int, number: int) -> None:
+    def refusal(path: Path, flags: int) -> object:
+        call = flagging(path, flags, number)
+        return as_user(BOB, apart(namespaces, call) if namespaces else call)
+
+    for path in (cluster.mountpoint, owned["root's"]):
+        assert refusal(path, IMMUTABLE) == "EPERM"
+        assert refusal(path, NODUMP) == "EPERM"
+        assert get_flags(path) == 0
+    assert refusal(owned["bob's"], IMMUTABLE) == "EPERM"
+    assert refusal(owned["bob's"], APPEND) == "EPERM"
+    assert refusal(owned["bob's"], NODUMP) is None
+    assert get_flags(owned["bob's"]) == NODUMP
+
+
+@pytest.mark.parametrize("number", SETFLAGS.values(), ids=SETFLAGS)
+def test_root_needs_the_capability(owned: dict[str, Path], number: int) -> None:
+    path = owned["bob's"]
+    without = ["setpriv", "--bounding-set", "-linux_immutable", "--inh-caps", "-linux_immutable"]
+    refused = subprocess.run(
+        [*without, sys.executable, "-c", SET_IMMUTABLE, path, str(number)], check=False, capture_output=True, text=True
+    )
+    assert "PermissionError" in refused.stderr
+    assert get_flags(path) == 0
+    assert forked(apart(NEW_PID, flagging(path, IMMUTABLE, number))) is None  # seen by the number that it has here
+    assert get_flags(path) == IMMUTABLE
+    assert forked(flagging(path, 0, number)) is None
+    assert forked(apart(NEW_USER, flagging(path, IMMUTABLE, number))) == "EPERM"
+    assert get_flags(path) == 0
+
+
+def test_other_calls_that_only_root_may_make(owned: dict[str, Path]) -> None:
+    roots, bobs = owned["root's"], owned["bob's"]
+    os.setxattr(bobs, "trusted.secret", b"1")
+    calls: dict[str, Callable[[], Any]] = {
+        "chown": lambda: os.chown(bobs, BOB.uid + 1, -1),
+        "mknod": lambda: os.mknod(bobs.with_name("null"), stat.S_IFCHR | 0o666, os.makedev(1, 3)),
+        "write": lambda: roots.write_bytes(b"x"),
+        "chmod": lambda: roots.chmod(0o666),
+        "utime": lambda: os.utime(roots, ns=(1, 1)),
+        "unlink": roots.unlink,
+        "setxattr": lambda: os.setxattr(bobs, "trusted.mine", b"1"),
+        "getxattr": lambda: os.getxattr(bobs, "trusted.secret").decode(),
+        "truncate": lambda: os.truncate(roots, 0),
+    }
+    for name, call in calls.items():
+        assert as_user(BOB, apart(NEW_USER, call)) in ("EPERM", "EACCES", "ENODATA", "EINVAL"), name
+    assert as_user(BOB, apart(NEW_USER, lambda: os.listxattr(bobs))) == []
+    assert os.listxattr(bobs) == ["trusted.secret"]
+
+
+def test_root_of_a_user_namespace_may_change_the_files_that_it_maps(here: Path) -> None:
+    here.chmod(0o755)
+    (here / "f").touch()
+    os.chown(here / "f", 2001, 3001)
+    script = "echo; read go; chown 2:2 f && chmod 2755 f && touch -d @5 f"
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(["unshare", "-U", "sh", "-c", script], cwd=here, user=2000, group=3000, **pipes) as child:
+        assert child.stdout is not None
+        child.stdout.readline()
+        Path(f"/proc/{child.pid}/uid_map").write_text("0 2000 3")
+        Path(f"/proc/{child.pid}/gid_map").write_text("0 3000 3")
+    found = (here / "f").stat()
+    assert (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode), found.st_mtime) == (2002, 3002, 0o2755, 5)

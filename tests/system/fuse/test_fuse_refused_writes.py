@@ -1,0 +1,96 @@
+"""Programs never read bytes that the file does not have, however a write ends short or fails later.
+
+The kernel copies a write into its cached pages before it asks the mount, and mappings show those pages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import mmap
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.inode_flags import IMMUTABLE, set_flags
+
+OLD = b"a" * 6000
+
+
+@contextlib.contextmanager
+def cached(path: Path) -> Iterator[tuple[int, mmap.mmap]]:
+    """A descriptor and a mapping of a stored file, all of whose pages are cached."""
+    with open(path, "r+b", buffering=0) as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
+        assert mapped[:] == OLD
+        yield file.fileno(), mapped
+
+
+@pytest.fixture
+def path(here: Path) -> Path:
+    with open(here / "file", "wb", buffering=0) as file:
+        file.write(OLD)
+        os.fsync(file.fileno())
+    return here / "file"
+
+
+@pytest.mark.parametrize("offset", [0, 100, 5000])
+def test_a_write_that_a_quota_refuses_or_cuts_short(path: Path, offset: int) -> None:
+    keelfs("quota", "set", path.parent, "--bytes", "8KiB")
+    with cached(path) as (fd, mapped):
+        try:
+            count = os.pwrite(fd, b"b" * 100_000, offset)
+        except OSError as error:
+            count = 0 if error.errno == errno.EDQUOT else -1
+        assert 0 <= count < 100_000
+        wanted = OLD[:offset] + b"b" * count + OLD[offset + count :]
+        assert mapped[:] == wanted[: len(OLD)]
+        assert os.pread(fd, 200_000, 0) == wanted
+    assert path.read_bytes() == wanted
+
+
+def test_a_write_to_a_file_with_names_in_two_directories_below_one_quota(path: Path) -> None:
+    """The quota counts the file twice, so only half of the free quota fits. `write` must know that, not only `close`."""
+    (path.parent / "below").mkdir()
+    os.link(path, path.parent / "below/file")
+    keelfs("quota", "set", path.parent, "--bytes", "96KiB")
+    with open(path, "r+b", buffering=0) as file:
+        count = file.write(b"b" * 100_000)
+    assert 0 < count <= 48 << 10
+    assert path.read_bytes() == b"b" * count + OLD[count:]
+
+
+def test_a_write_to_a_file_that_has_become_immutable(path: Path) -> None:
+    with cached(path) as (fd, mapped):
+        set_flags(path, IMMUTABLE)
+        try:
+            with pytest.raises(PermissionError):
+                os.pwrite(fd, b"b" * 5000, 0)
+            assert mapped[:] == os.pread(fd, 10_000, 0) == OLD
+        finally:
+            set_flags(path, 0)
+
+
+@pytest.mark.parametrize("beside", ["nothing", "reader", "flock", "lockf"])
+def test_a_write_whose_commit_is_refused(cluster: Cluster, path: Path, beside: str) -> None:
+    """The write itself succeeds. The mount discards it at the writer's close, and the kernel must not keep it."""
+    mine = cluster.mount("refused", "-o", "dirsync") / path.relative_to(cluster.mountpoint)
+    assert mine.read_bytes() == OLD
+    try:
+        with open(mine, "rb", buffering=0) if beside == "reader" else contextlib.nullcontext() as reader:
+            fd = os.open(mine, os.O_WRONLY)
+            if beside in ("flock", "lockf"):
+                getattr(fcntl, beside)(fd, fcntl.LOCK_EX)
+            os.write(fd, b"b" * 9000)
+            set_flags(path, IMMUTABLE)
+            with pytest.raises(PermissionError):
+                os.close(fd)
+            assert mine.stat().st_size == len(OLD)
+            assert mine.read_bytes() == OLD
+            assert reader is None or reader.read() == OLD
+    finally:
+        set_flags(path, 0)
+        cluster.unmount("refused")

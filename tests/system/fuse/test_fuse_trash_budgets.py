@@ -1,0 +1,124 @@
+"""The trash and quotas on real mounts: `rm` frees every quota, budgets bound the trash, and tenants restore their own files."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.tls.certificates import make_client
+from tests.kit.outcomes import errno_of
+from tests.kit.real.cluster import Cluster, authority_in, keelfs
+from tests.kit.real.file_calls import name_file
+from tests.kit.real.team import Team
+from tests.kit.real.users import ALICE
+from tests.kit.waiting import wait_for
+
+MIB = 1 << 20
+
+
+@pytest.fixture(scope="module")
+def cluster(module_home: Path) -> Iterator[Cluster]:
+    with Cluster(module_home) as running:
+        running.start("--trash-days", 1)
+        running.mount("mnt")
+        yield running
+        keelfs("fsck", running.url)
+
+
+def told(*arguments: object) -> Any:
+    return json.loads(keelfs(*arguments, "--json").stdout)
+
+
+def in_trash(top: Path, prefix: str) -> list[str]:
+    with contextlib.suppress(FileNotFoundError):  # an owner's directory goes with its last entry
+        names = [one.name.split("-", 2)[2] for one in (top / ".trash").glob("*/*/*")]
+        return sorted(name for name in names if name.startswith(prefix))
+    return ["?"]
+
+
+def test_rotating_checkpoints_stay_within_the_budget_and_spare_other_trash(cluster: Cluster) -> None:
+    top = cluster.mountpoint
+    (top / "bystander").write_bytes(bytes(MIB))
+    (top / "bystander").unlink()
+    (top / "run").mkdir()
+    keelfs("quota", "set", top / "run", "--bytes", "3MiB")
+    for number in range(12):
+        (top / "run" / f"ckpt{number:02}").write_bytes(bytes(MIB))
+        if number > 1:
+            (top / "run" / f"ckpt{number - 2:02}").unlink()
+    wait_for(lambda: in_trash(top, "ckpt") == ["ckpt07", "ckpt08", "ckpt09"], "the oldest to be evicted")
+    shown = told("quota", "set", top / "run", "--trash-bytes", "1MiB")["trash"]
+    assert shown["bytes_max"] == MIB
+    wait_for(lambda: in_trash(top, "ckpt") == ["ckpt09"], "the lower budget to apply")
+    assert in_trash(top, "bystander") == ["bystander"]
+
+
+def test_a_removed_open_file_has_no_links_and_outlasts_its_eviction(cluster: Cluster) -> None:
+    top, other = cluster.mountpoint, cluster.mount("other")
+    (top / "held").mkdir()
+    keelfs("quota", "set", top / "held", "--bytes", "1MiB")
+    data = os.urandom(MIB)
+    (top / "held/open").write_bytes(data)
+    with (top / "held/open").open("rb") as here, (other / "held/open").open("rb") as there:
+        (top / "held/open").unlink()
+        assert [os.fstat(one.fileno()).st_nlink for one in (here, there)] == [0, 0]
+        assert errno_of(lambda: name_file(here.fileno(), top / "again")) == errno.ENOENT
+        (top / "held/next").write_bytes(bytes(MIB))
+        (top / "held/next").unlink()
+        wait_for(lambda: not in_trash(top, "open"), "the eviction")
+        assert there.read() == data
+
+
+def test_removing_a_tree_frees_the_quotas_of_its_owners(cluster: Cluster) -> None:
+    top = cluster.mountpoint
+    (top / "tree/sub").mkdir(parents=True)
+    (top / "tree/sub/hers").write_bytes(bytes(MIB))
+    for path in ("tree/sub", "tree/sub/hers"):
+        os.chown(top / path, ALICE.uid, ALICE.gid)
+    keelfs("quota", "set", top, "--uid", ALICE.uid, "--bytes", "1MiB")
+    keelfs("file", "remove", top / "tree")
+    held = told("quota", "get", top, "--uid", ALICE.uid)
+    assert (held["inodes_used"], held["trash"]["bytes_used"]) == (0, MIB)
+    keelfs("trash", "restore", top, "tree")
+    assert (top / "tree/sub/hers").stat().st_nlink == 1
+
+
+@pytest.mark.parametrize("name", ["token", "certificate"])
+def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: str) -> None:
+    team = Team(cluster, name)
+    top = team.mount()
+    (cluster.mountpoint / "secret").write_text("of others")
+    (cluster.mountpoint / "secret").unlink()
+    (top / "a/b/c").mkdir(parents=True)
+    (top / "a/b/c/f").write_text("mine")
+    shutil.rmtree(top / "a/b")
+    env = {key: value for key, value in os.environ.items() if key not in ("KEELFS_TLS_CERT", "KEELFS_TLS_KEY")}
+    if name == "certificate":
+        certs = authority_in(cluster.home / "certs-of-tenant")
+        make_client(certs, name)
+        env["KEELFS_TLS_CA"] = f"{certs}/ca.crt"
+        env |= {"KEELFS_TLS_CERT": f"{certs}/{name}.crt", "KEELFS_TLS_KEY": f"{certs}/{name}.key"}
+    listed = json.loads(keelfs("trash", "list", top, "--json", env=env).stdout)
+    assert {one["path"] for one in listed} == {f"{name}/a/b", f"{name}/a/b/c", f"{name}/a/b/c/f"}
+    keelfs("trash", "restore", f"{team.url}/a/b", ".", *(("--token-file", team.token) if name == "token" else ()), env=env)
+    assert (top / "a/b/c/f").read_text() == "mine"
+
+
+def test_a_full_volume_empties_its_trash_and_refuses_no_write(cluster: Cluster) -> None:
+    top = cluster.mountpoint
+    about = os.statvfs(top)
+    capacity = (about.f_blocks - about.f_bfree) * about.f_frsize + 4 * MIB
+    keelfs("volume", "set", cluster.url, "--capacity", capacity)
+    for number in range(8):
+        wait_for(lambda: os.statvfs(top).f_bavail * about.f_frsize == 4 * MIB, "df to leave out the trash")
+        (top / f"full{number}").write_bytes(bytes(4 * MIB))
+        (top / f"full{number}").unlink()
+    wait_for(lambda: in_trash(top, "") == ["full7"], "all older files to be evicted")

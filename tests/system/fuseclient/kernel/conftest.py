@@ -1,0 +1,42 @@
+"""Fixtures for a toy file system on a real mount: see live_mount.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from keelfs.fuseclient.kernel.mount import MountOptions
+from keelfs.fuseclient.kernel.negotiation import DriverOptions
+from tests.kit.client.toy_filesystem import ToyFilesystem
+from tests.system.fuseclient.kernel.live_mount import LiveMount, need_fuse
+
+
+@pytest.fixture
+def live(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., LiveMount]]:
+    """Makes served mounts; every one is unmounted at the end."""
+    need_fuse()
+    made: list[LiveMount] = []
+
+    def make(
+        *,
+        ttl_s: float = 1.0,
+        options: DriverOptions | None = None,
+        uvloop: bool = False,
+        mount_options: MountOptions | None = None,
+    ) -> LiveMount:
+        path = tmp_path / f"mnt{len(made)}"
+        path.mkdir()
+        toy = ToyFilesystem(ttl_s=ttl_s)
+        made.append(LiveMount(path, toy, options or DriverOptions(), mount_options or MountOptions(), uvloop))
+        return made[-1]
+
+    yield make
+    for each in made:
+        each.close()
+
+
+@pytest.fixture
+def mnt(live: Callable[..., LiveMount]) -> LiveMount:
+    return live()

@@ -1,0 +1,324 @@
+"""A file's new size reaches a program only when its old pages are gone (fuseclient/kernel/notify.py).
+
+Another mount has changed a file, and the kernel is slow to drop the old pages: here the notification is written late. Without
+the rule, a reader at the end of the file got the zeros behind the old end, a program that had seen the new size read the old
+contents, and access to a map made right after an open ended in SIGBUS, because the kernel had ignored the new size.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import inspect
+import mmap
+import os
+import stat
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from keelfs.fuseclient.kernel import file_ends
+from keelfs.fuseclient.kernel.replies import inval_inode
+from tests.kit.waiting import let_pass, wait_for
+from tests.system.fuseclient.kernel.live_mount import DEADLINE_S, LiveMount
+
+pytestmark = pytest.mark.fuse
+
+OLD = b"old\n"
+NEW = b"old\nnew\n"
+
+
+@contextmanager
+def delayed(file: Path, delay: Callable[[], object]) -> Iterator[None]:
+    """Call `delay` each time before the kernel is told to drop the file's pages."""
+    write, late = os.write, inval_inode(file.stat().st_ino, data=True)
+
+    def write_late(fd: int, message: bytes) -> int:
+        if message == late:
+            delay()
+        return write(fd, message)
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(os, "write", write_late)
+        yield
+
+
+def change(mnt: LiveMount, ino: int, contents: bytes) -> None:
+    """As another mount's change arrives."""
+    node = mnt.toy.nodes[ino]
+
+    def arrive() -> None:
+        old_size = node.size
+        node.data[:] = contents
+        node.size = len(contents)
+        mnt.toy.touch(node)
+        assert mnt.toy.kernel is not None
+        mnt.toy.kernel.invalidate_inode(ino, data=True, old_size=old_size)
+
+    mnt.on_loop(arrive)
+
+
+@contextmanager
+def appended(mnt: LiveMount, file: Path) -> Iterator[Callable[[], None]]:
+    """Another mount has appended. Yields the function that lets the kernel drop the file's pages."""
+    go = threading.Event()
+    with delayed(file, lambda: go.wait(DEADLINE_S)):
+        change(mnt, file.stat().st_ino, NEW)
+        try:
+            yield go.set
+        finally:
+            go.set()
+
+
+@pytest.fixture
+def file(mnt: LiveMount) -> Path:
+    mnt.toy.keep_cache = True
+    path = mnt.path / "file"
+    path.write_bytes(OLD)
+    return path
+
+
+def list_with_sizes(file: Path) -> int:
+    with os.scandir(file.parent) as found:
+        return max(entry.stat().st_size for entry in found)
+
+
+ASKS: dict[str, Callable[[Path], object]] = {
+    "getattr": lambda file: file.stat().st_size,
+    "lookup": lambda file: (file.parent / "other").stat().st_size,  # a name that the kernel does not know yet
+    "readdirplus": list_with_sizes,
+    "open": lambda file: len(file.read_bytes()),
+    "setattr": lambda file: file.chmod(0o600),
+    "link": lambda file: os.link(file, file.parent / "link"),
+}
+
+
+@pytest.mark.parametrize("ask", ASKS)
+def test_an_answer_with_the_size_waits_for_the_pages(mnt: LiveMount, file: Path, ask: str) -> None:
+    answers: list[object] = []
+    with open(file, "rb", buffering=0) as reader:
+        assert reader.read(100) == OLD
+        entries = mnt.toy.nodes[mnt.toy.root].entries
+        entries[b"other"] = entries[b"file"]
+        with appended(mnt, file) as drop_pages:
+            asking = threading.Thread(target=lambda: answers.append(ASKS[ask](file)))
+            asking.start()
+            wait_for(lambda: mnt.stats()["in_flight"] == 1, "the call to wait")
+            assert not answers
+            drop_pages()
+            asking.join(DEADLINE_S)
+            assert answers in ([len(NEW)], [None])
+            assert reader.read(100) == b"new\n"
+
+
+def test_a_delayed_file_does_not_delay_others(mnt: LiveMount, file: Path) -> None:
+    other = file.with_name("second")
+    other.write_bytes(OLD)
+    with appended(mnt, file), open(other, "rb", buffering=0) as reader:
+        assert reader.read(100) == OLD
+        change(mnt, other.stat().st_ino, NEW)
+        assert other.stat().st_size == len(NEW)
+        assert reader.read(100) == b"new\n"
+        assert mnt.stats()["in_flight"] == 0
+
+
+def test_a_program_that_sees_a_new_size_reads_the_new_contents(mnt: LiveMount, file: Path) -> None:
+    ino = file.stat().st_ino
+    with open(file, "rb", buffering=0) as reader, delayed(file, lambda: let_pass(0.02, "the injected delay")):
+        for turn, size in enumerate((60_000, 10_000, 20_000, 3, 70_000, 0, 9000), 1):
+            contents = bytes([turn]) * size
+            change(mnt, ino, contents)
+            assert os.fstat(reader.fileno()).st_size == size
+            assert os.pread(reader.fileno(), 100_000, 0) == contents
+
+
+@contextmanager
+def stalled(mnt: LiveMount, operation: str, call: Callable[[], object]) -> Iterator[Future[object]]:
+    """Run `call` in a thread. Its first request for `operation` is executed at once, but answered after the block."""
+    original, go = getattr(mnt.toy, operation), threading.Event()
+
+    async def late(*arguments: object) -> object:
+        found = original(*arguments)
+        found = await found if inspect.isawaitable(found) else found
+        found = [bytes(piece) for piece in found] if operation == "read" else found
+        setattr(mnt.toy, operation, original)
+        await asyncio.to_thread(go.wait, DEADLINE_S)
+        return found
+
+    setattr(mnt.toy, operation, late)
+    with ThreadPoolExecutor(1) as thread:
+        try:
+            result = thread.submit(call)
+            wait_for(lambda: getattr(mnt.toy, operation) is original, "the request")
+            yield result
+        finally:
+            go.set()
+
+
+def acknowledge(mnt: LiveMount, ino: int) -> None:
+    """Wait as the acknowledgement of a change does."""
+    waiting = mnt.on_loop(lambda: asyncio.ensure_future(mnt.toy.kernel.cleared([ino]) or asyncio.sleep(0)))
+    wait_for(waiting.done, "the acknowledgement", DEADLINE_S / 2)
+
+
+def test_a_stalled_read_keeps_no_old_page_alive_and_returns_the_new_contents(mnt: LiveMount, file: Path) -> None:
+    ino, far = file.stat().st_ino, 1 << 20
+    change(mnt, ino, b"o" * 2 * far)
+    with open(file, "rb", buffering=0) as reader:
+        fd = reader.fileno()
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+        assert os.pread(fd, 1, far) == b"o"
+        with stalled(mnt, "read", lambda: os.pread(fd, 1, 0)) as first:
+            change(mnt, ino, b"n" * 2 * far)
+            acknowledge(mnt, ino)
+            assert os.pread(fd, 1, far) == b"n"
+        assert first.result() == b"n"
+
+
+def test_a_read_that_began_before_an_acknowledged_change_is_repeated(mnt: LiveMount, file: Path) -> None:
+    """Otherwise its old bytes would be in the page cache until the blocked notification continues."""
+    ino, go = file.stat().st_ino, threading.Event()
+    change(mnt, ino, OLD)
+    with open(file, "rb", buffering=0) as reader, delayed(file, lambda: go.wait(DEADLINE_S)):
+        with stalled(mnt, "read", lambda: reader.read(1)) as first:
+            change(mnt, ino, b"new\n")
+            acknowledge(mnt, ino)
+        go.set()
+        assert first.result() == b"n"
+
+
+def test_a_truncation_with_a_dirty_mapped_page_does_not_block_the_acknowledgement(mnt: LiveMount, file: Path) -> None:
+    """The other mount may be in the same state, and each would wait for the other."""
+    ino = file.stat().st_ino
+    with open(file, "r+b", buffering=0) as writer:
+        writer.read()  # a page fault holds the interpreter's lock, so it must not need the driver
+        with mmap.mmap(writer.fileno(), 0) as mapped:
+            mapped[0] = 1
+            with stalled(mnt, "setattr", lambda: writer.truncate(3)):
+                change(mnt, ino, NEW)
+                acknowledge(mnt, ino)
+
+
+def test_the_kernel_does_not_cache_an_answer_that_a_change_has_overtaken(mnt: LiveMount, file: Path) -> None:
+    """It does not know the inode yet, so it cannot be notified."""
+    other = file.with_name("other")
+    with stalled(mnt, "create", lambda: os.open(other, os.O_CREAT | os.O_RDONLY)) as opened:
+        change(mnt, max(mnt.toy.nodes), NEW)
+    with open(opened.result(), "rb", buffering=0) as reader:
+        assert reader.read(100) == NEW
+
+
+@pytest.mark.parametrize("contents", [NEW, NEW + b"more\n"], ids=["attributes", "contents"])
+def test_a_second_change_does_not_make_the_kernel_ignore_the_new_size(mnt: LiveMount, file: Path, contents: bytes) -> None:
+    """The read stopped at the old end, although the first change had returned before it began."""
+    ino = file.stat().st_ino
+    with open(file, "rb", buffering=0) as reader:
+        assert reader.read(100) == OLD
+        change(mnt, ino, NEW)
+        acknowledge(mnt, ino)
+        with stalled(mnt, "getattr", lambda: os.pread(reader.fileno(), 100, 0)) as read:
+            if contents == NEW:
+                mnt.on_loop(lambda: mnt.toy.kernel.invalidate_inode(ino, data=False))
+            else:
+                change(mnt, ino, contents)
+            acknowledge(mnt, ino)
+        assert read.result() == contents
+
+
+def test_a_second_change_does_not_make_the_kernel_ignore_the_new_mode(mnt: LiveMount, file: Path) -> None:
+    file.chmod(0o700)
+    ino, invalidate = file.stat().st_ino, lambda: mnt.toy.kernel.invalidate_inode(ino, data=False)
+    with open(file, "rb") as reader:
+        mnt.toy.nodes[ino].mode = stat.S_IFREG | 0o600
+        mnt.toy.touch(mnt.toy.nodes[ino])
+        mnt.on_loop(invalidate)
+        with stalled(mnt, "getattr", lambda: os.access(f"/proc/self/fd/{reader.fileno()}", os.X_OK)) as allowed:
+            mnt.on_loop(invalidate)
+        assert not allowed.result()
+
+
+@pytest.mark.parametrize("other", ["lookup", "close"])
+def test_another_call_does_not_make_the_kernel_ignore_the_new_size(live: Callable[..., LiveMount], other: str) -> None:
+    """The lookup's answer is older than the second change, and arrives first."""
+    mnt = live(ttl_s=0)
+    file = mnt.path / "file"
+    file.write_bytes(b"")
+    ino, second = file.stat().st_ino, os.open(file, os.O_RDONLY)
+    with open(file, "rb", buffering=0) as reader, ExitStack() as looking:
+        change(mnt, ino, OLD)
+        acknowledge(mnt, ino)
+        if other == "lookup":
+            looking.enter_context(stalled(mnt, "lookup", lambda: os.close(os.open(file, os.O_PATH))))
+        with stalled(mnt, "getattr", lambda: reader.read(100)) as read:
+            os.close(second)
+            change(mnt, ino, NEW)
+            acknowledge(mnt, ino)
+            looking.close()
+        assert read.result() == NEW
+
+
+def test_the_kernel_ignores_an_answer_that_two_changes_have_overtaken(mnt: LiveMount, file: Path) -> None:
+    """If it took the old size from that answer, it would ignore the new size in the answer to a later read."""
+    ino = file.stat().st_ino
+    with open(file, "rb", buffering=0) as reader, open(os.devnull, "wb") as null:
+        change(mnt, ino, NEW)
+        acknowledge(mnt, ino)
+        getattr_now, calls = mnt.toy.getattr, []
+
+        async def overtaken(*arguments: int) -> object:
+            calls.append(found := getattr_now(*arguments))
+            await asyncio.sleep(0)
+            mnt.toy.kernel.invalidate_inode(ino, data=False)
+            return found
+
+        mnt.toy.getattr = overtaken
+        os.fstat(reader.fileno())
+        assert len(calls) == 2
+        assert os.sendfile(null.fileno(), reader.fileno(), 0, 100) == len(OLD)  # it uses the kernel's size without a request
+
+
+def pread(fd: int, size: int, offset: int) -> bytes | int:
+    """The bytes, or the errno. Unlike os.pread, the C function does not hide EINTR."""
+    buffer = ctypes.create_string_buffer(size)
+    count = ctypes.CDLL(None, use_errno=True).pread(fd, buffer, ctypes.c_size_t(size), ctypes.c_long(offset))
+    return buffer.raw[:count] if count >= 0 else ctypes.get_errno()
+
+
+@pytest.mark.parametrize("overtaker", ["contents", "attributes"])
+@pytest.mark.parametrize(("old_size", "size"), [(3000, 100), (3000, 0), (50_000, 10_000)])
+def test_a_file_that_changes_during_every_read_shows_no_zeros_beyond_its_new_end(
+    mnt: LiveMount, file: Path, monkeypatch: pytest.MonkeyPatch, overtaker: str, old_size: int, size: int
+) -> None:
+    """The kernel ignores the end in a short read if an invalidation has overtaken it, also in the repetition of that read."""
+    monkeypatch.setattr(file_ends, "DEFER_S", DEADLINE_S / 4)
+    ino, read = file.stat().st_ino, mnt.toy.read
+
+    def overtaken(*arguments: int) -> object:
+        mnt.toy.kernel.invalidate_inode(ino, data=overtaker == "contents", old_size=size)
+        return read(*arguments)
+
+    change(mnt, ino, b"x" * old_size)
+    with open(file, "rb", buffering=0) as reader:
+        assert reader.read() == b"x" * old_size
+        change(mnt, ino, b"y" * size)
+        acknowledge(mnt, ino)
+        mnt.toy.read = overtaken
+        found = pread(reader.fileno(), old_size, 0)
+        assert found == b"y" * size, found if isinstance(found, int) else f"{len(found)} bytes, {found.count(0)} zeros"
+    acknowledge(mnt, ino)
+
+
+def test_a_file_that_grows_during_a_read_is_not_read_twice(mnt: LiveMount, file: Path) -> None:
+    ino = file.stat().st_ino
+    with open(file, "rb", buffering=0) as reader:
+        change(mnt, ino, NEW)
+        acknowledge(mnt, ino)
+        with stalled(mnt, "read", lambda: pread(reader.fileno(), 2, 0)) as first:
+            mnt.on_loop(lambda: mnt.toy.kernel.invalidate_inode(ino, data=True, old_size=len(NEW)))
+            assert not mnt.toy.kernel.ends.is_deferred(ino)
+        assert first.result() == NEW[:2]
+        assert not mnt.toy.kernel.ends.is_deferred(ino)

@@ -1,0 +1,35 @@
+"""Programs run without an error while the mount's worker is killed at random moments, and the leader once."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.held_mounts import Held, mounted, require_clean
+from tests.system.fuseclient.takeover.programs import work_while_killed
+
+
+@pytest.mark.parametrize("kills", [4, pytest.param(100, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("durability", ["async", "sync"])
+@pytest.mark.sampled(2)
+def test_programs_run_while_workers_are_killed(cluster: Cluster, durability: str, kills: int) -> None:
+    with mounted(mount := Held(cluster, f"{durability}-{kills}"), "-o", durability):
+        work_while_killed(mount, kills)
+    require_clean(cluster)
+
+
+@pytest.mark.soak
+def test_programs_run_while_workers_and_the_leader_are_killed(home: Path) -> None:
+    with Cluster(home, 3, ("--session-ttl", "120s")) as cluster:
+        cluster.start_mounted()
+        with mounted(mount := Held(cluster, "failover")):
+
+            def kill_both() -> None:
+                leader = cluster.leader()
+                with mount.pause():
+                    cluster.kill(leader)
+
+            work_while_killed(mount, 30, kill_both)
+        require_clean(cluster)

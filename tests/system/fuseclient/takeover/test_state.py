@@ -1,0 +1,199 @@
+"""What programs have open survives a takeover; and what happens when the pause is too long for leases or the session."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import mmap
+import os
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import keelfs
+from keelfs.fuseclient.takeover.driver import TRIES_MAX
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.held_mounts import Held, children, mounted, require_clean
+from tests.kit.waiting import wait_for
+
+
+@pytest.fixture(scope="module")
+def held(cluster: Cluster) -> Iterator[Held]:
+    mount = Held(cluster, "held")
+    with mounted(mount, "--buffer-size", "32MiB"):
+        yield mount
+    require_clean(cluster)
+
+
+def is_eio(error: OSError) -> bool:
+    return error.errno == errno.EIO
+
+
+def test_a_removed_file_and_a_listing_go_on(held: Held) -> None:
+    here = held.path / "listed"
+    here.mkdir()
+    names = {f"{number:0200}" for number in range(600)}
+    for name in names:
+        (here / name).touch()
+    with (held.path / "removed").open("w+b", buffering=0) as file, os.scandir(here) as listing:
+        file.write(b"x" * 100_000)
+        os.fsync(file.fileno())
+        os.unlink(file.name)
+        seen = [next(listing).name]
+        held.crash()
+        assert os.listdir(held.path)  # through a handle that must not be mistaken for the listing's
+        seen += [entry.name for entry in listing]
+        assert sorted(seen) == sorted(names)
+        assert os.pread(file.fileno(), 200_000, 0) == b"x" * 100_000
+
+
+def test_a_wait_for_a_lock_goes_on(held: Held) -> None:
+    cluster = held.cluster
+    with (cluster.mountpoint / "lock").open("w") as other, (held.path / "lock").open("w") as file:
+        fcntl.flock(other, fcntl.LOCK_EX)
+        with ThreadPoolExecutor() as threads:
+            waiting = threads.submit(fcntl.flock, file, fcntl.LOCK_EX)
+            wait_for(held.waits_for_lock, "the wait")
+            held.crash()
+            assert not waiting.done()
+            with held.pause():
+                fcntl.flock(other, fcntl.LOCK_UN)
+            waiting.result()
+        fcntl.flock(file, fcntl.LOCK_UN)
+        fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_slow_request_is_not_blamed_for_the_deaths_of_workers(held: Held) -> None:
+    cluster = held.cluster
+    (cluster.mountpoint / "slow").write_bytes(b"x" * 100_002)
+    with (cluster.mountpoint / "slow").open() as written:
+        os.fsync(written.fileno())
+    [block] = [path for path in cluster.objects() if path.name.endswith("_100002")]
+    block.rename(aside := block.with_name("aside"))
+    os.mkfifo(block)  # reading it waits
+    with ThreadPoolExecutor() as threads:
+        fd = os.open(held.path / "slow", os.O_RDONLY | os.O_DIRECT)  # the kernel repeats no such read by itself
+        reading = threads.submit(os.read, fd, 4096)
+        for kill in reversed(range(TRIES_MAX + 2)):
+            wait_for(lambda: reading.done() or waits_in(children(held.holder)[0], "wait_for_partner", "fifo_open"), "the read")
+            if not kill:
+                aside.replace(block)
+            held.crash()
+        try:
+            assert reading.result() == b"x" * 4096
+        finally:
+            os.close(fd)
+
+
+def test_the_kernel_drops_pages_of_files_that_it_had_before(home: Path) -> None:
+    """In a cluster of its own: the crashes of other tests can cost their certificate the right to cache."""
+    with Cluster(home) as cluster:
+        cluster.start_mounted()
+        with mounted(held := Held(cluster, "held")):
+            there = cluster.mountpoint / "mapped"
+            there.write_bytes(b"old")
+            with (held.path / "mapped").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+                assert mapped[:] == b"old"
+                held.crash()
+                assert mapped[:] == b"old"
+                with there.open("r+b") as other:
+                    other.write(b"new")
+                assert os.pread(file.fileno(), 3, 0) == b"new"
+
+
+def test_the_records_stay_small_while_much_is_written(held: Held) -> None:
+    block, largest = os.urandom(1 << 20), 0
+    with (held.path / "large").open("wb", buffering=0) as file:
+        for number in range(100):
+            file.write(block)
+            largest = max(largest, (held.state / "records").stat().st_blocks * 512)
+            if number == 60:
+                held.crash()
+    assert largest < 48 << 20
+    assert (held.cluster.mountpoint / "large").read_bytes() == 100 * block
+
+
+def test_a_worker_that_cannot_finish_dying_is_replaced(held: Held) -> None:
+    """Its thread waits in the kernel to drop a page, which a read has locked that only the next worker can answer."""
+    cluster = held.cluster
+    (cluster.mountpoint / "stuck").write_bytes(b"x" * 100_001)
+    with (cluster.mountpoint / "stuck").open() as written:
+        os.fsync(written.fileno())
+    [block] = [path for path in cluster.objects() if path.name.endswith("_100001")]
+    block.rename(aside := block.with_name("aside"))
+    os.mkfifo(block)  # reading it waits
+    [worker], takeovers = children(held.holder), held.status.takeovers
+    with ThreadPoolExecutor() as threads, (held.path / "stuck").open("rb") as file:
+        reading = threads.submit(file.read)
+        wait_for(lambda: waits_in(worker, "wait_for_partner", "fifo_open"), "the read")
+        writing = threads.submit(append, cluster.mountpoint / "stuck")
+        wait_for(lambda: waits_in(worker, "folio", "page"), "the drop")
+        aside.replace(block)
+        os.kill(worker, signal.SIGKILL)
+        assert reading.result().startswith(b"x" * 100_000)
+        writing.result()
+    held.serves(takeovers + 1)
+
+
+def append(path: Path) -> None:
+    with path.open("ab") as file:
+        file.write(b"y")
+
+
+def waits_in(pid: int, *functions: str) -> bool:
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{thread}/wchan") as file:
+            where = file.read()
+            if any(function in where for function in functions):
+                return True
+    return False
+
+
+@pytest.mark.soak
+@pytest.mark.leases
+def test_changes_arrive_late_after_a_pause_beyond_the_lease_period(held: Held) -> None:
+    (held.path / "late").mkdir()
+    (held.path / "late" / "mine").write_bytes(b"x" * 10_000)
+    with held.pause():
+        (held.cluster.mountpoint / "late" / "theirs").touch()  # waits until the lease is revoked
+    assert (held.cluster.mountpoint / "late" / "mine").read_bytes() == b"x" * 10_000
+    assert sorted(os.listdir(held.path / "late")) == ["mine", "theirs"]
+
+
+def restart(cluster: Cluster, session_ttl: str) -> None:
+    cluster.server.stop()
+    cluster.server.arguments += ["--session-ttl", session_ttl]
+    cluster.server.start()
+
+
+@pytest.mark.leases
+def test_a_pause_beyond_the_session_loses_only_locks(home: Path) -> None:
+    with Cluster(home, options=("--session-ttl", "120s")) as cluster:
+        cluster.start()
+        with mounted(mount := Held(cluster, "expired")):
+            clean, dirty, locked, shared = (os.open(mount.path / name, os.O_CREAT | os.O_RDWR) for name in "abcd")
+            os.fsync(clean)
+            fcntl.flock(locked, fcntl.LOCK_EX)
+            os.write(dirty, b"late")
+            os.write(shared, b"mine")
+            with mount.pause():
+                restart(cluster, "1s")
+                wait_for(lambda: "session expired" in cluster.log("n1"), "the session to expire")
+                restart(cluster, "120s")
+                with keelfs.Volume(cluster.url) as other:
+                    other.write_bytes("d", b"theirs")
+                    other.utime("d", (1, 1))  # no time shows that this is the newer write
+            wait_for(lambda: [one.read_bytes() for one in mount.path.glob("d.set-aside-*")] == [b"miners"], "the copy")
+            mount.crash()  # the next worker must know of the loss, too
+            os.fsync(dirty)
+            with pytest.raises(OSError, check=is_eio):
+                os.write(locked, b"x")
+            os.write(clean, b"kept")
+            for fd in (clean, dirty, locked, shared):
+                with contextlib.suppress(OSError):
+                    os.close(fd)
+            assert [(mount.path / name).read_bytes() for name in "abcd"] == [b"kept", b"late", b"", b"theirs"]

@@ -1,0 +1,96 @@
+"""Each access key acts with its own identity, and the servers enforce its grant."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.kit.real.gateways import SECRET, Gateway, Keys, everything_in, keys_of, refused, upload_parts
+from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.fuse
+
+
+def status(gateway: Gateway, key: str, path: str = "/") -> int:
+    return gateway.send("GET", path, gateway.signed("GET", path, key=key))[0]
+
+
+def client_of(gateway: Gateway, key: str) -> Any:
+    """Waits until the gateway has read the key."""
+    wait_for(lambda: status(gateway, key) == 200, f"the key {key}", every_s=0.05)
+    return gateway.client(key)
+
+
+def test_the_modes_of_tokens(gateway: Gateway, keys: Keys, s3: Any, folder: Path, bucket: str) -> None:
+    s3.put_object(Bucket=bucket, Key="k", Body=b"old")
+    for mode in ("read-only", "append-only"):
+        token = keys.cluster.home / f"{mode}.token"
+        keys.cluster.keelfs("token", "create", f"{keys.cluster.url}/team/{bucket}", "--mode", mode, "--out", token)
+        keys.add(mode, directory=f"team/{bucket}", token_file=token.name, bucket="only")
+    reader, adder = client_of(gateway, "read-only"), client_of(gateway, "append-only")
+    for client in (reader, adder):
+        assert [one["Name"] for one in client.list_buckets()["Buckets"]] == ["only"]
+        assert client.get_object(Bucket="only", Key="k")["Body"].read() == b"old"
+        for call in (client.put_object, client.delete_object):
+            with refused("AccessDenied"):
+                call(Bucket="only", Key="k")
+        with refused("NoSuchBucket"):
+            keys_of(client, bucket)
+    with refused("AccessDenied"):
+        reader.put_object(Bucket="only", Key="new")
+    etag = adder.put_object(Bucket="only", Key="logs/one", Body=b"one")["ETag"]
+    assert s3.head_object(Bucket=bucket, Key="logs/one")["ETag"] == etag
+    ready = upload_parts(adder, "only", "logs/two", data := os.urandom(1_100_000))
+    with refused("NoSuchUpload"):
+        s3.complete_multipart_upload(**ready | {"Bucket": bucket})
+    adder.complete_multipart_upload(**ready)
+    assert (everything_in(folder), (folder / "logs/two").read_bytes()) == (["k", "logs", "logs/one", "logs/two"], data)
+
+
+def test_a_grant_gives_its_user_and_its_revocation_ends_access(gateway: Gateway, keys: Keys, folder: Path, bucket: str) -> None:
+    os.chown(folder, 2000, 2000)
+    (folder / "private").touch(0o600)
+    keys.grant("guest", f"team/{bucket}", "--as", "2000:2000", bucket="mine")
+    keys.add("greedy", **keys.tables["guest"] | {"directory": "team"})
+    guest = client_of(gateway, "guest")
+    for _ in range(2):
+        guest.put_object(Bucket="mine", Key="d/k", Body=b"data")
+    assert [(folder / name).stat().st_uid for name in ("d", "d/k")] == [2000, 2000]
+    assert keys_of(guest, "mine") == ["d/k", "private"]
+    assert (status(gateway, "guest", "/mine/private"), status(gateway, "guest", "/mine/d/k")) == (403, 200)
+    wait_for(lambda: "key=greedy" in (status(gateway, "greedy"), gateway.process.log.read_text())[1], "a refusal", every_s=0.05)
+    assert status(gateway, "greedy") == 403
+    keys.cluster.keelfs("grant", "revoke", "guest", keys.cluster.url + f"/team/{bucket}")
+    with refused("AccessDenied"):
+        guest.put_object(Bucket="mine", Key="late")
+    assert status(gateway, "guest", "/mine/d/k") == status(gateway, "guest", "/mine") == 403
+    assert status(gateway, "team") == 200
+
+
+def test_the_gateway_follows_its_file_of_keys(gateway: Gateway, keys: Keys, bucket: str) -> None:
+    for name in ("rotated", "removed"):
+        keys.add(name, **keys.tables["team"])
+    client_of(gateway, "removed")
+    ready = upload_parts(client_of(gateway, "rotated"), bucket, "k", b"part")
+    keys.path.write_text(f'[team]\nsecret = "{SECRET}')
+    wait_for(lambda: "keeps its old access keys" in gateway.process.log.read_text(), "a complaint", every_s=0.05)
+    assert status(gateway, "removed") == 200
+    del keys.tables["removed"]
+    keys.add("rotated", **keys.tables["team"] | {"secret": "the-next-secret-of-this-key"})
+    wait_for(lambda: status(gateway, "removed") == status(gateway, "rotated") == 403, "the change", every_s=0.05)
+    gateway.client("rotated", "the-next-secret-of-this-key").complete_multipart_upload(**ready)
+
+
+def test_a_gateway_that_cannot_work_says_why(keys: Keys, gateway: Gateway) -> None:
+    own = Keys(keys.cluster, "own.toml")
+    own.add("own")
+    for code, message, words in (
+        (2, "give --https-cert and --https-key, or --plain-http", (keys.cluster.url, "--listen", "0.0.0.0:7440")),
+        (1, "choose another address with --listen", (keys.cluster.url, "--listen", f"127.0.0.1:{gateway.port}")),
+        (10, "missing", (keys.cluster.url_of("missing"), "--listen", f"127.0.0.2:{gateway.port}")),
+    ):
+        done = keys.cluster.keelfs("gateway", "s3", *words, "--keys", own.path, check=False)
+        assert (done.returncode, message in done.stderr) == (code, True), done.stderr

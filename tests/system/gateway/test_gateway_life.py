@@ -1,0 +1,141 @@
+"""The gateway with other features, and with many keys."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.real.cluster import Cluster, connect
+from tests.kit.real.gateways import PART, Gateway, Keys, everything_in, refused, upload_parts
+from tests.kit.stores.object_servers import CREDENTIALS
+from tests.kit.stores.strict_s3 import StrictS3
+from tests.kit.waiting import wait_for
+
+
+@contextlib.contextmanager
+def presigned(home: Path, count: int = 1, *options: object, **variables: str) -> Iterator[Cluster]:
+    """Only the servers have the keys of the store, and these variables."""
+    with (
+        StrictS3().running() as store,
+        Cluster(home, count, env=CREDENTIALS, store=f"s3://data?endpoint=http://127.0.0.1:{store.port}") as cluster,
+    ):
+        for node in cluster.nodes.values():
+            node.env |= CREDENTIALS | variables
+        cluster.start("--data-access", "presigned", *options)
+        cluster.env = {name: value for name, value in cluster.env.items() if name not in CREDENTIALS}
+        yield cluster
+
+
+@pytest.mark.soak
+@pytest.mark.fuse
+def test_an_upload_to_an_encrypted_volume_survives_a_failover_but_not_the_end_of_its_session(home: Path) -> None:
+    (key := home / "key").write_text(os.urandom(32).hex())
+    key.chmod(0o600)
+    with presigned(home, 3, "--key-file", key, "--compression", "lz4", KEELFS_KEY_FILE=str(key)) as cluster:
+        (folder := cluster.mount("mnt", "--key-file", key) / "team/bucket").mkdir(parents=True)
+        keys, parts = Keys(cluster), (os.urandom(PART), b"an end that is kept in the metadata")
+        keys.grant("team", "team")
+        with Gateway(keys, "s3", "--key-file", key) as gateway:
+            s3 = gateway.client()
+            kept, lost = upload_parts(s3, "bucket", "kept", *parts), upload_parts(s3, "bucket", "lost", b"part")
+            cluster.kill(cluster.leader())
+            s3.complete_multipart_upload(**kept)
+            assert (folder / "kept").read_bytes() == b"".join(parts)
+            name, leader = f"(process {gateway.process.pid})", cluster.place(cluster.leader()).listen
+            assert name in cluster.keelfs("status", leader, "--json").stdout
+            gateway.process.tell(signal.SIGSTOP)
+            wait_for(lambda: name not in cluster.keelfs("status", leader, "--json").stdout, "its end", every_s=1)
+            gateway.process.tell(signal.SIGCONT)
+            wait_for(lambda: gateway.raw("PUT", "/bucket/new", b"new")[0] == 200, "a new session", every_s=0.2)
+            with refused("NoSuchUpload"):
+                s3.complete_multipart_upload(**lost)
+            assert everything_in(folder) == ["kept", "new"]
+
+
+@pytest.mark.soak
+@pytest.mark.fuse
+def test_two_sites_agree_on_a_conditional_write(keys: Keys, s3: Any, folder: Path, bucket: str) -> None:
+    etag = s3.put_object(Bucket=bucket, Key="k", Body=b"one")["ETag"]
+    with keys.cluster.mirror("away") as mirror:
+        mirror.server.start()
+        wait_for(lambda: "follows" in mirror.keelfs("mirror", "status", mirror.address).stdout, "the copy", every_s=0.3)
+        own = Keys(mirror)
+        own.add("team", **keys.tables["team"])
+        with Gateway(own) as gateway:
+            away = gateway.client()
+            newer = s3.put_object(Bucket=bucket, Key="k", Body=b"two", IfMatch=etag)["ETag"]
+            with refused("PreconditionFailed"):
+                away.put_object(Bucket=bucket, Key="k", Body=b"lost", IfMatch=etag)
+            newest = away.put_object(Bucket=bucket, Key="k", Body=b"three", IfMatch=newer)["ETag"]
+            assert [one["ETag"] for one in away.list_objects_v2(Bucket=bucket)["Contents"]] == [newest]
+    assert (folder / "k").read_bytes() == b"three"
+
+
+async def _fill(url: str, count: int) -> None:
+    """With empty files, in no order."""
+    meta = await connect(url)
+    for first in range(0, count, 1000):
+        names = (b"%07d" % (number * 7919 % count) for number in range(first, first + 1000))
+        made = (pb.MkNod(parent=meta.root, name=name, mode=0o100644, cred=pb.Cred()) for name in names)
+        await asyncio.gather(*(meta.change(pb.Request(mknod=one)) for one in made))
+    await meta.close()
+
+
+def _figures(pid: int) -> tuple[float, int]:
+    """CPU time in seconds, and the peak of memory in MiB."""
+    ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    peak = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK"), int(peak[1]) >> 10
+
+
+@pytest.mark.soak
+@pytest.mark.fuse
+@pytest.mark.timeout(1800)
+def test_a_million_keys_in_one_directory_that_is_being_written_to(home: Path) -> None:
+    """With -s, prints what it costs. KEELFS_TEST_KEYS gives another number of keys."""
+    count = int(os.environ.get("KEELFS_TEST_KEYS", 1_000_000))
+    with Cluster(home) as cluster:
+        cluster.start()
+        keys = Keys(cluster)
+        keys.add("team", bucket="all")
+        asyncio.run(_fill(cluster.url, count))
+        with Gateway(keys) as gateway:
+            found, token, pages, before_s = 0, [b""], [], _figures(gateway.process.pid)[0]
+            while token:
+                began_s = time.monotonic()
+                page = gateway.raw("GET", f"/all?list-type=2&continuation-token={quote(token[0])}")[1]
+                pages.append(time.monotonic() - began_s)
+                names, token = re.findall(rb"<Key>(.*?)<", page), re.findall(rb"<NextContinuationToken>(.*?)<", page)
+                assert names == [b"%07d" % number for number in range(found, found + 1000)]
+                found += 1000
+                assert gateway.raw("PUT", f"/all/-{found}")[0] == 200
+            cpu_s, peak = _figures(gateway.process.pid)
+    print(
+        f"{count} keys in {sum(pages):.1f} s, first page {pages[0]:.1f} s; gateway: {cpu_s - before_s:.1f} s of CPU, {peak} MiB"
+    )
+    assert found == count
+
+
+@pytest.mark.soak
+@pytest.mark.fuse
+def test_the_memory_of_an_upload_does_not_grow_with_its_size(keys: Keys, folder: Path, bucket: str) -> None:
+    part = os.urandom(64 << 20)
+    with Gateway(keys) as gateway:
+        s3 = gateway.client()
+        s3.complete_multipart_upload(**upload_parts(s3, bucket, "k", *[part] * 16))
+        cpu_s, peak = _figures(gateway.process.pid)
+    print(f"1 GiB in 16 parts: {cpu_s:.1f} s of CPU, {peak} MiB")
+    assert (folder / "k").stat().st_size == 1 << 30
+    assert peak < 512
+    (folder / "k").unlink()

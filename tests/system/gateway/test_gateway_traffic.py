@@ -1,0 +1,140 @@
+"""The metrics and the access log of the gateways."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import socket
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.admin.node.free_ports import free_port_pair
+from keelfs.base.errors import ClientError
+from keelfs.gateway import access_log
+from keelfs.gateway.access_log import AccessLog, line_of
+from keelfs.gateway.traffic import Exchange, RequestNotes
+from tests.kit.real.gateways import SECRET, Gateway, Keys, login, refused
+from tests.kit.servers.scraping import documented, scrape_at
+from tests.kit.waiting import DEADLINE_S, wait_for
+
+
+def lines(path: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in path.read_bytes().splitlines()]
+
+
+def exchange(path: bytes = b"/a") -> Exchange:
+    return Exchange({"raw_path": path, "method": "GET"}, RequestNotes())
+
+
+@pytest.mark.fuse
+def test_s3_requests_are_counted_and_logged_without_secrets(keys: Keys, folder: Path, bucket: str, tmp_path: Path) -> None:
+    address, log = f"127.0.0.1:{free_port_pair()}", tmp_path / "log"
+    with (folder / "huge").open("wb") as file:
+        file.truncate(1 << 40)
+    with Gateway(keys, "s3", "--metrics", address, "--access-log", log) as gateway:
+        s3 = gateway.client()
+        put = s3.put_object(Bucket=bucket, Key="a\nb", Body=b"12345")
+        url = s3.generate_presigned_url("get_object", {"Bucket": bucket, "Key": "a\nb"}).removeprefix(gateway.url)
+        assert gateway.send("GET", url, {}) == (200, b"12345")
+        assert gateway.send("GET", url.replace("?", "%3F"), {})[0] == 403
+        with refused("InvalidAccessKeyId"):
+            gateway.client(SECRET, "team").list_buckets()
+        assert gateway.send("INVENTED", "/", {})[0] == 403
+        s3.get_object(Bucket=bucket, Key="huge")["Body"].close()
+        wait_for(lambda: log.read_bytes().count(b"\n") == 6, "the end of the download")
+        found = scrape_at(address)
+    assert found.rows() == documented("Every process", "A gateway")
+    counts = {tuple(one.labels.values()): one.value for one in found.samples if one.name == "keelfs_gateway_requests_total"}
+    assert counts == {("put_object", "200"): 1, ("get_object", "200"): 2, ("other", "403"): 3}
+    expected = {"received_bytes_total": 5, "incomplete_answers_total": 1, "active_requests": 0}
+    assert {name: found(f"keelfs_gateway_{name}") for name in expected} == expected
+    assert found("keelfs_gateway_sent_bytes_total") == sum(one["sent_bytes"] for one in lines(log))
+    assert found("keelfs_gateway_connected_keys")
+    assert [(one["key"], one["complete"]) for one in lines(log)] == [("team", True)] * 2 + [("", True)] * 3 + [("team", False)]
+    first = {"path": f"/{bucket}/a%0Ab", "client": "127.0.0.1", "request_id": put["ResponseMetadata"]["RequestId"]}
+    assert first.items() <= lines(log)[0].items()
+    assert lines(log)[3]["error"] == "InvalidAccessKeyId"
+    assert url.rpartition("X-Amz-Signature=")[2][:64] not in log.read_text()
+    assert SECRET not in log.read_text()
+    reference = (Path(__file__).parents[3] / "docs/reference/gateway.md").read_text()
+    assert [name for name in lines(log)[0] if f"`{name}`" not in reference] == []
+
+
+@pytest.mark.fuse
+def test_webdav_goes_on_when_the_disk_of_its_log_is_full(keys: Keys, bucket: str) -> None:
+    address = f"127.0.0.1:{free_port_pair()}"
+    with Gateway(keys, "webdav", "--metrics", address, "--access-log", "/dev/full") as gateway:
+        assert gateway.send("PUT", f"/{bucket}/a", login(), b"data")[0] == 201
+        assert gateway.send("GET", f"/{bucket}/a", login()) == (200, b"data")
+        assert gateway.send("INVENTED", "/", {})[0] == 401
+        wait_for(lambda: scrape_at(address)("keelfs_gateway_access_log_dropped_lines_total") == 3, "the dropped lines")
+        found = scrape_at(address)
+    assert [found("keelfs_gateway_requests_total", operation=name) for name in ("put", "get", "other")] == [1, 1, 1]
+    assert found("keelfs_gateway_incomplete_answers_total") == 0
+    assert gateway.process.log.read_text().count("the access log loses lines") == 1
+
+
+@pytest.mark.fuse
+def test_a_metrics_address_in_use_is_explained(keys: Keys) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        words = ("--keys", keys.path, "--listen", "127.0.0.1:0", "--metrics", f"127.0.0.1:{taken.getsockname()[1]}")
+        done = keys.cluster.keelfs("gateway", "s3", keys.cluster.url, *words, check=False)
+    assert (done.returncode, "--metrics" in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    "path", [b'/"\n\r\x1b[2J\x7f\x85\xff', b"http://user:secret@host/", b"/k%253FSignature%253Dsecret", b"/" + b"a" * 30_000]
+)
+def test_no_path_forges_a_line_or_brings_a_secret(path: bytes) -> None:
+    line = line_of(exchange(path), 0).decode("ascii").removesuffix("\n")
+    assert (line.isprintable(), "secret" in line, len(line) < 4000, json.loads(line)["status"]) == (True, False, True, 0)
+
+
+def test_a_log_that_hangs_takes_bounded_memory_and_delays_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hangs, go_on = threading.Event(), threading.Event()
+    monkeypatch.setattr(AccessLog, "_follow_rotation", lambda _: (hangs.set(), go_on.wait(DEADLINE_S)))
+    monkeypatch.setattr(access_log, "WAITING_LINES_MAX", 3)
+    monkeypatch.setattr(access_log, "_CLOSE_S", 0)
+    log = AccessLog(str(tmp_path / "log"))
+    log.add(exchange())
+    assert hangs.wait(DEADLINE_S)
+    for _ in range(10):
+        log.add(exchange())
+    log.close()
+    assert (log.dropped_lines, lines(tmp_path / "log")) == (7, [])
+    go_on.set()
+    wait_for(lambda: (tmp_path / "log").read_bytes().count(b"\n") == 4, "the lines that have waited")
+
+
+def test_a_line_that_a_full_disk_has_cut_spoils_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path, write, available = tmp_path / "log", os.write, [10, 0]
+
+    def write_little(fd: int, data: bytes) -> int:
+        if threading.current_thread().name != "access-log" or not available:
+            return write(fd, data)
+        if not (most := available.pop(0)):
+            raise OSError(errno.ENOSPC, "full")
+        return write(fd, data[:most])
+
+    monkeypatch.setattr(os, "write", write_little)
+    with contextlib.closing(AccessLog(str(path))) as log:
+        log.add(exchange())
+        wait_for(lambda: log.dropped_lines == 1, "the failure")
+        log.add(exchange(b"/b"))
+        wait_for(lambda: path.read_bytes().count(b"\n") == 2, "the next line")
+    assert json.loads(path.read_bytes().splitlines()[1])["path"] == "/b"
+
+
+def test_a_log_that_was_renamed_starts_anew(tmp_path: Path) -> None:
+    with contextlib.closing(AccessLog(str(path := tmp_path / "log"))) as log:
+        path.rename(tmp_path / "old")
+        log.add(exchange())
+        wait_for(lambda: path.exists() and path.read_bytes(), "the new file")
+    assert (len(lines(path)), lines(tmp_path / "old"), path.stat().st_mode & 0o007) == (1, [], 0)
+    with pytest.raises(ClientError, match="--access-log"):
+        AccessLog(str(tmp_path / "missing/log"))

@@ -1,0 +1,293 @@
+"""boto3 against real gateways, compared with a mount."""
+
+from __future__ import annotations
+
+import base64
+import fcntl
+import hashlib
+import io
+import os
+import random
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from boto3.s3.transfer import TransferConfig
+from botocore.auth import S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
+from botocore.exceptions import ClientError, IncompleteReadError, ResponseStreamingError
+
+from tests.kit.real.gateways import PART, SECRET, Gateway, Keys, everything_in, keys_of, refused, upload_parts
+from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.fuse
+
+
+def read(client: Any, bucket: str, key: str, **more: Any) -> bytes:
+    return client.get_object(Bucket=bucket, Key=key, **more)["Body"].read()
+
+
+@pytest.mark.parametrize("which", ["gateway", "secure"])
+def test_gateway_and_mount_see_each_other_at_once(
+    which: str, request: pytest.FixtureRequest, folder: Path, bucket: str
+) -> None:
+    s3, key = request.getfixturevalue(which).client(), "a b/ü+%&?.txt"
+    for size in (0, 10, 5000, (1 << 20) + 1):
+        data = os.urandom(size)
+        etag = s3.put_object(Bucket=bucket, Key=key, Body=data)["ETag"]
+        assert (folder / key).read_bytes() == data
+        assert etag == f'"{hashlib.md5(data).hexdigest()}"' == s3.list_objects(Bucket=bucket)["Contents"][0]["ETag"]
+        assert read(s3, bucket, key) == data
+        times = (folder / key).stat()
+        (folder / key).write_bytes(data := os.urandom(size or 1))
+        os.utime(folder / key, ns=(times.st_atime_ns, times.st_mtime_ns))  # size and time do not show the change
+        assert read(s3, bucket, key) == data  # boto3 would refuse the old checksum
+        assert s3.head_object(Bucket=bucket, Key=key)["ETag"] != etag
+    (folder / key).rename(folder / "moved")
+    assert keys_of(s3, bucket) == ["a b/", "moved"]
+    s3.delete_object(Bucket=bucket, Key="moved")
+    assert everything_in(folder) == ["a b"]
+
+
+def test_ranges_and_conditions_of_a_read(s3: Any, bucket: str) -> None:
+    etag = s3.put_object(Bucket=bucket, Key="k", Body=b"0123456789")["ETag"]
+    for asked, data in {"2-4": b"234", "7-": b"789", "-3": b"789", "-30": b"0123456789", "8-99": b"89"}.items():
+        answer = s3.get_object(Bucket=bucket, Key="k", Range=f"bytes={asked}", IfMatch=etag)
+        assert (answer["ResponseMetadata"]["HTTPStatusCode"], answer["Body"].read()) == (206, data)
+    for code, more in {
+        "InvalidRange": {"Range": "bytes=10-"},
+        "304": {"IfNoneMatch": etag},
+        "PreconditionFailed": {"IfMatch": "x"},
+    }.items():
+        with refused(code):
+            read(s3, bucket, "k", **more)
+
+
+def test_a_download_breaks_off_if_a_mount_changes_the_file(s3: Any, folder: Path, bucket: str) -> None:
+    with (folder / "k").open("wb") as file:
+        file.truncate(1 << 30)
+    body = s3.get_object(Bucket=bucket, Key="k")["Body"]
+    with (folder / "k").open("r+b") as file:
+        file.write(b"new")
+    with pytest.raises((IncompleteReadError, ResponseStreamingError)):
+        all(body.iter_chunks(1 << 20))
+
+
+def test_a_copy_keeps_the_headers_and_stores_no_data(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
+    data, given = os.urandom(100_003), {"ContentType": "x/y", "Metadata": {"a": "b c"}, "CacheControl": "no-cache"}
+    s3.put_object(Bucket=bucket, Key="k", Body=data, **given)
+    s3.copy_object(Bucket=bucket, Key="d/copy", CopySource=f"{bucket}/k")
+    s3.copy_object(Bucket=bucket, Key="k", CopySource=f"{bucket}/k", MetadataDirective="REPLACE", Metadata={"new": "1"})
+    assert given.items() <= s3.head_object(Bucket=bucket, Key="d/copy").items()
+    assert s3.head_object(Bucket=bucket, Key="k")["Metadata"] == {"new": "1"}
+    assert (folder / "d/copy").read_bytes() == (folder / "k").read_bytes() == data
+    assert len(keys.cluster.objects("*_100003")) == 1
+
+
+def test_a_multipart_upload_appears_whole_and_only_at_its_end(secure: Gateway, folder: Path, bucket: str) -> None:
+    s3, parts = secure.client(), [os.urandom(PART + 1), b"a last part that is kept in the metadata"]
+    ready = upload_parts(s3, bucket, "a/b/k", *parts, Metadata={"a": "b"})
+    assert everything_in(folder) == []
+    assert [one["UploadId"] for one in s3.list_multipart_uploads(Bucket=bucket)["Uploads"]] == [ready["UploadId"]]
+    assert [one["Size"] for one in s3.list_parts(Bucket=bucket, Key="a/b/k", UploadId=ready["UploadId"])["Parts"]] == [
+        *map(len, parts)
+    ]
+    with refused("BadDigest"):
+        s3.complete_multipart_upload(**ready, ChecksumCRC32="AAAAAA==", ChecksumType="FULL_OBJECT")
+    etag = hashlib.md5(b"".join(hashlib.md5(part).digest() for part in parts)).hexdigest()
+    for _ in range(2):  # a client that has missed the answer asks again
+        assert s3.complete_multipart_upload(**ready)["ETag"] == f'"{etag}-2"'
+    assert (folder / "a/b/k").read_bytes() == b"".join(parts)
+    assert s3.head_object(Bucket=bucket, Key="a/b/k")["Metadata"] == {"a": "b"}
+    assert "Uploads" not in s3.list_multipart_uploads(Bucket=bucket)
+
+
+def test_the_transfer_manager_uploads_copies_and_downloads_in_parts(s3: Any, folder: Path, bucket: str) -> None:
+    data, config, back = os.urandom(PART + 70_000), TransferConfig(PART, 4, PART), io.BytesIO()
+    s3.upload_fileobj(io.BytesIO(data), bucket, "k", Config=config)
+    s3.copy({"Bucket": bucket, "Key": "k"}, bucket, "copy", Config=config)
+    s3.download_fileobj(bucket, "copy", back, Config=config)
+    assert back.getvalue() == data == (folder / "copy").read_bytes()
+
+
+def test_a_wrong_digest_keeps_the_old_object(s3: Any, folder: Path, bucket: str) -> None:
+    s3.put_object(Bucket=bucket, Key="k", Body=b"old")
+    for name, size in {
+        "ContentMD5": 16,
+        "ChecksumCRC32": 4,
+        "ChecksumCRC32C": 4,
+        "ChecksumCRC64NVME": 8,
+        "ChecksumSHA256": 32,
+    }.items():
+        with refused("BadDigest"):
+            s3.put_object(Bucket=bucket, Key="k", Body=b"new", **{name: base64.b64encode(bytes(size)).decode()})
+    assert (everything_in(folder), (folder / "k").read_bytes()) == (["k"], b"old")
+    for name, check in {"ChecksumCRC32C": "e3069283", "ChecksumCRC64NVME": "ae8b14860a799888"}.items():
+        s3.put_object(Bucket=bucket, Key="k", Body=b"123456789", **{name: base64.b64encode(bytes.fromhex(check)).decode()})
+
+
+def test_conditional_writes(s3: Any, folder: Path, bucket: str) -> None:
+    with refused("NoSuchKey"):
+        s3.put_object(Bucket=bucket, Key="d/k", Body=b"", IfMatch='"x"')
+    assert everything_in(folder) == []
+    ready = upload_parts(s3, bucket, "k", b"parts")
+    (folder / "k").write_bytes(b"from a mount")
+    etag = s3.head_object(Bucket=bucket, Key="k")["ETag"]
+    for attempt in (
+        lambda: s3.put_object(Bucket=bucket, Key="k", Body=b"", IfNoneMatch="*"),
+        lambda: s3.put_object(Bucket=bucket, Key="k", Body=b"", IfMatch='"x"'),
+        lambda: s3.complete_multipart_upload(**ready, IfNoneMatch="*"),
+        lambda: s3.delete_object(Bucket=bucket, Key="k", IfMatch='"x"'),
+    ):
+        with refused("PreconditionFailed"):
+            attempt()
+    assert (folder / "k").read_bytes() == b"from a mount"
+    s3.complete_multipart_upload(**ready, IfMatch=etag)
+    assert (everything_in(folder), (folder / "k").read_bytes()) == (["k"], b"parts")
+
+
+def test_two_gateways_lose_no_conditional_update(gateway: Gateway, secure: Gateway, folder: Path, bucket: str) -> None:
+    def count(s3: Any) -> int:
+        done = 0
+        for _ in range(15):
+            try:
+                found = s3.get_object(Bucket=bucket, Key="k")
+                value, condition = int(found["Body"].read()), {"IfMatch": found["ETag"]}
+            except s3.exceptions.NoSuchKey:
+                value, condition = 0, {"IfNoneMatch": "*"}
+            try:
+                s3.put_object(Bucket=bucket, Key="k", Body=str(value + 1), **condition)
+                done += 1
+            except ClientError as error:
+                if error.response["Error"]["Code"] != "PreconditionFailed":
+                    raise
+        return done
+
+    with ThreadPoolExecutor(4) as pool:
+        done = sum(pool.map(count, [one.client() for one in (gateway, secure) * 2]))
+    assert int((folder / "k").read_text()) == done >= 15
+    assert everything_in(folder) == ["k"]
+
+
+def test_a_write_waits_for_a_lock_and_then_looks_at_its_condition(s3: Any, folder: Path, bucket: str) -> None:
+    etag = s3.put_object(Bucket=bucket, Key="k", Body=b"old")["ETag"]
+    with ThreadPoolExecutor(1) as pool:
+        with (folder / "k").open("r+b") as file:
+            fcntl.lockf(file, fcntl.LOCK_EX)
+            writing = pool.submit(s3.put_object, Bucket=bucket, Key="k", Body=b"lost", IfMatch=etag)
+            with pytest.raises(TimeoutError):
+                writing.result(0.3)
+            file.write(b"new")
+        with refused("PreconditionFailed"):
+            writing.result()
+
+
+def test_only_directories_that_the_gateway_made_for_a_key_go_with_their_last_key(s3: Any, folder: Path, bucket: str) -> None:
+    (folder / "spool").mkdir()
+    for key in ("spool/k", "a/b/k", "put/", "put/k", "freed/", "freed/k"):
+        s3.put_object(Bucket=bucket, Key=key)
+    assert keys_of(s3, bucket) == ["a/b/k", "freed/", "freed/k", "put/", "put/k", "spool/k"]
+    s3.delete_object(Bucket=bucket, Key="freed/")
+    s3.delete_objects(
+        Bucket=bucket, Delete={"Objects": [{"Key": f"{name}/k"} for name in ("spool", "a/b", "put", "freed", "no")]}
+    )
+    assert everything_in(folder) == ["put", "spool"]
+    with refused("BucketNotEmpty"):
+        s3.delete_bucket(Bucket=bucket)
+    for key in keys_of(s3, bucket):
+        s3.delete_object(Bucket=bucket, Key=key)
+    s3.delete_bucket(Bucket=bucket)
+    assert not folder.exists()
+    s3.create_bucket(Bucket=bucket)
+    assert bucket in [one["Name"] for one in s3.list_buckets()["Buckets"]]
+
+
+def test_a_key_cannot_be_both_a_file_and_a_directory(s3: Any, bucket: str) -> None:
+    s3.put_object(Bucket=bucket, Key="a/b")
+    for key in ("a", "a/b/c", "a/b/"):
+        with refused("KeyConflict"):
+            s3.put_object(Bucket=bucket, Key=key)
+        with refused("NoSuchKey"):
+            read(s3, bucket, key)
+        s3.delete_object(Bucket=bucket, Key=key)
+    assert keys_of(s3, bucket) == ["a/b"]
+
+
+def test_listings_equal_those_of_a_sorted_list(s3: Any, folder: Path, bucket: str) -> None:
+    """`-` and `.` sort before the slash, `0` after it."""
+    chance, names = random.Random(1), ["a", "a-", "a.b", "a0", "b", "é"]
+    for _ in range(60):
+        path = folder.joinpath(*chance.choices(names, k=chance.randint(1, 3)))
+        if not any(one.is_file() for one in path.parents) and not path.exists():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.mkdir() if chance.random() < 0.4 else path.touch()
+    paths = [one for one in folder.rglob("*") if one.is_file() or not os.listdir(one)]
+    every = sorted(str(one.relative_to(folder)) + "/" * one.is_dir() for one in paths)
+    assert len(every) > 15
+    for _ in range(60):
+        prefix, after = (chance.choice(every)[: chance.choice([0, 0, 1, 2, 3, 5, 9])] for _ in range(2))
+        delimiter, size = chance.choice(["", "", "/", "/", "a", "/a", "."]), chance.choice([3, 7, 1000])
+        cuts = [(key, key.find(delimiter, len(prefix)) if delimiter else -1) for key in every if key.startswith(prefix)]
+        wanted = sorted({one for key, at in cuts if (one := key if at < 0 else key[: at + len(delimiter)]) > after})
+        found = keys_of(s3, bucket, Prefix=prefix, Delimiter=delimiter, StartAfter=after, PaginationConfig={"PageSize": size})
+        assert sorted(found) == wanted, (prefix, delimiter, after, size)
+    pages = s3.get_paginator("list_objects").paginate(Bucket=bucket, PaginationConfig={"PageSize": 4})
+    assert [one["Key"] for page in pages for one in page["Contents"]] == every
+
+
+def test_each_page_shows_the_directory_as_it_is_then(s3: Any, folder: Path, bucket: str) -> None:
+    for name in "abd":
+        (folder / name).touch()
+    token = s3.list_objects_v2(Bucket=bucket, MaxKeys=1)["NextContinuationToken"]
+    (folder / "b").rename(folder / "c")
+    assert [one["Key"] for one in s3.list_objects_v2(Bucket=bucket, ContinuationToken=token)["Contents"]] == ["c", "d"]
+
+
+def test_a_listing_goes_on_behind_more_hidden_names_than_a_page_of_the_servers_has(s3: Any, folder: Path, bucket: str) -> None:
+    for name in ("a", "empty"):
+        (folder / name).mkdir()
+        for number in range(20):
+            (folder / name / os.fsdecode(b"-%d\xff" % number)).touch()
+            (folder / name / f"-{number}").symlink_to("k")
+    for name in ("a/k", "a.txt", "a0"):
+        (folder / name).touch()
+    assert keys_of(s3, bucket, PaginationConfig={"PageSize": 1}) == ["a.txt", "a/k", "a0", "empty/"]
+
+
+def test_a_quota_refuses_an_object_and_nothing_stays(s3: Any, keys: Keys, folder: Path, bucket: str) -> None:
+    s3.put_object(Bucket=bucket, Key="k", Body=b"old")
+    keys.cluster.keelfs("quota", "set", folder, "--bytes", "64KiB")
+    for key in ("k", "new/directory/k"):
+        with refused("QuotaExceeded"):
+            s3.put_object(Bucket=bucket, Key=key, Body=bytes(100_000))
+    assert (everything_in(folder), (folder / "k").read_bytes()) == (["k"], b"old")
+
+
+@pytest.mark.soak
+def test_an_aborted_upload_frees_its_objects(s3: Any, keys: Keys, bucket: str) -> None:
+    ready = upload_parts(s3, bucket, "k", os.urandom(77_777))
+    assert keys.cluster.objects("*_77777")
+    s3.abort_multipart_upload(Bucket=bucket, Key="k", UploadId=ready["UploadId"])
+    with refused("NoSuchUpload"):
+        s3.complete_multipart_upload(**ready)
+    wait_for(lambda: not keys.cluster.objects("*_77777"), "the part's object to go", every_s=0.1)
+
+
+def test_a_checksum_in_a_presigned_url_is_verified(s3: Any, gateway: Gateway, folder: Path, bucket: str) -> None:
+    def send(method: str, body: bytes, query: dict[str, str]) -> tuple[int, bytes]:
+        request = AWSRequest(method, f"{gateway.url}/{bucket}/k", params=query)
+        S3SigV4QueryAuth(Credentials("team", SECRET), "s3", "us-east-1").add_auth(request)
+        return gateway.send(method, str(request.url).removeprefix(gateway.url), {}, body)
+
+    checksum = {"X-Amz-Checksum-Sha256": base64.b64encode(hashlib.sha256(b"data").digest()).decode()}
+    assert b"BadDigest" in send("PUT", b"evil", checksum)[1]
+    assert b"NotImplemented" in send("PUT", b"evil", {"X-Amz-Content-Sha256": hashlib.sha256(b"data").hexdigest()})[1]
+    upload = upload_parts(s3, bucket, "k", b"evil")
+    part = f"<Part><PartNumber>1</PartNumber><ETag>{upload['MultipartUpload']['Parts'][0]['ETag']}</ETag></Part>"
+    parts = f"<CompleteMultipartUpload>{part}</CompleteMultipartUpload>".encode()
+    assert b"BadDigest" in send("POST", parts, {"uploadId": upload["UploadId"], **checksum})[1]
+    assert everything_in(folder) == []
+    assert send("PUT", b"data", checksum)[0] == 200
+    assert (folder / "k").read_bytes() == b"data"

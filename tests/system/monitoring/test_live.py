@@ -1,0 +1,312 @@
+"""A real Prometheus watches three nodes, two mounts and a mirror.
+
+Each fault fires its alert and no other one. The commands of the alert's page then fix the fault, and the alert ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.admin.node.free_ports import free_ports
+from tests.kit.real.cluster import VOLUME, Cluster, Process
+from tests.kit.real.prometheus import Prometheus, fetch, promtool
+from tests.kit.real.rule_cases import promtool_test
+from tests.kit.real.shipped import BOARD, QUERIES, ROOT, RUNBOOK, commands
+from tests.kit.real.small_disk import fill, small_disk, write_and_sync
+from tests.kit.real.zygote import zygote
+from tests.kit.stores.object_servers import Processes, free_port
+from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus")
+
+DISK_MIB = 400
+MOUNTS = ("a", "b")
+PATIENCE_S = 120
+
+
+@dataclass
+class Site:
+    cluster: Cluster
+    prometheus: Prometheus
+    mirror: str  # its address
+    metrics: dict[str, str]  # the addresses of nodes and mounts
+    began_s: float = field(default_factory=time.time)
+    checked_s: float = field(default_factory=time.time)  # alerts that fired before belong to an earlier test
+
+    def kill(self, node: str) -> None:
+        """Also one that a page has started."""
+        os.kill(int((self.cluster.data(node) / "state/keelfs.lock").read_text().split()[0]), signal.SIGKILL)
+
+    def alert(self, name: str, **labels: str) -> str:
+        """Wait until this alert fires and no other one is even pending; its page."""
+        wanted = {"alertname": name, "cluster": "main", **labels}
+        found: list[dict[str, Any]] = []
+
+        def alone() -> bool:
+            found[:] = self.prometheus.alerts()
+            return len(found) == 1 and found[0]["state"] == "firing" and wanted.items() <= found[0]["labels"].items()
+
+        try:
+            wait_for(alone, name, PATIENCE_S, every_s=0.2)
+        except AssertionError as error:
+            raise AssertionError(f"{error}; Prometheus has {found}") from None
+        return (ROOT / found[0]["annotations"]["runbook"]).read_text()
+
+    def follow(self, page: str, heading: str, node: str = "n1", **more: object) -> subprocess.CompletedProcess[str]:
+        """Run the commands under a heading, with the variables of docs/operations/runbook/README.md."""
+        variables = {"SERVER": self.cluster.address, "VOLUME": VOLUME, "MNT": self.cluster.home / MOUNTS[0], "NODE": node}
+        variables |= {"DATA": self.cluster.data(node), "METRICS": self.metrics[node], **more}
+        env = self.cluster.env | {name: str(value) for name, value in variables.items()}
+        env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
+        script = ["bash", "-eu", "-o", "pipefail", "-c", commands(page, heading)]
+        home = self.cluster.home
+        return zygote().run_script(script, env, cwd=home, stdin=subprocess.DEVNULL, capture_output=True)
+
+    def do(self, page: str, heading: str, node: str = "n1", **more: object) -> str:
+        """They must succeed; what they print."""
+        done = self.follow(page, heading, node, **more)
+        assert done.returncode == 0, f"{heading}:\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def recovers(self, page: str, node: str = "n1") -> None:
+        wait_for(lambda: self.follow(page, "Check", node).returncode == 0, "the page's check to pass", PATIENCE_S)
+        wait_for(lambda: not self.prometheus.query('ALERTS{alertstate="firing"}'), "the end", PATIENCE_S, every_s=0.2)
+        for name in MOUNTS:
+            write_and_sync(self.cluster.home / name / f"after-{name}", os.urandom(100_000))
+
+    def fired(self) -> list[str]:
+        """Every alert that has fired at any moment since the last call."""
+        since_s, self.checked_s = self.checked_s, time.time()
+        expression = f'count_over_time(ALERTS{{alertstate="firing"}}[{int((self.checked_s - since_s) * 1000)}ms])'
+        found = self.prometheus.api("query", query=expression, time=self.checked_s)["result"]
+        return sorted(one["metric"]["alertname"] for one in found)
+
+
+def start_mirror(cluster: Cluster, data: Path, address: str, metrics: str) -> Process:
+    certs = cluster.plan.certs
+    where = ("--data", data, "--name", "m1", "--listen", address, "--certs", certs)
+    cluster.keelfs("cluster", "certs", "node", "m1", "--host", "127.0.0.1", "--dir", certs)
+    cluster.keelfs("mirror", "create", "--source", cluster.address, *where, "--store", f"file://{cluster.home}/copies")
+    mirror = Process(["server", "--data", data, "--metrics", metrics, "--rehearsal-interval", 0], cluster.home / "m1.log")
+    mirror.start()
+    return mirror
+
+
+@contextlib.contextmanager
+def running_site(home: Path) -> Iterator[Site]:
+    """Nodes and store have disks of their own, in memory. So the machine's disk can neither fire an alert nor stall a node."""
+    nodes = ("n1", "n2", "n3")
+    metrics = {name: f"127.0.0.1:{port}" for name, port in zip((*nodes, "m1", *MOUNTS), free_ports(6, 1), strict=True)}
+    with contextlib.ExitStack() as stack:
+        for name in (*nodes, "m1", "objects", "prometheus"):
+            stack.enter_context(small_disk(home / name, DISK_MIB))
+        cluster = stack.enter_context(Cluster(home, 3, ("--rehearsal-interval", 0)))
+        for name in nodes:
+            cluster.nodes[name].arguments += ["--metrics", metrics[name]]
+        cluster.start("--capacity", "100GiB")
+        mirror = f"127.0.0.1:{free_ports(1, 3)[0]}"
+        stack.callback(start_mirror(cluster, home / "m1", mirror, metrics["m1"]).stop)
+        jobs = {
+            "keelfs": {metrics[name]: {"cluster": "main" if name in nodes else "far", "node": name} for name in (*nodes, "m1")},
+            "keelfs-mount": {metrics[name]: {"cluster": "main"} for name in MOUNTS},
+        }
+        prometheus = Prometheus(stack.enter_context(Processes(home / "prometheus")), jobs)
+        site = Site(cluster, prometheus, mirror, metrics)
+        for name in MOUNTS:
+            cluster.mount(name, "--metrics", metrics[name])
+        write_and_sync(home / "a/first", os.urandom(100_000))
+        cluster.keelfs("backup", "run", cluster.url)
+        prometheus.wait_until_ready()
+        try:
+            yield site
+        finally:
+            for name, process in cluster.nodes.items():
+                if not process.runs:
+                    cluster.keelfs("down", cluster.data(name), check=False)
+
+
+@pytest.fixture(scope="module")
+def site(module_home: Path) -> Iterator[Site]:
+    with running_site(module_home) as running:
+        yield running
+
+
+@contextlib.contextmanager
+def programs(site: Site) -> Iterator[list[OSError]]:
+    """On each mount a program writes a file and reads the other one's, again and again. Yields their errors."""
+    errors: list[OSError] = []
+    ended = threading.Event()
+
+    def work(mine: str, other: str) -> None:
+        top = site.cluster.home / mine
+        while not ended.wait(0.25):
+            try:
+                write_and_sync(top / mine, os.urandom(100_000))
+                with contextlib.suppress(FileNotFoundError):
+                    (top / other).read_bytes()
+            except OSError as error:
+                errors.append(error)
+
+    threads = [threading.Thread(target=work, args=pair, daemon=True) for pair in (MOUNTS, MOUNTS[::-1])]
+    for thread in threads:
+        thread.start()
+    try:
+        yield errors
+    finally:
+        ended.set()
+    for thread in threads:
+        thread.join()
+
+
+@pytest.mark.soak
+def test_the_rules_on_series_of_real_scrapes(home: Path) -> None:
+    """The site ends before promtool starts: while it is scraped, it takes more CPU time than promtool does."""
+
+    def scrape(address: str, needed: str) -> str:
+        found: list[str] = []
+        wait_for(lambda: found.append(fetch(f"http://{address}/metrics")) or f"\n{needed}" in found[-1], needed, every_s=0.2)
+        return found[-1]
+
+    address = f"127.0.0.1:{free_port()}"
+    for name in ("single", "site"):
+        (home / name).mkdir()
+    with Cluster(home / "single", options=("--metrics", address)) as single:
+        single.start()
+        scrapes = {"single": scrape(address, "keelfs_volume_server_loss_seconds")}
+    with running_site(home / "site") as site:
+        leader = site.cluster.leader()
+        scrape(site.metrics[leader], "keelfs_volume_site_loss_seconds")
+        scrapes["leader"] = scrape(site.metrics[leader], 'keelfs_mounts_store_duration_seconds_count{operation="put"')
+        scrapes["follower"] = scrape(site.metrics["n2" if leader == "n1" else "n1"], "keelfs_node_is_leader 0")
+        scrapes["mirror"] = scrape(site.metrics["m1"], "keelfs_mirror_data_lag_seconds")
+    (home / "test.yml").write_text(json.dumps(promtool_test(scrapes)))
+    promtool("test", "rules", home / "test.yml")
+
+
+def test_the_leader_dies(site: Site) -> None:
+    with programs(site) as errors:
+        leader = site.cluster.leader()
+        site.kill(leader)
+        page = site.alert("KeelFSQuorumAtRisk")
+        assert re.search(rf"\b{leader}\b.* does not answer", site.do(page, "Find the cause"))
+        site.do(page, "Start the node by hand", leader)
+        site.recovers(page)
+    assert errors == []
+    assert site.fired() == ["KeelFSQuorumAtRisk"]
+
+
+def test_a_disk_is_full(site: Site) -> None:
+    with programs(site) as errors:
+        leader = site.cluster.leader()
+        fill(site.cluster.data(leader), leave=0)
+        page = site.alert("KeelFSDiskFull", node=leader)
+        ballast = site.cluster.data(leader) / "ballast"
+        assert str(ballast) in site.do(page, "Find the cause", leader)
+        wait_for(lambda: site.follow(page, "Move the leadership").returncode == 0, "a transfer")
+        site.do(page, "Free space", leader, FILE=ballast)
+        site.recovers(page, leader)
+    assert {error.errno for error in errors} <= {errno.ENOSPC}
+    assert site.fired() == ["KeelFSDiskFull"]
+
+
+@pytest.mark.soak
+def test_the_store_fails(site: Site) -> None:
+    """Its file system turns read-only, as after a disk error."""
+    home = site.cluster.home
+    remount = ["mount", "-o", "remount,ro", home / "objects"]
+    wait_for(lambda: subprocess.run(remount, capture_output=True, check=False).returncode == 0, "a moment without writers")
+    with programs(site) as errors:
+        page = site.alert("KeelFSStoreErrors", volume=VOLUME)
+        assert errors
+        assert site.cluster.store in site.do(page, "Find the cause")
+        site.do(page, "Move the volume to another store", STORE=f"file://{home}/spare")
+        site.do(page, "Move the backups too", STORE=f"file://{home}/spare")
+        site.recovers(page)
+    assert site.fired() == ["KeelFSStoreErrors"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_majority_dies(site: Site, count: int) -> None:
+    leader = site.cluster.leader()
+    dead = sorted(site.cluster.nodes, key=lambda name: name != leader)[:count]
+    for name in dead:
+        site.kill(name)
+    page = site.alert("KeelFSNoLeader")
+    assert "quorum-at-risk.md#start-the-node" in page
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(partial(site.do, (RUNBOOK / "quorum-at-risk.md").read_text(), "Start the node by hand"), dead))
+    site.recovers(page)
+    assert site.fired() == ["KeelFSNoLeader"]
+
+
+def test_every_query_of_the_board_has_data(site: Site) -> None:
+    values = {"$cluster": "main", "$volume": ".*", "$__rate_interval": "10s"}
+
+    def has_data(query: str) -> bool:
+        for name, value in values.items():
+            query = query.replace(name, value)
+        return any(value != "NaN" for one in site.prometheus.history(query, site.began_s) for _, value in one["values"])
+
+    # No alert has fired if this test runs alone.
+    waiting = [(title, query) for title, query in QUERIES if not has_data(query) and not query.startswith("ALERTS")]
+    with programs(site), contextlib.suppress(AssertionError):
+        wait_for(lambda: all(has_data(query) for _, query in waiting), every_s=1)
+    assert [title for title, query in waiting if not has_data(query)] == []
+    for variable, expected in zip(BOARD["templating"]["list"][1:], (["far", "main"], [VOLUME]), strict=True):
+        selector, label = variable["query"].removeprefix("label_values(").removesuffix(")").rsplit(", ", 1)
+        assert site.prometheus.api(f"label/{label}/values", **{"match[]": selector.replace("$cluster", "main")}) == expected
+    assert site.fired() == []
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("name", "headings"),
+    [
+        ("node-down", ("Find the cause", "Restore the scrape")),
+        ("disk-filling-up", ("Find the cause", "Fix")),
+        ("volume-quarantined", ("Find the cause", "Repair the volume", "Check")),
+        ("store-errors", ("Free space in the store",)),
+        ("io-errors", ("Find the cause", "Repair the files")),
+        ("files-set-aside", ("Find the cause",)),
+        ("no-backup", ("Find the cause", "Set up backups")),
+        ("backup-too-old", ("Find the cause", "Use another store", "Make a backup now")),
+        ("restore-unproven", ("Find the cause", "Rehearse now")),
+        ("site-at-risk", ("Find the cause", "Check")),
+        ("quota-nearly-full", ("Find the cause", "Raise the limit")),
+        ("sessions-refused", ("Find the cause", "Give access", "Allow more sessions")),
+        ("certificate-expiring", ("Find the cause", "Renew a certificate")),
+        ("mirror-behind", ("Find the cause", "Copy the data")),
+        ("mirror-lapsed", ("Find the cause",)),
+    ],
+)
+def test_commands_of_other_pages_run(site: Site, name: str, headings: tuple[str, ...]) -> None:
+    """On the healthy cluster."""
+    cluster = site.cluster
+    (cluster.home / "a/team").mkdir(exist_ok=True)
+    if not (cluster.plan.certs / "guest.crt").exists():
+        cluster.keelfs("cluster", "certs", "client", "guest", "--dir", cluster.plan.certs)
+    more = {"DIRECTORY": "team", "SIZE": "2TiB", "OWNER": "1000", "NAME": "guest", "CERTS": cluster.plan.certs}
+    more["STORE"] = f"file://{cluster.home}/backups-of-{name}"
+    if name == "mirror-behind":
+        more |= {"SERVER": site.mirror, "SOURCE": cluster.address}
+    for heading in headings:
+        site.do((RUNBOOK / f"{name}.md").read_text(), heading, **more)

@@ -1,0 +1,159 @@
+"""Mounts, imports, exports, backups and mirrors against the emulators of the three clouds (`make clouds`)."""
+
+from __future__ import annotations
+
+import json
+import random
+import subprocess
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from unittest import mock
+from urllib.parse import parse_qsl, urlsplit
+
+import pytest
+
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.connection import BucketConnection
+from keelfs.objects.cloud.http import Http
+from keelfs.objects.object_store import ObjectStoreError, once
+from keelfs.objects.stores import make_store, open_store
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.stores.emulators import EMULATED, MARKS, PYTHON, Emulators
+from tests.kit.waiting import wait_for
+
+pytestmark = list(MARKS)
+
+DATA = random.Random(1).randbytes((8 << 20) + 5)
+
+
+def run(cluster: Cluster, *words: object) -> Any:
+    return json.loads(cluster.keelfs(*words, "--json").stdout)
+
+
+@pytest.mark.parametrize("name", EMULATED)
+def test_obstore_moves_the_bytes(emulators: Emulators, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The contract would pass without it."""
+    option = {"minio": "REDUCED_REDUNDANCY", "azurite": "Cool", "gcs": "NEARLINE"}[name]
+    with closing(open_store(f"{emulators.new_bucket(name, monkeypatch)}&storage_class={option}")) as store:
+        for _ in range(2):  # the second upload finds the checksum that the store verifies
+            store.probe()
+        with mock.patch.object(Http, "send", side_effect=AssertionError):
+            for key in "ab":
+                store.put(key, [DATA])
+            assert (store.get("a"), store.get("b", 5, 10)) == (DATA, DATA[5:15])
+            store.delete(["a", "b"])
+        assert list(store.list("")) == []
+
+
+def test_minio_verifies_a_crc64_and_refuses_damage(emulators: Emulators, monkeypatch: pytest.MonkeyPatch) -> None:
+    for variable, value in emulators.env.items():
+        monkeypatch.setenv(variable, value)
+    make_store(url := f"s3://plain?endpoint=http://127.0.0.1:{emulators.start_minio()}")
+    send, seen = Http.send, []
+
+    def damaging(self: Http, method: str, url: str, doing: str, headers: Any, body: Any, most: int) -> Any:
+        seen.append(method)
+        return send(self, method, url, doing, headers, [b"dama"] if doing == "write first" else body, most)
+
+    with closing(open_store(url)) as store, mock.patch.object(Http, "send", damaging):
+        with pytest.raises(ObjectStoreError, match="Mismatch"):
+            once(lambda: store.put("first", [b"data"]))
+        assert list(store.list("")) == []
+        seen.clear()
+        store.put("second", [DATA])
+        assert seen == ["PUT"]  # the wrong checksum, which left nothing to delete
+        assert store.get("second") == DATA
+
+
+def test_googles_library_signs_the_same(emulators: Emulators, monkeypatch: pytest.MonkeyPatch) -> None:
+    emulators.new_bucket("gcs", monkeypatch)
+    bucket = BucketUrl.of("gs://bucket/ä b?storage_class=NEARLINE")
+    headers = bucket.put_headers(5)
+    ours = BucketConnection(bucket).signer().url("PUT", "vol/1_0_5", headers, 1e9)
+    code = f"""
+import google.auth
+from google.cloud.storage._signing import generate_signed_url_v4 as sign
+key = google.auth.default()[0]
+print(sign(key, {urlsplit(ours).path!r}, 300, method="PUT", headers={headers}, _request_timestamp="20010909T014640Z"))"""
+    theirs = subprocess.run([*PYTHON, "-c", code], capture_output=True, text=True, check=True).stdout.strip()
+    assert ours.partition("?")[0] == "https://storage.googleapis.com/bucket/%C3%A4%20b/vol/1_0_5"
+    assert sorted(parse_qsl(urlsplit(ours).query)) == sorted(parse_qsl(urlsplit(theirs).query))
+
+
+@pytest.mark.parametrize("name", EMULATED)
+def test_a_volume_with_exports_and_imports(
+    emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, lake = (emulators.new_bucket(name, monkeypatch) for _ in range(2))
+    wanted = {"empty": b"", "a b é+%20?": b"small", "large": DATA[: 5 << 20] if name == "gcs" else DATA}  # no parts there
+    with Cluster(home, store=store, env=emulators.env) as cluster:
+        cluster.start_mounted("--cache-size", 0)
+        (top := cluster.mountpoint / "out").mkdir()
+        for file, data in wanted.items():
+            (top / file).write_bytes(data)
+        assert run(cluster, "export", top, lake)["copied"]["files"] == 3
+        assert run(cluster, "export", top, lake)["unchanged"]["files"] == 3
+        assert run(cluster, "import", lake, cluster.mountpoint / "copy")["copied"]["files"] == 3
+        run(cluster, "volume", "set", cluster.url, "--add-source", lake)
+        assert run(cluster, "import", lake, cluster.mountpoint / "shared")["in_place"]["files"] == 1
+        assert run(cluster, "file", "info", cluster.mountpoint / "shared/large")["sources"] == [
+            f"{lake.partition('?')[0]}/large"
+        ]
+        for folder in ("copy", "shared"):
+            assert {one.name: one.read_bytes() for one in (cluster.mountpoint / folder).iterdir()} == wanted
+            assert (cluster.mountpoint / folder / "large").stat().st_mtime_ns == (top / "large").stat().st_mtime_ns
+        run(cluster, "gc", cluster.url, "--delete", "--older-than", "0s")
+        assert run(cluster, "fsck", cluster.url, "--deep")["clean"]
+        with closing(open_store(lake)) as other:
+            other.put("large", [wanted["large"][::-1]])
+        if name != "gcs":  # there, the version is gone with the object
+            assert "replaced" in cluster.keelfs("fsck", cluster.url, check=False).stdout
+
+
+@pytest.mark.parametrize("name", EMULATED)
+def test_presigned_urls(emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    option = "&storage_class=REDUCED_REDUNDANCY" if name == "minio" else ""
+    with Cluster(home, store=emulators.new_bucket(name, monkeypatch) + option, env=emulators.env) as cluster:
+        cluster.server.env = cluster.env
+        cluster.start()
+        done = cluster.keelfs("volume", "set", cluster.url, "--data-access", "presigned", check=False)
+        if name == "azurite":
+            assert "cannot limit the size of an upload" in done.stderr
+            return
+        assert done.returncode == 0, done.stderr
+        (cluster.mount("one", "--cache-size", 0) / "f").write_bytes(DATA)
+        assert (cluster.mount("two", "--cache-size", 0) / "f").read_bytes() == DATA
+
+
+@pytest.mark.parametrize("name", EMULATED)
+def test_the_bucket_alone_brings_a_cluster_back(
+    emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Cluster(home, store=(store := emulators.new_bucket(name, monkeypatch)), env=emulators.env) as cluster:
+        cluster.server.env = cluster.env
+        cluster.start()
+        (file := cluster.mount("mnt") / "f").write_bytes(DATA)
+        [earlier] = run(cluster, "backup", "run", cluster.url)
+        file.write_bytes(DATA[::-1])
+        sync_file_system(file.parent)
+        cluster.keelfs("backup", "verify", cluster.url)
+        cluster.lose()
+        cluster.keelfs("backup", "restore", store, "--data", cluster.data())
+        cluster.server.start()
+        cluster.keelfs("backup", "restore", cluster.url, cluster.url_of("old"), "--backup", earlier["name"])
+        assert (cluster.mount("mnt") / "f").read_bytes() == DATA[::-1]
+        assert (cluster.mount("old", url=cluster.url_of("old")) / "f").read_bytes() == DATA
+
+
+def test_a_mirror_in_another_cloud(emulators: Emulators, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    source, own = (emulators.new_bucket(name, monkeypatch) for name in ("azurite", "gcs"))
+    with Cluster(home, store=source, env=emulators.env) as cluster, closing(open_store(own)) as copies:
+        cluster.start_mounted()
+        (cluster.mountpoint / "f").write_bytes(DATA)
+        with cluster.mirror("m1", "--store", own) as mirror:
+            mirror.server.env = cluster.env
+            mirror.server.start()
+            wait_for(lambda: sum(one.size for one in copies.list("test/chunks/")) > len(DATA), "the copies")
+            assert run(cluster, "fsck", mirror.url_of("test"), "--deep")["clean"]

@@ -1,0 +1,104 @@
+"""The examples of README.md and docs/ work as a reader meets them: all blocks of a page that begin with ```console run in one
+shell, from its top to its end, and print what the page shows. docs/internals/testing.md says how to write one.
+
+The shell has its own namespaces, so that ports, processes and mounts do not meet those of other tests. It has the host name
+`laptop`, the directory /home/alice, and the addresses 10.0.0.1 to 10.0.0.4 for the machines of the guides. A page that names
+https://s3.example.org finds an S3 server without a bucket in its place.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.kit.examples.blocks import ROOT, blocks_of, pages_with
+from tests.kit.examples.reader import follow
+from tests.kit.real.cluster import SUITE_SETTINGS
+from tests.kit.real.zygote import zygote
+
+_TIMEOUT_S = 240
+_S3_PORT = 9000
+_S3 = f"http://127.0.0.1:{_S3_PORT}"
+#: Here each command loads the installed program. Elsewhere the zygote forks it, which saves half a second each time.
+_UNFORKED = (
+    "docs/guides/mount-at-boot.md",  # links to the installed program
+)
+
+#: A machine to itself. What is left running at its end is killed with it.
+_MACHINE = ("unshare", "--net", "--uts", "--mount", "--propagation=private", "--pid", "--fork", "--kill-child", "--mount-proc")
+
+#: What a fresh machine has and ours may not have as the guides expect it.
+_PREPARE = """
+# Copies of other tests' mounts: their unmounts would wait for this example.
+awk '$3 == "fuse.keelfs" { print $2 }' /proc/mounts | xargs -r umount --lazy --no-canonicalize --no-mtab 2>/dev/null || true
+ip link set lo up
+for number in 1 2 3 4; do ip address add 10.0.0.$number/32 dev lo; done
+for directory in /etc/keelfs /etc/prometheus /var/lib/keelfs /var/cache/keelfs /run/keelfs; do
+  mkdir -p $directory
+  mount -t tmpfs -o mode=755 none $directory
+done
+cp /etc/fstab fstab 2>/dev/null || touch fstab
+mount --bind fstab /etc/fstab
+cp -a "$(realpath /sbin)" sbin  # keelfs client install-mount-helper writes there
+rm -f sbin/mount.keelfs
+mount --bind sbin "$(realpath /sbin)"
+hostname laptop
+for directory in /home/*/; do  # the checkout or Python may be in one of them
+  if [ -d "$directory" ] && mkdir ".$directory" 2>/dev/null; then mount --rbind "$directory" ".$directory"; fi
+done
+mount --rbind home /home
+cd
+umask 022
+"""
+
+#: Its own process: moto patches what it touches.
+_MOTO = f"""
+import threading
+from moto.server import ThreadedMotoServer
+ThreadedMotoServer("127.0.0.1", {_S3_PORT}, verbose=False).start()
+threading.Event().wait()
+"""
+_START_S3 = f"""
+{sys.executable} -c '{_MOTO}' >/dev/null 2>&1 &
+until (: >/dev/tcp/127.0.0.1/{_S3_PORT}) 2>/dev/null; do sleep 0.1; done
+"""
+
+
+def marks_of(page: str) -> list[pytest.MarkDecorator]:
+    """`make test` follows the guides for users and operators, and the soak also the examples that explain concepts."""
+    marks = {"docs/concepts/": pytest.mark.soak, "docs/concepts/leases.md": pytest.mark.leases}
+    marks["docs/guides/snapshots.md"] = pytest.mark.soak  # `make test` has no time left
+    return [pytest.mark.examples(page=page), *(mark for start, mark in marks.items() if page.startswith(start))]
+
+
+@pytest.mark.fuse
+@pytest.mark.timeout(_TIMEOUT_S + 30)
+@pytest.mark.parametrize("page", [pytest.param(page, marks=marks_of(page)) for page in pages_with("```console")])
+def test_a_reader_can_follow(page: str, tmp_path: Path) -> None:
+    (tmp_path / "home/alice").mkdir(parents=True)
+    (tmp_path / "home/alice/packaging").symlink_to(ROOT / "packaging")
+    start = partial(subprocess.run, text=True, check=False) if page in _UNFORKED else zygote().run_script
+
+    def run(script: str) -> str:
+        return start(
+            [*_MACHINE, "bash", "-e", "-c", _PREPARE + (_START_S3 if _S3 in script else "") + script],
+            cwd=tmp_path,
+            env={
+                "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin",
+                "HOME": "/home/alice",
+                "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
+                "LANG": "C.UTF-8",
+                **SUITE_SETTINGS,
+            },
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            timeout=_TIMEOUT_S,
+        ).stdout
+
+    follow(blocks_of(page), run, {"https://s3.example.org": _S3, "/opt/keelfs/bin": str(Path(sys.executable).parent)})

@@ -1,0 +1,540 @@
+"""`keelfs import` and `keelfs export` with a real server, a mount, and an S3 server."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+import signal
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.base.part import Part
+from keelfs.objects.block import REFERENCE_BYTES
+from tests.kit import acl_text
+from tests.kit.file_kinds import KINDS
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.zygote import Child, zygote
+from tests.kit.stores.fake_store import Call
+from tests.kit.stores.gate import Gate
+from tests.kit.stores.lake import MIB, Lake
+from tests.kit.stores.object_servers import CREDENTIALS
+from tests.kit.waiting import DEADLINE_S, wait_for
+
+LARGE = random.Random(1).randbytes(8 * MIB + 5)  # two parts, three blocks
+MEDIUM = LARGE[: MIB + 5]
+
+
+class Site:
+    """One volume with its store in a bucket, and a mount without a disk cache."""
+
+    def __init__(self, cluster: Cluster, store: Lake) -> None:
+        self.cluster = cluster
+        self.store = store
+
+    def run(self, *arguments: object, code: int = 0) -> Any:
+        done = self.cluster.keelfs(*arguments, "--json", check=False)
+        assert done.returncode == code, done.stdout + done.stderr
+        return json.loads(done.stdout) if done.stdout else done.stderr
+
+    @contextmanager
+    def volume(self, name: str, *options: object) -> Iterator[str]:
+        """Another volume; its URL."""
+        self.run("format", url := self.cluster.url_of(name), "--store", self.store.url("store"), *options)
+        yield url
+        if name in self.cluster.mounts:
+            self.cluster.unmount(name)
+        self.run("volume", "destroy", url, "--yes", "--force")
+
+    def mount(self, url: str) -> Path:
+        return self.cluster.mount(url.rpartition("/")[2], "--cache-size", 0, url=url)
+
+
+@pytest.fixture(scope="module")
+def site(module_home: Path, server: int) -> Iterator[Site]:
+    (home := module_home / f"transfer-{server}").mkdir()
+    with closing(Lake(server)) as store, Cluster(home, store=store.url("store"), env=CREDENTIALS) as cluster:
+        cluster.start_mounted("--cache-size", 0)
+        yield Site(cluster, store)
+
+
+@pytest.fixture
+def top(site: Site, lake: Lake) -> Path:
+    """A path on the mount that does not exist yet."""
+    return site.cluster.mountpoint / lake.name
+
+
+def files(report: dict[str, Any]) -> dict[str, int]:
+    return {name: value["files"] for name, value in report.items() if isinstance(value, dict) and value["files"]}
+
+
+def reasons(report: dict[str, Any]) -> dict[str, int]:
+    return {one["why"]: one["files"] for one in report["reasons"]}
+
+
+def tree(top: Path) -> dict[str, bytes | None]:
+    return {str(path.relative_to(top)): None if path.is_dir() else path.read_bytes() for path in top.rglob("*")}
+
+
+def is_part(number: int, request: Call) -> bool:
+    return request.headers.get("Range", "").startswith(f"bytes={number * 8 * MIB}-")
+
+
+@contextmanager
+def held(site: Site, gate: Gate, at: Callable[[Call], bool], *words: object) -> Iterator[tuple[Child, threading.Event]]:
+    """Start a command, and wait until it makes such a request. Those wait for the event, or the end of the context."""
+    reached, go_on = threading.Event(), threading.Event()
+
+    def hold(request: Call) -> None:
+        if at(request):
+            reached.set()
+            go_on.wait(2 * DEADLINE_S)
+
+    gate.fault = hold
+    with open(os.devnull, "r+b") as nothing, open(site.cluster.home / "held.log", "wb") as log:
+        child = zygote().start(list(map(str, words)), site.cluster.env, "", (nothing.fileno(), log.fileno(), log.fileno()))
+    try:
+        wait_for(lambda: reached.is_set() or child.poll() is not None, "the request")
+        assert reached.is_set(), site.cluster.log("held")
+        yield child, go_on
+    finally:
+        child.send_signal(signal.SIGKILL)
+        child.wait()
+        go_on.set()
+
+
+def test_a_tree_goes_out_and_comes_back(site: Site, lake: Lake, top: Path) -> None:
+    wanted = {"empty": b"", "a b/é+%20?": b"small", "a b/deep/large": LARGE}
+    for number, (name, data) in enumerate(wanted.items()):
+        (path := top / "out" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(data)
+        os.utime(path, ns=(0, (number - 1) * 1_234_567_890_123_456_789))
+    before = tree(top / "out")
+    (top / "out/nothing").mkdir()
+    assert files(site.run("export", top / "out", lake.url("p"), "--dry-run")) == {"copied": 3, "left_out": 1}
+    assert lake.sizes("") == {}
+    report = site.run("export", top / "out", lake.url("p"))
+    assert reasons(report) == {"an empty directory": 1}
+    assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == wanted
+    assert files(site.run("export", top / "out", lake.url("p"))) == {"unchanged": 3, "left_out": 1}
+
+    back = f"{site.cluster.url}/{top.name}/new/back"
+    assert files(site.run("import", lake.url("p"), back, "--dry-run")) == {"copied": 3}
+    assert not (top / "new").exists()
+    assert site.run("import", lake.url("p"), back)["copied"] == {"files": 3, "bytes": len(LARGE) + 5}
+    assert tree(top / "new/back") == before
+    assert all((top / "new/back" / name).stat().st_mtime_ns == (top / "out" / name).stat().st_mtime_ns for name in wanted)
+    assert files(site.run("import", lake.url("p"), back)) == {"unchanged": 3}
+
+
+def test_small_files_share_objects(site: Site, lake: Lake, top: Path) -> None:
+    wanted = {f"{number % 2}/{number}": LARGE[number : 5000 + 2000 * number] for number in range(20)}
+    for name, data in wanted.items():
+        lake.put(f"p/{name}", data, mtime="7")
+    site.run("import", lake.url("p"), top)
+    assert tree(top) == wanted | {"0": None, "1": None}
+    assert {(top / name).stat().st_mtime for name in wanted} == {7}
+    with site.cluster.admin() as client:
+        replies = [client.inode_info("test", ino=(top / name).stat().st_ino) for name in wanted]
+    assert len({extent.slice for reply in replies for extent in reply.chunks[0].extents}) < len(wanted)
+
+
+def test_nothing_is_replaced_unless_asked(site: Site, lake: Lake, top: Path) -> None:
+    lake.put("p/file", b"object")
+    top.mkdir()
+    (top / "file").write_bytes(b"a file")
+    (top / "file").chmod(0o600)
+    os.utime(top / "file", (5, 5))
+    for words in (("import", lake.url("p"), top), ("export", top, lake.url("p"))):
+        assert "--overwrite" in site.run(*words, code=3)["failures"][0]["why"]
+    assert (lake.get("p/file"), tree(top)) == (b"object", {"file": b"a file"})
+    site.run("import", lake.url("p/file"), top, "--overwrite")  # one object
+    assert (tree(top), (top / "file").stat().st_mode & 0o777) == ({"file": b"object"}, 0o600)
+    assert files(site.run("export", top, lake.url("p"))) == {"unchanged": 1}
+    (top / "file").write_bytes(b"newer file")
+    site.run("export", top / "file", lake.url("p"), "--overwrite")  # one file
+    assert lake.get("p/file") == b"newer file"
+
+
+@pytest.mark.soak
+def test_mistakes_are_explained(site: Site, lake: Lake, top: Path) -> None:
+    assert "order of the arguments" in site.run("import", top, lake.url(), code=2)
+    assert "no such bucket" in site.run("import", lake.url().replace("lake-", "none-"), top, code=1)
+    assert "no such bucket" in site.run("export", top.parent, lake.url().replace("lake-", "none-"), code=1)
+    assert "nobody" in site.run("import", lake.url(), top, "--profile", "nobody", code=12)
+    assert "found no objects" in site.run("import", lake.url("typo"), top / "typo", code=1)
+    assert "No such file" in site.run("export", top / "typo", lake.url("p"), code=1)
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_no_key_leads_out_of_the_directory(site: Site, lake: Lake, top: Path) -> None:
+    (top / "in").mkdir(parents=True)
+    (top / "outside").mkdir()
+    (top / "in/link").symlink_to("../outside")
+    bad = {"../escaped", "a//b", "./c", "data/", "both", "link/escaped", "x" * 256}
+    for key in (*bad, "both.txt", "both/good"):
+        lake.put(f"p/{key}", b"data")
+    lake.put("p/folder/", b"")
+    report = site.run("import", lake.url("p"), top / "in", "--overwrite", code=3)
+    assert {one["name"].partition("/p/")[2] for one in report["failures"]} == bad
+    good = {"in/both.txt": b"data", "in/both/good": b"data"}
+    assert tree(top) == good | dict.fromkeys(("in", "outside", "in/link", "in/both", "in/folder"))
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_a_tenants_link_in_the_given_path_is_not_followed(site: Site, lake: Lake, top: Path) -> None:
+    (top / "victim/data").mkdir(parents=True)
+    (top / "victim/data/secret").write_bytes(b"secret")
+    (top / "tenant").mkdir()
+    (top / "tenant/link").symlink_to("../victim")
+    lake.put("p/planted", b"data")
+    for path in (f"{top}/tenant/link", f"{top}/tenant/link/data", f"{site.cluster.url}/{top.name}/tenant/link/data"):
+        assert "symbolic link" in site.run("import", lake.url("p"), path, code=1)
+        assert "symbolic link" in site.run("export", path, lake.url("out"), code=1)
+    assert not list(top.rglob("planted"))
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_export_copes_with_every_kind_of_file(site: Site, lake: Lake, top: Path) -> None:
+    top.mkdir()
+    for name in ("empty", "inline", "packed", "fifo", "socket", "device", "symlink", "dangling", "loop", "hard-link"):
+        KINDS[name](top / name)
+    with (top / "preallocated").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, MIB)
+    assert files(site.run("export", top, lake.url("p"), code=3)) == {"copied": 6, "failed": 5}
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_export_since_a_snapshot_touches_only_what_has_changed(site: Site, lake: Lake, top: Path) -> None:
+    (top / "d").mkdir(parents=True)
+    for name in ("same", "d/written", "d/moved", "retyped"):
+        (top / name).write_bytes(b"1")
+        lake.put(f"p/{name}", b"old")
+    keelfs("snapshot", "create", str(top), "v1")
+    (top / "d/written").write_bytes(b"22")
+    (top / "d/moved").rename(top / "there")
+    (top / "retyped").unlink()
+    (top / "retyped").symlink_to("d/written")
+    keelfs("snapshot", "create", str(top), "v2")
+    export = partial(site.run, "export", top / ".snapshots/v2", lake.url("p"), "--since", "v1", "--overwrite")
+    assert files(export("--delete", "--dry-run")) == {"copied": 3, "deleted": 1}
+    assert files(export()) == {"copied": 3}
+    assert lake.get("p/d/moved") == b"old"
+    url = f"{site.cluster.url}/{top.name}@v2"
+    assert files(site.run("export", url, lake.url("p"), "--since", "v1", "--delete")) == {"unchanged": 3, "deleted": 1}
+    assert lake.sizes("") == {"p/same": 3, "p/d/written": 2, "p/there": 1, "p/retyped": 2}
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: Lake, top: Path) -> None:
+    top /= "models--org--name"
+    (snapshot := top / "snapshots/1").joinpath("onnx").mkdir(parents=True)
+    (top / "blobs").mkdir()
+    (top / "blobs/abc").write_bytes(MEDIUM)
+    (snapshot / "model.safetensors").symlink_to("../../blobs/abc")
+    (snapshot / "onnx/model").symlink_to("../model.safetensors")
+    assert site.run("export", snapshot, lake.url("p"))["copied"] == {"files": 2, "bytes": 2 * len(MEDIUM)}
+    assert {key: lake.get(key) for key in lake.sizes("")} == {"p/model.safetensors": MEDIUM, "p/onnx/model": MEDIUM}
+    assert files(site.run("export", snapshot, lake.url("p"))) == {"unchanged": 2}
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_export_names_each_link_that_it_does_not_follow(site: Site, lake: Lake, top: Path) -> None:
+    (out := top / "tenant/out").mkdir(parents=True)
+    (top / "tenant/blobs").mkdir()
+    for path in (top / "secret", top / "tenant/blobs/other", out / "file"):
+        path.write_bytes(path.name.encode())
+    links = {
+        "absolute": (out / "file", "is absolute"),
+        "beyond": ("../../secret", "your grant"),
+        "dangling": ("nothing", "is missing"),
+        "directory": (".", "to a directory"),
+        "loop": ("loop", "a loop"),
+        "slash": ("file/", "is missing"),
+        "planted": ("../blobs/other", "out of the exported directory"),
+    }
+    for name, (target, _) in {**links, "inside": ("file", "")}.items():
+        os.symlink(target, out / name)
+    url, token = f"{site.cluster.url}/{top.name}/tenant", site.cluster.home / f"{top.name}.token"
+    site.cluster.keelfs("token", "create", url, "--out", token)
+    report = site.run("export", f"{url}/out", lake.url("p"), "--token-file", token, code=3)
+    assert {one["name"]: links[one["name"]][1] in one["why"] for one in report["failures"]} == dict.fromkeys(links, True)
+    assert lake.sizes("p/") == {"file": 4, "inside": 4}
+
+
+def test_a_killed_import_leaves_no_half_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+    lake.put("p/done", b"done")
+    lake.put("p/large", LARGE)
+    words = ("import", lake.url("p"), top)
+    with held(site, gate, partial(is_part, 1), *words):
+        wait_for((top / "done").exists, "the small file")
+    assert tree(top) == {"done": b"done"}
+    assert files(site.run(*words)) == {"copied": 1, "unchanged": 1}
+    assert tree(top) == {"done": b"done", "large": LARGE}
+
+
+def attributes(top: Path) -> dict[str, object]:
+    """Without the times of directories, which are those of the import."""
+
+    def of(path: Path) -> object:
+        found, xattrs = path.stat(), {name: os.getxattr(path, name) for name in os.listxattr(path)}
+        return found.st_mode, found.st_uid, found.st_gid, found.st_nlink, xattrs, path.is_file() and found.st_mtime_ns
+
+    return {str(path.relative_to(top)): of(path) for path in (top, *top.rglob("*"))}
+
+
+def in_parts(site: Site, *words: object, parts: tuple[int, ...] = (0, 1, 2)) -> list[Any]:
+    """The reports of these parts of three, which run at once."""
+    with ThreadPoolExecutor() as pool:
+        done = pool.map(lambda index: site.cluster.keelfs(*words, "--part", f"{index}/3", "--json", check=False), parts)
+        return [json.loads(one.stdout or json.dumps(one.stderr)) for one in done]
+
+
+def total(reports: list[Any]) -> Counter[str]:
+    return sum((Counter(files(one)) for one in reports), Counter())
+
+
+@pytest.mark.usefixtures("only_moto")
+def test_an_import_in_three_parts_gives_the_tree_of_one_also_after_a_kill(
+    site: Site, lake: Lake, gate: Gate, top: Path
+) -> None:
+    assert Part(0, 3).owns(b"a/large")
+    assert Part(0, 3).owns(b"both") > Part(0, 3).owns(b"both/a"), "the clash is between two parts"
+    top.mkdir()
+    os.chown(top, 0, 77)
+    top.chmod(0o2775)
+    os.setxattr(top, acl_text.DEFAULT, acl_text.to_bytes("u::rwx,u:1000:rw-,g::r-x,m::rwx,o::---"))
+    objects = {f"a/deep/{number}": LARGE[: 2000 * number] for number in range(9)}
+    for key, data in (
+        objects | {"a/large": MEDIUM, "both": b"clashes", "both/a": b"wins", "folder/": b"", "a//bad": b""}
+    ).items():
+        lake.put(f"p/{key}", data, mtime=str(len(data)))
+    whole = site.run("import", lake.url("p"), top / "one/in", code=3)
+    words = ("import", lake.url("p"), top / "three/in")
+    with held(site, gate, lambda request: request.path.endswith("/a/large"), *words, "--part", "0/3"):
+        others = in_parts(site, *words, parts=(1, 2))
+    assert not (top / "three/in/a/large").exists()
+    counts = total([*others, *in_parts(site, *words, parts=(0,))])
+    assert (tree(top / "three"), attributes(top / "three")) == (tree(top / "one"), attributes(top / "one"))
+    assert files(whole) == {"copied": counts["copied"] + counts["unchanged"], "failed": counts["failed"]}
+    assert files(whole) == {"copied": 11, "failed": 2}
+
+
+@pytest.mark.soak
+def test_the_parts_of_an_export_write_each_object_once(site: Site, lake: Lake, top: Path) -> None:
+    (top / "a/empty").mkdir(parents=True)
+    wanted = {f"a/{number}": b"%d" % number for number in range(12)}
+    for name, data in wanted.items():
+        (top / name).write_bytes(data)
+    (top / "hard").hardlink_to(top / "a/1")
+    (top / "soft").symlink_to("a/2")
+    os.mkfifo(top / "fifo")
+    reports = in_parts(site, "export", top, lake.url("p"))
+    assert total(reports) == {"copied": 14, "left_out": 1, "failed": 1}
+    assert all(one["copied"]["files"] for one in reports)
+    assert {key: lake.get(f"p/{key}") for key in lake.sizes("p/")} == wanted | {"hard": b"1", "soft": b"2"}
+    assert total(in_parts(site, "export", top / "hard", lake.url("one"))) == {"copied": 1}
+    assert total(in_parts(site, "import", lake.url("one/hard"), top / "back")) == {"copied": 1}
+
+
+@pytest.mark.soak
+def test_parts_that_make_the_same_directories_at_once_do_not_fail(site: Site, lake: Lake, top: Path) -> None:
+    wanted = {f"{number // 6}/sub/{number}": b"%d" % number for number in range(120)}
+    for name, data in wanted.items():
+        lake.put(f"p/{name}", data)
+    assert total(in_parts(site, "import", lake.url("p"), top / "new/in")) == {"copied": 120}
+    assert {name: data for name, data in tree(top / "new/in").items() if data} == wanted
+
+
+@pytest.mark.soak
+def test_an_object_that_is_replaced_during_its_import_gives_no_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+    lake.put("p/large", LARGE)
+    words = ("import", lake.url("p"), top, "--jobs", 1)
+    with held(site, gate, partial(is_part, 1), *words) as (
+        child,
+        go_on,
+    ):
+        lake.put("p/large", LARGE[::-1])
+        go_on.set()
+        assert child.wait() == 3
+    assert "has been replaced" in site.cluster.log("held")
+    assert tree(top) == {}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("end", ["SIGKILL", "SIGTERM", "write"])
+def test_an_interrupted_export_leaves_no_upload(site: Site, lake: Lake, gate: Gate, top: Path, end: str) -> None:
+    top.mkdir()
+    (top / "large").write_bytes(b"start")
+    os.truncate(top / "large", 1 << 30)  # more parts than are read ahead
+    words = ("export", top, lake.url("p"))
+    # The upload is started, but its parts do not arrive.
+    with held(site, gate, lambda request: "partNumber" in request.path, *words) as (child, go_on):
+        if end == "write":
+            os.truncate(top / "large", 9 * MIB)
+        else:
+            child.send_signal(signal.Signals[end])
+        if end != "SIGKILL":
+            go_on.set()
+        assert child.wait() == {"SIGKILL": -9, "SIGTERM": 130, "write": 3}[end]
+        assert (lake.sizes(""), lake.uploads("p/large")) == ({}, end == "SIGKILL")
+    if end == "SIGKILL":
+        os.truncate(top / "large", 9 * MIB)
+        site.run(*words)
+        assert (lake.sizes("p/"), lake.uploads("p/large")) == ({"large": 9 * MIB}, 0)
+
+
+def test_a_tenant_imports_below_its_directory_and_within_its_quota(site: Site, lake: Lake, top: Path) -> None:
+    top.mkdir()
+    url, token = f"{site.cluster.url}/{top.name}", site.cluster.home / "token"
+    site.cluster.keelfs("token", "create", url, "--out", token)
+    site.run("quota", "set", top, "--bytes", "1536KiB")
+    site.run("volume", "set", site.cluster.url, "--add-source", lake.url("p"))
+    lake.put("p/0", LARGE[:9000])
+    for name in "ab":
+        lake.put(f"p/{name}", MEDIUM)
+    report = site.run("import", lake.url("p"), f"{url}/new", "--token-file", token, "--jobs", 1, code=3)
+    assert (files(report), tree(top / "new")) == ({"copied": 1, "in_place": 1, "failed": 1}, {"0": LARGE[:9000], "a": MEDIUM})
+    assert "quota" in report["stopped"]
+    site.run("import", lake.url("p"), f"{url}-other", "--token-file", token, code=12)
+
+
+def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) -> None:
+    lake.put("p/large", LARGE, mtime="1234.5")
+    for name in ("removed", "cut"):
+        lake.put(f"p/{name}", MEDIUM)
+    lake.put("p/small", b"small")
+    methods: set[str] = set()
+    ranges: list[str] = []
+    gate.fault = lambda request: (methods.add(request.command), ranges.append(request.headers.get("Range", "")))
+    with site.volume("kept", "--trash-days", 0) as url:
+        top = site.mount(url)  # it learns of the source while it runs
+        site.run("volume", "set", url, "--add-source", lake.url("p"))
+        assert files(site.run("import", lake.url("p"), url)) == {"in_place": 3, "copied": 1}
+        assert set(ranges) == {"", "bytes=0-4", *(f"bytes={len(one) - 1}-{len(one) - 1}" for one in (LARGE, MEDIUM))}
+        assert list(site.store.sizes("store/kept/chunks/").values()) == [REFERENCE_BYTES] * 5
+        assert (top / "large").stat().st_mtime_ns == 1_234_500_000_000
+        assert site.run("file", "info", top / "large")["sources"] == [f"s3://{lake.name}/p/large"]
+        site.run("file", "clone", top / "large", top / "clone")
+        with (top / "large").open("r+b") as file:
+            file.write(b"new")
+        os.truncate(top / "cut", 100_000)
+        (top / "removed").unlink()
+        wanted = {"large": b"new" + LARGE[3:], "clone": LARGE, "cut": MEDIUM[:100_000], "small": b"small"}
+        assert tree(top) == wanted
+        refused = site.run("export", url, lake.url("p"), "--overwrite", code=3)
+        assert sorted(one["name"] for one in refused["failures"]) == ["cut", "large"]
+        lake.delete("p/clone")  # which that export has added
+        methods.clear()
+        site.run("gc", url, "--delete", "--older-than", "0s")
+        assert site.run("fsck", url, "--deep")["clean"]
+
+        assert site.run("compact", "--copy-sources", url)["copied_bytes"] == len(LARGE) + 100_000
+        assert "sources" not in site.run("volume", "set", url, "--remove-source", lake.url("p"))["settings"]
+        assert site.run("fsck", url)["clean"]
+        site.cluster.unmount("kept")
+        assert tree(site.mount(url)) == wanted
+    assert methods == {"GET"}
+    assert lake.sizes("p/") == {"large": len(LARGE), "removed": len(MEDIUM), "cut": len(MEDIUM), "small": 5}
+
+
+def test_a_changed_object_gives_eio_and_fsck_names_its_file(site: Site, lake: Lake) -> None:
+    for name in ("replaced", "deleted", "intact"):
+        lake.put(f"p/{name}", MEDIUM)
+    with site.volume("changed") as url:
+        site.run("volume", "set", url, "--add-source", lake.url())
+        site.run("import", lake.url("p"), url)
+        lake.put("p/replaced", MEDIUM[::-1])
+        lake.delete("p/deleted")
+        top = site.mount(url)
+        for name in ("replaced", "deleted"):
+            with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+                (top / name).read_bytes()
+            assert f"s3://{lake.name}/p/{name} has been {name}" in site.cluster.log("changed")
+        found = site.run("fsck", url, code=4)["findings"]
+        assert sorted((one["number"], *one["paths"]) for one in found) == [("O5", "/deleted"), ("O5", "/replaced")]
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("only_minio")
+def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
+    lake.put("p/file", data := (LARGE * 8)[: 64 * MIB + 1])
+    site.run("volume", "set", site.cluster.url, "--add-source", lake.url())
+    assert files(site.run("import", lake.url("p"), top / "in place")) == {"in_place": 1}
+    assert reasons(site.run("import", lake.url("p"), top / "copy", "--copy")) == {"--copy was given": 1}
+    assert tree(top / "in place") == tree(top / "copy") == {"file": data}
+
+
+@pytest.mark.soak
+def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
+    lake.put("p/file", MEDIUM)
+    lake.put("p/packed", b"small")
+    site.cluster.keelfs("volume", "key", "create", key := site.cluster.home / "key")
+    with site.volume("encrypted", "--key-file", key) as url:
+        site.run("volume", "set", url, "--add-source", lake.url())
+        assert reasons(site.run("import", lake.url("p"), url, "--key-file", key)) == {"the volume is encrypted": 2}
+        site.run("export", url, lake.url("back"), "--key-file", key)
+    assert (lake.get("back/file"), lake.get("back/packed")) == (MEDIUM, b"small")
+
+
+@pytest.mark.soak
+def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> None:
+    lake.put("p/file", LARGE)
+    own = site.cluster.home / "own"
+    with site.volume("mirrored") as url, site.cluster.mirror("m1", "--store", f"file://{own}", "--only", "mirrored") as mirror:
+        site.run("volume", "set", url, "--add-source", lake.url())
+        site.run("import", lake.url("p"), url)
+        mirror.server.env = site.cluster.env
+        mirror.server.start()
+        wait_for(lambda: [one.stat().st_size for one in own.rglob("*_*_*")] == [REFERENCE_BYTES] * 3, "the references")
+        assert site.run("fsck", mirror.url_of("mirrored"))["clean"]
+        site.run("export", mirror.url_of("mirrored"), lake.url("back"))
+    assert lake.get("back/file") == LARGE
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("only_minio")
+def test_an_import_with_presigned_urls_outlasts_a_failover(home: Path, server: int, lake: Lake, gate: Gate) -> None:
+    lake.put("p/file", LARGE)
+    lake.put("p/packed", LARGE[:9000])
+    with closing(Lake(server)) as store, Cluster(home, 3, store=store.url(), env=CREDENTIALS) as cluster:
+        cluster.start("--data-access", "presigned")
+        site, words = Site(cluster, store), ("import", lake.url("p"), cluster.url, "--jobs", 1)
+        assert "both sources and presigned" in site.run("volume", "set", cluster.url, "--add-source", lake.url(), code=2)
+        with held(site, gate, partial(is_part, 1), *words) as (child, go_on):
+            cluster.kill(cluster.leader())
+            go_on.set()
+            assert child.wait() == 0, cluster.log("held")
+        site.run("export", cluster.url, lake.url("back"))
+    assert (lake.get("back/file"), lake.get("back/packed")) == (LARGE, LARGE[:9000])
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("only_moto")
+def test_an_object_that_only_the_profile_can_read_is_copied(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
+    lake.put("p/file", MEDIUM)
+    site.run("volume", "set", site.cluster.url, "--add-source", lake.url())
+    profiles = site.cluster.home / "credentials"
+    profiles.write_text("[lake]\naws_access_key_id = stronger\naws_secret_access_key = secret\n")
+    gate.refuses = lambda request: "=stronger/" not in request.headers["Authorization"]
+    env = {**site.cluster.env, "AWS_SHARED_CREDENTIALS_FILE": str(profiles)}
+    done = keelfs("import", lake.url("p"), top, "--profile", "lake", "--json", env=env)
+    assert reasons(json.loads(done.stdout)) == {"mounts cannot read it with these credentials": 1}
+    assert tree(top) == {"file": MEDIUM}
+
+
+@pytest.mark.soak
+def test_the_volumes_own_objects_are_neither_imported_nor_written(site: Site, top: Path) -> None:
+    assert set(reasons(site.run("import", site.store.url("store/test"), top))) == {"the volume's own object"}
+    assert tree(top) == {}
+    (top / "file").touch()
+    assert "own objects" in site.run("export", top, site.store.url("store/test/x"), code=3)["failures"][0]["why"]

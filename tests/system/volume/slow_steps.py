@@ -1,0 +1,52 @@
+"""`keelfs mount` that is late with what other mounts have to wait for: the prefix of a command (tests/kit/real/cluster.py).
+
+Each of these steps takes DELAY_S longer: dropping the kernel's pages and names, acknowledging that, returning a leased
+directory, and sending what was changed under a lease. Code that does not wait for such a step shows old state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+from keelfs.cli.main import main
+from keelfs.client.lease.held_directories import HeldDirectories
+from keelfs.client.session import acknowledger
+from keelfs.client.session.sender import RequestSender
+from keelfs.fuseclient.kernel import notify
+from tests.kit.waiting import let_pass
+
+DELAY_S: Final = 0.02
+
+
+def delay_thread(kind: type) -> None:
+    """Of these objects, which write to the kernel from threads of their own."""
+    begin = kind.__init__  # type: ignore[misc]
+
+    def begin_slow(self: Any, write: Callable[[bytes], Any], *rest: Any) -> None:
+        def write_late(message: bytes) -> Any:
+            let_pass(DELAY_S, "the injected delay")
+            return write(message)
+
+        begin(self, write_late, *rest)
+
+    kind.__init__ = begin_slow  # type: ignore[misc]
+
+
+def delay(kind: type, method: str) -> None:
+    """Run a method later, in the same order. It returns nothing."""
+    run = getattr(kind, method)
+    setattr(kind, method, lambda *arguments: asyncio.get_running_loop().call_later(DELAY_S, run, *arguments) and None)
+
+
+if __name__ == "__main__":
+    delay_thread(notify.PageDrops)
+    delay_thread(notify.NameNotifier)
+    delay(acknowledger.Acknowledger, "_report")
+    delay(HeldDirectories, "recall")
+    delay(RequestSender, "flush")
+    words = sys.argv[1:]
+    sys.argv = ["keelfs", *words[words.index("keelfs") + 1 :]]
+    main()

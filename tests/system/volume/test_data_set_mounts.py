@@ -1,0 +1,190 @@
+"""A mount of a snapshot serves cached files without requests (keelfs/client/snapshot_calls.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import signal
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import keelfs
+from keelfs.client.snapshot_calls import FILES_MAX
+from tests.kit.outcomes import errno_of
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.held_mounts import Held, children, mounted
+from tests.kit.real.team import Team
+from tests.kit.waiting import wait_for
+
+FILES = {"inline": b"small", "sub/packed": os.urandom(20_000), "sub/large": os.urandom(1_200_000)}
+#: Names, a missing name, attributes, listings, a link, pages and locks.
+EPOCH = "ls -R . && test ! -e sub/missing && cat link sub/* | cksum && flock -x inline true"
+
+
+@pytest.fixture(scope="module")
+def cluster(module_home: Path) -> Iterator[Cluster]:
+    with Cluster(module_home) as running:
+        running.start_mounted()
+        yield running
+
+
+def publish(cluster: Cluster, name: str) -> str:
+    """Returns the URL of a snapshot with FILES."""
+    data = cluster.mountpoint / name
+    (data / "sub").mkdir(parents=True)
+    for path, contents in FILES.items():
+        (data / path).write_bytes(contents)
+    (data / "link").symlink_to("inline")
+    cluster.keelfs("snapshot", "create", data, "v1")
+    (data / "inline").write_bytes(b"later")
+    return f"{cluster.url}/{name}@v1"
+
+
+def epoch(top: Path) -> bytes:
+    return subprocess.run(["sh", "-c", f"cd {top} && {EPOCH}"], check=True, capture_output=True, timeout=30).stdout
+
+
+@contextlib.contextmanager
+def stopped(pid: int) -> Iterator[None]:
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def epoch_without(pid: int, top: Path) -> bytes:
+    """Fails if the kernel needs the process."""
+    with ThreadPoolExecutor(1) as pool, stopped(pid):
+        return pool.submit(epoch, top).result(20)
+
+
+def read_all(top: Path) -> dict[str, bytes]:
+    return {name: (top / name).read_bytes() for name in FILES}
+
+
+def test_a_second_epoch_needs_no_request_even_after_a_takeover(cluster: Cluster) -> None:
+    held = Held(cluster, "epochs")
+    with mounted(held, url=publish(cluster, "first")), open(held.path / "sub/large", "rb", buffering=0) as large:
+        first = epoch(held.path)
+        held.crash()
+        assert epoch_without(*children(held.holder), held.path) == first
+        os.posix_fadvise(large.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        assert large.read() == FILES["sub/large"]
+        assert large.seek(0, os.SEEK_HOLE) == len(FILES["sub/large"])
+        assert read_all(held.path) == FILES
+        assert errno_of((held.path / "inline").touch) == errno.EROFS
+
+
+@pytest.mark.soak
+def test_caches_outlast_a_restart_of_the_server(cluster: Cluster) -> None:
+    top = cluster.mount("restart", url=publish(cluster, "second"))
+    first = epoch(top)
+    cluster.server.kill()
+    with open(top / "sub/large", "rb") as large:
+        assert large.read() == FILES["sub/large"]
+    cluster.server.start()
+    wait_for(lambda: "is back" in cluster.log("restart"), "the mount to attach again")
+    assert epoch_without(cluster.mounts["restart"].pid, top) == first
+
+
+@pytest.mark.soak
+def test_readers_share_a_directory_with_more_files_than_the_table_has(cluster: Cluster) -> None:
+    data, names = cluster.mountpoint / "many", [str(number) for number in range(FILES_MAX + 200)]
+    data.mkdir()
+    for name in names:
+        (data / name).write_text(name * 1500)
+    cluster.keelfs("snapshot", "create", data, "v1")
+    top = cluster.mount("readers", url=f"{cluster.url}/many@v1")
+
+    def read(_: int) -> list[str]:
+        return [one.name for one in os.scandir(top) if Path(one).read_text() == one.name * 1500]
+
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(read, range(4))) == [names] * 4
+
+
+@pytest.mark.soak
+def test_the_first_epoch_gets_the_files_of_a_directory_together(cluster: Cluster) -> None:
+    data, contents = cluster.mountpoint / "ahead", {str(number): b"%d" % number * 300 * number for number in range(1, 30)}
+    data.mkdir()
+    for name, one in contents.items():
+        (data / name).write_bytes(one)
+    cluster.keelfs("snapshot", "create", data, "v1")
+    top = cluster.mount("cold", url=f"{cluster.url}/ahead@v1")
+    assert [(top / name).read_bytes() for name in "123456"] == [contents[name] for name in "123456"]
+    assert len(os.listdir(top)) == len(contents)
+    with stopped(cluster.server.pid), ThreadPoolExecutor(1) as pool:
+        assert pool.submit(lambda: {name: (top / name).read_bytes() for name in contents}).result(20) == contents
+
+
+@pytest.mark.soak
+def test_warm_up_loads_the_metadata(cluster: Cluster) -> None:
+    data, contents = cluster.mountpoint / "third", FILES["sub/packed"]
+    data.mkdir()
+    for number in range(50):
+        (data / str(number)).write_bytes(contents)
+    cluster.keelfs("snapshot", "create", data, "v1")
+    top = cluster.mount("warm", "--cache-group", "alone", url=f"{cluster.url}/third@v1")
+    cluster.keelfs("warmup", top)
+    with ThreadPoolExecutor(1) as pool, stopped(cluster.server.pid):
+        assert pool.submit(lambda: {one.read_bytes() for one in top.iterdir()}).result(20) == {contents}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("how", ["squash", "users"])
+def test_opens_that_only_the_server_can_check_are_still_checked(cluster: Cluster, how: str) -> None:
+    team = Team(cluster, how, *(("--users", "1000", "--groups", "1000") if how == "users" else ()))
+    (team.whole / "old").chmod(0o600)
+    cluster.keelfs("snapshot", "create", team.whole, "v1")
+    options = ("--squash", "root") if how == "squash" else ()
+    top = cluster.mount(how, "--token-file", team.token, *options, url=f"{team.url}/.snapshots/v1")
+    assert errno_of(lambda: os.close(os.open(top / "old", os.O_RDONLY))) == errno.EACCES
+
+
+@pytest.mark.soak
+def test_a_revoked_grant_empties_the_caches(cluster: Cluster) -> None:
+    team = Team(cluster, "revoked")
+    cluster.keelfs("snapshot", "create", team.whole, "v1")
+    top = cluster.mount("revoked", "--token-file", team.token, url=f"{team.url}/.snapshots/v1")
+    with open(top / "old", "rb") as file:
+        acts = (lambda: os.listdir(top), (top / "old").stat, lambda: os.pread(file.fileno(), 9, 0))
+        assert [errno_of(act) for act in acts] == [0, 0, 0]
+        cluster.keelfs("grant", "revoke", team.name, team.url)
+        wait_for(lambda: {errno_of(act) for act in acts} == {errno.EACCES}, "EACCES")
+        team.grant()
+        wait_for(lambda: not any(map(errno_of, acts)), "access")
+    assert (top / "old").read_text() == "old\n"
+
+
+def has_ended(cluster: Cluster, name: str) -> None:
+    wait_for(lambda: errno_of((cluster.home / name / "inline").read_bytes) == errno.EIO, "EIO")
+    assert "has been deleted" in cluster.log(name)
+    cluster.kill_mount(name)
+
+
+@pytest.mark.soak
+def test_a_snapshot_that_was_deleted_while_the_session_was_dormant_ends_the_mount(cluster: Cluster) -> None:
+    assert read_all(cluster.mount("dormant", url=publish(cluster, "fourth"))) == FILES
+    with stopped(cluster.mounts["dormant"].pid), keelfs.Volume(cluster.url) as volume:
+        wait_for(lambda: not errno_of(lambda: volume.delete_snapshot("fourth", "v1")), "the session to expire")
+        volume.create_snapshot("fourth", "v1")
+    has_ended(cluster, "dormant")
+
+
+@pytest.mark.soak
+def test_a_snapshot_that_was_deleted_at_the_source_ends_the_mount_at_a_mirror(cluster: Cluster) -> None:
+    publish(cluster, "fifth")
+    with cluster.mirror("mirror") as mirror:
+        mirror.server.start()
+        url, index = f"{mirror.url}/fifth@v1", cluster.status()["index_applied"]
+        with mirror.admin() as client:
+            wait_for(lambda: client.mirror_status().index >= index, "the snapshot")
+        assert read_all(cluster.mount("far", "--consistency", "local", url=url)) == FILES
+        cluster.keelfs("snapshot", "delete", cluster.mountpoint / "fifth", "v1")
+        has_ended(cluster, "far")

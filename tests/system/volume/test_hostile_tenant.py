@@ -1,0 +1,80 @@
+"""A hostile tenant on an ordinary mount, beside an innocent one, on three nodes. Run it with -s to see the figures."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.kit.real.cluster import Cluster
+from tests.kit.waiting import let_pass
+from tests.system.volume.hostile_tenant import ATTACKS
+
+pytestmark = [pytest.mark.fuse, pytest.mark.soak]
+
+SECONDS = float(os.environ.get("KEELFS_SOAK_SECONDS", 20 * 60))
+#: The errors with which limits are documented. EIO would mean that the tenant's data was lost.
+REFUSALS = {"ENAMETOOLONG", "EMLINK", "ENOSPC", "EDQUOT", "E2BIG", "ENOLCK", "EFBIG"}
+
+
+def tenant(cluster: Cluster, name: str) -> Path:
+    """A mount as a claim has it: one identity signs the tokens of all, and each has a directory with a quota."""
+    url, token = f"{cluster.url}/claims/{name}", cluster.home / f"{name}.token"
+    signer = ["--tls-cert", cluster.plan.certs / "csi.crt", "--tls-key", cluster.plan.certs / "csi.key"]
+    cluster.keelfs("quota", "set", url, "--bytes", "20GiB", "--inodes", 1_000_000)
+    token.write_text(cluster.keelfs("token", "create", url, "--label", name, *signer).stdout)
+    return cluster.mount(name, "--token-file", token, *(["-o", "dirsync"] if name == "innocent" else []), url=url)
+
+
+def term(cluster: Cluster) -> int:
+    with cluster.admin(cluster.leader()) as leader:
+        return leader.members().term
+
+
+@pytest.mark.timeout(2 * SECONDS + 900)
+def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home: Path) -> None:
+    with Cluster(home, 3) as cluster:
+        cluster.start("--trash-days", 1, "--capacity", "100GiB")
+        top = cluster.mount("all")
+        for name in ("hostile", "innocent"):
+            (top / "claims" / name).mkdir(parents=True)
+        cluster.unmount("all")
+        cluster.keelfs("cluster", "certs", "client", "csi", "--dir", cluster.plan.certs)
+        cluster.keelfs("grant", "add", "csi", f"{cluster.url}/claims")
+        hostile, innocent = tenant(cluster, "hostile"), tenant(cluster, "innocent")
+        first_term, waits = term(cluster), []
+        words = [sys.executable, Path(__file__).with_name("hostile_tenant.py"), hostile, str(SECONDS)]
+        began = time.monotonic()
+        with (home / "attacks").open("w") as report, subprocess.Popen(words, stdout=report) as attacker:
+            for number in itertools.count():
+                for call in (os.mkdir, os.rmdir):
+                    since = time.monotonic()
+                    call(innocent / str(number))
+                    waits.append((time.monotonic() - since, since - began))
+                if attacker.poll() is not None:
+                    break
+                let_pass(0.05, "a light load")
+        attacks = [json.loads(line) for line in (home / "attacks").read_text().splitlines()]
+        elections = term(cluster) - first_term
+        waits.sort()
+        print("", *attacks, sep="\n")
+        print(
+            f"{time.monotonic() - began:.0f} s, {elections} elections. The innocent tenant made {len(waits)} calls: median "
+            f"{waits[len(waits) // 2][0] * 1e3:.1f} ms, 99% {waits[len(waits) * 99 // 100][0] * 1e3:.0f} ms, "
+            f"longest {waits[-1][0] * 1e3:.0f} ms (after {waits[-1][1]:.0f} s)"
+        )
+        assert attacker.returncode == 0
+        assert {one["attack"] for one in attacks if one["calls"]} == {one.__name__ for one in ATTACKS}
+        assert {error for one in attacks for error in one["errors"]} <= REFUSALS
+        assert not elections
+        for name in ("hostile", "innocent"):
+            cluster.unmount(name)
+        cluster.keelfs("backup", "run", cluster.url)
+        cluster.keelfs("fsck", cluster.url)
+        cluster.same_state()

@@ -1,0 +1,99 @@
+"""What works with which credentials: keys that only read, keys that may make a bucket, and a server that has none."""
+
+from __future__ import annotations
+
+import json
+import os
+import uuid
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from jepsen.programs import ProgramError
+from keelfs.objects import ownership
+from keelfs.objects.stores import open_store
+from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.stores.gate import Gate
+from tests.kit.stores.object_servers import CREDENTIALS, Bucket
+from tests.kit.waiting import wait_for
+
+
+def test_a_read_only_mount_needs_keys_that_read_and_no_more(moto: int, home: Path) -> None:
+    with (
+        Gate(moto).running() as gate,
+        closing(Bucket(moto, gate.port)) as store,
+        Cluster(home, store=store.url, env=store.env) as cluster,
+    ):
+        cluster.start_mounted()
+        (cluster.mountpoint / "f").write_bytes(b"x" * 100_000)
+        (cluster.mountpoint / "gone").write_bytes(b"x" * 100_000)
+        cluster.unmount("mnt")
+        gate.only_reads = True
+        with pytest.raises(ProgramError, match="object store does not work"):
+            cluster.mount("writing")
+        gate.refused.clear()
+        assert (cluster.mount("reading", "-o", "ro") / "f").read_bytes() == b"x" * 100_000
+        assert gate.refused == []
+
+
+def test_format_makes_a_missing_bucket(moto: int, home: Path) -> None:
+    url = f"s3://new-{uuid.uuid4().hex[:12]}/deep?endpoint=http://127.0.0.1:{moto}"
+    with Cluster(home, store=url, env=CREDENTIALS) as cluster:
+        cluster.server.start()
+        made = cluster.keelfs("format", cluster.url, "--store", url)
+        assert "created s3://" in made.stderr
+        (cluster.mount("mnt") / "f").write_bytes(b"x" * 100_000)
+
+
+def test_up_with_a_store_of_ones_own(moto: int, home: Path) -> None:
+    url = f"s3://up-{uuid.uuid4().hex[:12]}?endpoint=http://127.0.0.1:{moto}"
+    env = os.environ | CREDENTIALS
+    keelfs("up", "-d", home / "dir", home / "mnt", "--store", url, env=env)
+    (home / "mnt" / "f").write_bytes(b"x" * 100_000)
+    keelfs("umount", home / "mnt")
+    assert not (home / "dir" / "objects").exists()
+    refused = keelfs("up", home / "dir", home / "mnt", "--store", f"file://{home}/other", env=env, check=False)
+    assert refused.returncode == 2
+    assert "keelfs volume set" in refused.stderr
+
+
+def test_health_says_that_a_server_has_no_credentials(moto: int, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", "/dev/null")
+
+    def health() -> dict[str, Any]:
+        found: dict[str, Any] = json.loads(keelfs("status", "--check", cluster.address, "--json", check=False).stdout)
+        return found
+
+    with closing(Bucket(moto)) as store, Cluster(home, store=store.url, env=store.env) as cluster:
+        cluster.server.start()
+        said = cluster.keelfs("format", cluster.url, "--store", store.url).stderr
+        assert "this cluster has no backups" in said
+        assert "credentials" in said
+        [problem] = health()["problems"]
+        assert "no backup protects" in problem["text"]
+        cluster.server.stop()
+        bare, cluster.server.env = cluster.server.env, {**cluster.server.env, **store.env}
+        cluster.server.start()
+        cluster.keelfs("backup", "setup", cluster.address, "--store", store.url)
+        cluster.keelfs("backup", "run", cluster.url)
+        assert health()["health"] == "ok"
+        assert health()["backups"][0]["earlier_age_s"] is not None
+        cluster.server.stop()
+        cluster.server.env = bare
+        cluster.server.start()
+        wait_for(lambda: health()["health"] == "degraded", "the missing credentials to be noticed")
+        assert "credentials" in health()["problems"][0]["advice"]
+
+
+def test_two_spellings_of_one_bucket_are_one_place(moto: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in CREDENTIALS.items():
+        monkeypatch.setenv(name, value)
+    with closing(Bucket(moto)) as bucket, closing(open_store(bucket.url)) as store:
+        name = bucket.url.split("/")[2]
+        for prefix, is_same in (("some/prefix", True), ("/some/prefix/", True), ("some", False)):
+            url = f"s3://{name}/{prefix}?path_style=1&region=eu-west-1&endpoint=http://localhost:{moto}/"
+            with closing(open_store(url)) as other:
+                assert ownership.same_place(store, other) is is_same

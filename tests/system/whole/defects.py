@@ -1,0 +1,79 @@
+"""Defects that a run must find, planted as the `patch` of a Process (tests/kit/real/cluster.py). Those of jepsen can be planted
+too.
+
+They reach only the programs that the test starts itself: the servers of the first Raft group, and the mounts without takeover.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final
+
+from jepsen import defects
+from jepsen.defects import MOUNT, SERVER
+from tests.kit.real.cluster import Cluster
+
+_NAME: Final = "SYSTEM_TEST_DEFECT"
+
+
+def frees_what_snapshots_keep() -> None:
+    """A snapshot does not count as a user of its data, so the objects that only it needs are deleted."""
+    from keelfs.core.snapshots.preserving import Preserver
+
+    defects.patch(Preserver, _own_slices=lambda preserver, chunk: None)
+
+
+def moves_lose_times() -> None:
+    """A move to another Raft group sets each file's modification time to that of its last change. fsck cannot notice that."""
+    from keelfs.core import codec, keys
+    from keelfs.core.cluster import move_keys
+
+    original = move_keys.changes
+
+    def changes(*arguments: Any) -> Any:
+        for key, value in original(*arguments):
+            if key[:1] == keys.INODE and value is not None:
+                inode = codec.decode_inode(keys.number_at(key), value)
+                yield key, codec.encode_inode(inode._replace(mtime_ns=inode.ctime_ns))
+            else:
+                yield key, value
+
+    defects.patch(move_keys, changes=changes)
+
+
+def misses_writes() -> None:
+    """A mount ignores the invalidations that other mounts' writes cause, and follows all others."""
+    from keelfs.client.files.metadata_cache import MetadataCache
+
+    original = MetadataCache._changed
+
+    defects.patch(MetadataCache, _changed=lambda cache, ino, data: data or original(cache, ino, data))
+
+
+def forgets_lost_backups() -> None:
+    """After the state has gone back in time, `gc` and the delete queue ignore the backups that only the store lists."""
+    from keelfs.metaserver.backup.volume_backups import VolumeBackups
+
+    defects.patch(VolumeBackups, kept_below=lambda backups, number: 0)
+
+
+OWN: Final = {
+    "frees-what-snapshots-keep": (SERVER, frees_what_snapshots_keep),
+    "moves-lose-times": (SERVER, moves_lose_times),
+    "misses-writes": (MOUNT, misses_writes),
+    "forgets-lost-backups": (SERVER, forgets_lost_backups),
+}
+DEFECTS: Final = OWN | {name: (one.where, one.patch) for name, one in defects.DEFECTS.items()}
+
+
+def plant(name: str, cluster: Cluster, mirror: Cluster) -> None:
+    """Before they start. The mirror gets a server's defect too, or it would just refuse to follow."""
+    if DEFECTS[name][0] == MOUNT:
+        cluster.mount_patch, cluster.env[_NAME] = __name__, name
+    else:
+        for server in (*cluster.nodes.values(), mirror.server):
+            server.patch, server.env[_NAME] = __name__, name
+
+
+def patch() -> None:
+    DEFECTS[os.environ[_NAME]][1]()

@@ -1,0 +1,91 @@
+"""What the volumes must show. A local directory has the live files, so Linux decides what each system call does."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
+
+from tests.kit.real.cluster import VOLUME
+from tests.system.whole.tree import JUNCTION, Tree, scan
+
+#: A path from the top of a mount, or of the model.
+Place = PurePosixPath
+
+#: Where each volume appears.
+VOLUMES: Final = {VOLUME: Place(), "second": Place(JUNCTION)}
+#: The directories in which the verbs work. They are never removed or renamed, so snapshots, quotas and mounts stay on them.
+AREAS: Final = (Place("one"), Place("two"), Place(JUNCTION, "three"))
+
+
+def volume_of(place: Place) -> str:
+    return next(name for name, top in reversed(VOLUMES.items()) if place.is_relative_to(top))
+
+
+def area_of(place: Place) -> Place:
+    return next(area for area in AREAS if place.is_relative_to(area))
+
+
+class Snapshot(NamedTuple):
+    directory: Place
+    tree: Tree
+
+
+class Backup(NamedTuple):
+    name: str
+    volume: str
+    tree: Tree
+
+
+@dataclass(slots=True)
+class OpenFile:
+    """One descriptor on a mount, and one in the model. `is_dirty`: other mounts need not show its last write yet."""
+
+    place: Place
+    mount: str
+    real: int
+    modelled: int
+    is_dirty: bool = False
+
+
+@dataclass(slots=True)
+class Model:
+    """`top` has the files, and `trash` the removed ones at the places in `trashed`. `groups`: the Raft group of each volume."""
+
+    top: Path
+    trash: Path
+    groups: dict[str, int]
+    snapshots: dict[str, Snapshot] = field(default_factory=dict)
+    backups: list[Backup] = field(default_factory=list)
+    trashed: list[Place] = field(default_factory=list)
+    open_files: list[OpenFile] = field(default_factory=list)
+    new_data_keys: int = 0
+
+    def tree(self, place: Place) -> Tree:
+        return scan(self.top / place)
+
+    def below(self, areas: Iterable[Place], is_wanted: Callable[[os.DirEntry[str]], bool] = lambda _: True) -> list[Place]:
+        """All that is inside these directories, in a fixed order."""
+        found = []
+        for directory in areas:
+            for entry in sorted(os.scandir(self.top / directory), key=lambda entry: entry.name):
+                found += [directory / entry.name] if is_wanted(entry) else []
+                found += self.below([directory / entry.name], is_wanted) if is_directory(entry) else []
+        return found
+
+    def open_on(self, mount: str) -> list[OpenFile]:
+        return [file for file in self.open_files if file.mount == mount]
+
+    def remove(self, place: Place) -> None:
+        shutil.rmtree(self.top / place)
+
+
+def is_directory(entry: os.DirEntry[str]) -> bool:
+    return entry.is_dir(follow_symlinks=False)
+
+
+def is_file(entry: os.DirEntry[str]) -> bool:
+    return entry.is_file(follow_symlinks=False)

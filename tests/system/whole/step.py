@@ -1,0 +1,165 @@
+"""What a verb works with. Its choices come from the seed and the model alone, so a seed repeats its steps."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import os
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any, Final, TypeVar
+
+from tests.kit.waiting import wait_for
+from tests.system.whole.model import AREAS, Place, is_directory, is_file, volume_of
+from tests.system.whole.tree import difference, require_equal
+from tests.system.whole.world import RECOVERY_S, World
+
+T = TypeVar("T")
+
+ROOT, USER = 0, 1000
+#: Few, so that new names are often taken.
+NAMES: Final = tuple("abcdefgh")
+#: The largest sizes of files that are tiny, inline, packed, of a few blocks, and so large that `close` waits for the store.
+SIZES: Final = (100, 4096, 60_000, 600_000, 1_500_000)
+_SIZE_WEIGHTS: Final = (6, 6, 6, 3, 1)
+_ENTRIES_MAX: Final = 60  # an area with more gets no new names, so that comparisons stay quick
+_DEPTH_MAX: Final = 5
+_FILES_IN_USE: Final = 0.3
+_LIBC: Final = ctypes.CDLL(None)
+
+
+class Skip(Exception):
+    """The model has nothing that the verb could work on."""
+
+
+class Step:
+    """One use of a verb. `is_disturbed`: a fault happens meanwhile. `tell` gets a line about each action, before it happens."""
+
+    def __init__(
+        self, world: World, seed: int, number: int, mount: str, tell: Callable[[str], None], is_disturbed: bool
+    ) -> None:
+        self.world, self.model = world, world.model
+        self.number, self.mount, self.top = number, mount, world.home / mount
+        self.chance = Random(f"{seed} {number}")
+        self.tell = tell
+        self.is_disturbed = is_disturbed
+
+    # -- choices ---------------------------------------------------------------------------------------------------------------
+
+    def pick(self, choices: Sequence[T]) -> T:
+        """Raises Skip if there is none."""
+        if not choices:
+            raise Skip
+        return self.chance.choice(choices)
+
+    def entry(self, near: Place | None = None) -> Place:
+        """Of any type. `near`, here and below: it is in the same volume as this."""
+        return self.pick(self.model.below(_areas(near)))
+
+    def file(self, near: Place | None = None) -> Place:
+        """Often one that a mount has open, because conflicts need two uses of the same file."""
+        files = self.model.below(_areas(near), is_file)
+        in_use = [file.place for file in self.model.open_files if file.place in files]
+        return self.pick(in_use if in_use and self.chance.random() < _FILES_IN_USE else files)
+
+    def directory(self) -> Place:
+        return self.pick(self.model.below(AREAS, is_directory))
+
+    def file_or_directory(self) -> Place:
+        return self.pick(self.model.below(AREAS, lambda entry: not entry.is_symlink()))
+
+    def parent(self, near: Place | None = None) -> Place:
+        """A directory with room for more."""
+        area = self.pick([area for area in _areas(near) if len(self.model.below([area])) < _ENTRIES_MAX])
+        return self.pick([area, *(one for one in self.model.below([area], is_directory) if len(one.parts) < _DEPTH_MAX)])
+
+    def name(self, near: Place | None = None) -> Place:
+        """It may be taken."""
+        return self.parent(near) / self.pick(NAMES)
+
+    def new_name(self, near: Place | None = None) -> Place:
+        return self.parent(near) / f"new{self.number}"
+
+    def size(self) -> int:
+        return self.chance.randint(1, *self.chance.choices(SIZES, _SIZE_WEIGHTS))
+
+    def data(self, size: int = 0) -> bytes:
+        """Some of it can be compressed."""
+        size = size or self.size()
+        pattern = self.chance.randbytes(self.pick([size, 251]))
+        return (pattern * (size // len(pattern) + 1))[:size]
+
+    def target(self, place: Place) -> str:
+        """A place as commands take it: a path on the mount, or a URL."""
+        return self.pick([str(self.top / place), self.world.url(place)])
+
+    # -- actions ---------------------------------------------------------------------------------------------------------------
+
+    def call(self, act: Callable[..., Any], *arguments: object, user: int | None = None) -> bool:
+        """Call a function in the model and on the mount, as the same user, and require the same result or errno.
+
+        Arguments that are a Place become paths. Returns whether the call has succeeded."""
+        user = self.pick([ROOT, ROOT, USER]) if user is None else user
+        self.tell(f"{act.__name__}({', '.join(map(_shown, arguments))}) as {user}")
+
+        def outcome(top: Path) -> tuple[str, object]:
+            try:
+                with acting_as(user):
+                    return "success", act(*(top / one if isinstance(one, Place) else one for one in arguments))
+            except OSError as error:
+                return errno.errorcode[error.errno or 0], None
+
+        (wanted, wanted_result), (found, result) = outcome(self.model.top), outcome(self.top)
+        assert found == wanted, f"the mount gives {found}, and the model {wanted}"
+        assert result == wanted_result, f"the result {difference(result, wanted_result)}"
+        return found == "success"
+
+    def command(self, *words: object, done: str | None = None, is_told: bool = True) -> str:
+        """Run `keelfs`, and return its output. Only a fault may make it fail, and then it is repeated.
+
+        `done`: the refusal of a repetition which means that an earlier attempt has taken effect.
+        `is_told`: false if the words differ between runs, and so do not belong in the list of steps."""
+        if is_told:
+            self.tell(" ".join(["keelfs", *map(str, words)]))
+        attempts = []
+
+        def succeeds() -> bool:
+            attempts.append(last := self.world.cluster.keelfs(*words, check=False))
+            if last.returncode == 0 or (len(attempts) > 1 and done is not None and done in last.stderr):
+                return True
+            may_fail = self.is_disturbed and "Traceback" not in last.stderr
+            assert may_fail, f"exit {last.returncode}\n{last.stdout}{last.stderr}"
+            return False
+
+        try:
+            wait_for(succeeds, "the command to succeed", RECOVERY_S, every_s=1)
+        finally:
+            with (self.world.home / "refusals.txt").open("a") as refusals:
+                refusals.writelines(f"{self.number}: {one.stderr}" for one in attempts if one.returncode)
+        return attempts[-1].stdout + attempts[-1].stderr * ("--json" not in words)
+
+    def compare(self, place: Place, top: Path | None = None) -> None:
+        """Require that this mount, or the one at `top`, shows a file or tree as the model has it."""
+        require_equal((top or self.top) / place, self.model.tree(place))
+
+
+@contextlib.contextmanager
+def acting_as(user: int) -> Iterator[None]:
+    """The file operations of this thread are those of a user, without root's capabilities."""
+    _LIBC.setfsgid(user)
+    _LIBC.setfsuid(user)
+    try:
+        yield
+    finally:
+        _LIBC.setfsuid(os.geteuid())
+        _LIBC.setfsgid(os.getegid())
+
+
+def _areas(near: Place | None) -> list[Place]:
+    return [area for area in AREAS if near is None or volume_of(area) == volume_of(near)]
+
+
+def _shown(argument: object) -> str:
+    return f"{len(argument)} bytes" if isinstance(argument, bytes) else str(argument)

@@ -1,0 +1,180 @@
+"""Backups, rehearsals and restores of one volume, and the disasters after which the whole cluster is restored."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Final
+
+from tests.system.whole.model import AREAS, VOLUMES, Backup, volume_of
+from tests.system.whole.plan import Kind, verb
+from tests.system.whole.step import ROOT, SIZES, Step
+from tests.system.whole.tree import build, require_equal
+from tests.system.whole.verbs import checks, files
+from tests.system.whole.world import MOUNTS
+
+_BACKUPS_MAX: Final = 4
+
+
+def _back_up(step: Step, volume: str) -> None:
+    [made] = json.loads(step.command("backup", "run", step.world.cluster.url_of(volume), "--json"))
+    step.model.backups.append(Backup(made["name"], volume, step.model.tree(VOLUMES[volume])))
+
+
+def _make_room(step: Step) -> None:
+    while len(step.model.backups) >= _BACKUPS_MAX:
+        delete_backup(step)
+
+
+@verb(Kind.COMMAND, weight=2)
+def back_up(step: Step) -> None:
+    _make_room(step)
+    _back_up(step, step.pick(list(VOLUMES)))
+
+
+@verb(Kind.COMMAND, weight=0.7)
+def delete_backup(step: Step) -> None:
+    backups = step.model.backups
+    old = backups.pop(at := step.pick(range(len(backups))))
+    step.tell(f"deletes backup {at}, of {old.volume}")
+    step.command("backup", "delete", step.world.cluster.url_of(old.volume), old.name, "--yes", done="no backup", is_told=False)
+
+
+@verb(Kind.ALONE, weight=1.5)
+def restore_backup(step: Step) -> None:
+    """An earlier one or the latest, as a further volume, which shares the objects of the first."""
+    backups, volume = step.model.backups, step.pick(list(VOLUMES))
+    at = step.pick(range(len(backups) + 1))
+    if at == len(backups):
+        step.world.sync(MOUNTS)
+        step.world.await_archive()
+    backup = backups[at] if at < len(backups) else Backup("latest", volume, step.model.tree(VOLUMES[volume]))
+    step.tell(f"backup {at} of {len(backups)}, of {backup.volume}")
+    _compare_copy(step, backup)
+
+
+def _compare_copy(step: Step, backup: Backup) -> None:
+    cluster = step.world.cluster
+    url, options = cluster.url_of(f"restored{step.number}"), ("--volume", backup.volume, "--backup", backup.name)
+    step.command("backup", "restore", step.pick([cluster.store, cluster.address]), url, *options, is_told=False)
+    with step.world.fresh_mount(url) as top:
+        require_equal(top, backup.tree)
+    step.command("volume", "destroy", url, "--force", "--yes")
+
+
+@verb(Kind.UPKEEP, weight=1)
+def rehearse(step: Step) -> None:
+    step.command("backup", "verify", step.world.cluster.address)
+
+
+# -- disasters -----------------------------------------------------------------------------------------------------------------
+
+
+@verb(Kind.ALONE, weight=0.4)
+def lose_servers(step: Step) -> None:
+    """After the backups have got all changes, at their own pace. The restored cluster may be lost again at once."""
+    world = step.world
+    world.sync(MOUNTS)
+    world.await_archive()
+    world.lose_servers()
+    if step.pick([True, False]):
+        step.command("backup", "verify", world.cluster.store)
+    if step.pick([True, False, False]):
+        node = _restore(step)
+        if step.pick([True, False]):
+            step.tell("it runs, and is lost too")
+            world.cluster.nodes[node].start()
+        world.lose_servers()
+    world.rebuild(_restore(step))
+    checks.compare_warm_mounts(step)
+
+
+@verb(Kind.ALONE, weight=0.25)
+def restore_earlier_state(step: Step) -> None:
+    def mark() -> Callable[[], None]:
+        then = datetime.now(UTC).isoformat()
+
+        def come_back() -> None:
+            step.world.lose_servers()
+            step.tell("--until that time")
+            step.world.rebuild(_restore(step, "--until", then))
+
+        return come_back
+
+    _go_back(step, mark)
+
+
+@verb(Kind.ALONE, weight=0.25)
+def recover_from_old_node(step: Step) -> None:
+    """The only survivor was down during the last changes."""
+    world, cluster = step.world, step.world.cluster
+    node = step.pick(list(cluster.nodes))
+
+    def mark() -> Callable[[], None]:
+        step.command("cluster", "verify", cluster.address)  # so all nodes have all changes
+        step.tell(f"stops {node}")
+        cluster.nodes[node].stop()
+        return come_back
+
+    def come_back() -> None:
+        world.lose_servers(but=node)
+        step.command("cluster", "recover", "--data", cluster.data(node), "--yes-i-accept-data-loss")
+        world.rebuild(node, takes_ownership=True)
+
+    _go_back(step, mark)
+
+
+def _restore(step: Step, *options: str) -> str:
+    """Restore the cluster on any node, and return that."""
+    cluster = step.world.cluster
+    node = cluster.place(step.pick(list(cluster.nodes)))
+    step.tell(f"restores the cluster on {node.name}")
+    where = ("--data", cluster.data(node.name), "--name", node.name, "--listen", node.listen, "--certs", cluster.plan.certs)
+    step.command("backup", "restore", cluster.store, *where, *options, is_told=False)
+    return node.name
+
+
+def _go_back(step: Step, mark: Callable[[], Callable[[], None]]) -> None:
+    """Lose changes that the backups have. `mark` notes the present state, and returns what takes the cluster back to it.
+
+    Going back promises no data that was deleted meanwhile, so each volume gets a backup first. The lost changes must stay
+    listed: as the backups that were made among them, and as one of each volume for their end."""
+    world, model = step.world, step.model
+    places = [next(area for area in AREAS if volume_of(area) == volume) / f"new{step.number}" for volume in VOLUMES]
+
+    def write(*names: str) -> None:
+        for file in (place / name for place in places for name in names):
+            step.call(files.replace, file, step.data(step.chance.randint(*SIZES[2:4])), user=ROOT)
+        world.sync(MOUNTS)
+
+    world.close_files(model.open_files)
+    _make_room(step)
+    for place in places:
+        step.call(os.mkdir, place, user=ROOT)
+    write("kept", "rewritten")
+    for volume in VOLUMES:
+        _back_up(step, volume)
+    trees, come_back = {place: model.tree(place) for place in places}, mark()
+    write("rewritten", "lost")
+    _back_up(step, step.pick(list(VOLUMES)))
+    write("lost", "last")
+    ends = {volume: model.tree(top) for volume, top in VOLUMES.items()}
+    world.await_archive()
+    before = set(world.listed.archive.volumes()[1])
+    come_back()
+    for place, tree in trees.items():
+        shutil.rmtree(model.top / place)
+        build(tree, model.top / place)
+    added = world.listed.archive.describe(set(world.listed.archive.volumes()[1]) - before)
+    found = sorted((one.volume, one.name) for one in added if one.ends_timeline)
+    assert [volume for volume, _ in found] == sorted(VOLUMES), f"the lost changes are listed as {found}"
+    model.backups += [Backup(name, volume, ends[volume]) for volume, name in found]
+    checks.compare_warm_mounts(step)
+    _compare_copy(step, step.pick(model.backups[-len(VOLUMES) - 1 :]))
+
+
+#: The verbs that take too long for `make test`.
+SLOW: Final = (rehearse, lose_servers, restore_earlier_state, recover_from_old_node, delete_backup)

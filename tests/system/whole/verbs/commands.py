@@ -1,0 +1,151 @@
+"""The commands of an administrator that change or record what programs see."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import shutil
+from dataclasses import replace
+from typing import Final
+
+from tests.kit.waiting import wait_for
+from tests.system.whole.model import AREAS, VOLUMES, Snapshot, area_of, is_file
+from tests.system.whole.plan import Kind, verb
+from tests.system.whole.step import ROOT, SIZES, Skip, Step
+from tests.system.whole.tree import Tree, build, difference, differences, scan
+from tests.system.whole.verbs import files
+from tests.system.whole.world import MOUNTS, RECOVERY_S
+
+_SNAPSHOTS_MAX: Final = 5
+
+# -- snapshots and clones ------------------------------------------------------------------------------------------------------
+
+
+@verb(Kind.COMMAND, weight=6)
+def create_snapshot(step: Step) -> None:
+    if len(step.model.snapshots) >= _SNAPSHOTS_MAX:
+        delete_snapshot(step)
+    directory, name = step.pick([*AREAS, *AREAS, *VOLUMES.values()]), f"s{step.number}"
+    step.command("snapshot", "create", step.target(directory), name, done="exists")
+    step.model.snapshots[name] = Snapshot(directory, step.model.tree(directory))
+
+
+@verb(Kind.COMMAND, weight=4)
+def clone(step: Step) -> None:
+    source = step.file_or_directory()
+    if (target := step.new_name(source)).is_relative_to(source):
+        raise Skip
+    step.command("file", "clone", step.top / source, step.top / target, done="exists")
+    build(step.model.tree(source), step.model.top / target)
+    step.compare(target)
+
+
+@verb(Kind.COMMAND, weight=2)
+def restore_to_new_name(step: Step) -> None:
+    name, (directory, tree) = step.pick(list(step.model.snapshots.items()))
+    file = step.pick([path for path, entry in tree.items() if entry.size])
+    target = step.new_name(directory)
+    step.command("snapshot", "restore", step.target(directory), name, file, "--to", step.target(target), done="exists")
+    build({".": replace(tree[file], first_name=".")}, step.model.top / target)
+    step.compare(target)
+
+
+@verb(Kind.COMMAND, weight=2)
+def restore_in_place(step: Step) -> None:
+    """Which names stay hard links, and which open files keep their names, depends on what the restore must replace. The model
+    does not know that. So the verb first closes all files, and afterwards removes the names that had hard links."""
+    name, (area, tree) = step.pick([(name, one) for name, one in step.model.snapshots.items() if one.directory in AREAS])
+    step.world.close_files(step.model.open_on(step.mount) if step.is_disturbed else step.model.open_files)
+    if step.model.open_files:
+        raise Skip  # their mount may be paused
+    step.command("snapshot", "restore", step.target(area), name)
+    step.model.remove(area)
+    build(tree, step.model.top / area)
+    assert not (lines := differences(_without_links(scan(step.top / area)), _without_links(tree))), lines
+    for path in (path for path, entry in tree.items() if entry.links > 1):
+        step.call(os.unlink, area / path, user=ROOT)
+    for undo in json.loads(step.world.cluster.keelfs("snapshot", "list", step.top / area, "--json").stdout):
+        if undo["period"] == "before-restore":
+            step.command("snapshot", "delete", step.top / area, undo["name"], done="no snapshot", is_told=False)
+
+
+def _without_links(tree: Tree) -> Tree:
+    return {path: replace(entry, links=1, first_name="") for path, entry in tree.items()}
+
+
+@verb(Kind.COMMAND, weight=2)
+def delete_snapshot(step: Step) -> None:
+    name = step.pick(list(step.model.snapshots))
+    step.command("snapshot", "delete", step.target(step.model.snapshots.pop(name).directory), name, done="no snapshot")
+
+
+# -- removed files -------------------------------------------------------------------------------------------------------------
+
+
+@verb(Kind.COMMAND, weight=3)
+def restore_from_trash(step: Step) -> None:
+    place = step.pick(step.model.trashed)
+    step.command("trash", "restore", step.target(place.parent), place.name, done="nothing")
+    step.model.trashed.remove(place)
+    (step.model.trash / place.name).rename(step.model.top / place)
+    step.compare(place)
+
+
+@verb(Kind.COMMAND, weight=3)
+def remove_tree(step: Step) -> None:
+    """A tree in the trash keeps its hard links, which the model cannot show. So one that has any skips the trash."""
+    directory = step.directory()
+    has_links = any(entry.links > 1 for entry in step.model.tree(directory).values())
+    options = ["--skip-trash"] if has_links or step.pick([True, False]) else []
+    step.command("file", "remove", step.target(directory), *options, done="No such file")
+    step.model.remove(directory)
+    for file in step.model.below(AREAS, is_file) if has_links else ():
+        real, links = step.top / file, (step.model.top / file).stat().st_nlink
+        what = f"the leader to remove the other names of {file}"
+        wait_for(lambda real=real, links=links: real.stat().st_nlink == links, what, RECOVERY_S)
+
+
+@verb(Kind.ALONE, weight=1)
+def empty_trash(step: Step) -> None:
+    """Only then does the data of removed files leave the store."""
+    step.world.sync(MOUNTS)
+    step.tell("of all volumes")
+    for top in VOLUMES.values():
+        for owner in (step.top / top / ".trash").glob("*/*"):
+            for entry in owner.iterdir():
+                shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
+    while step.model.trashed:
+        (step.model.trash / step.model.trashed.pop().name).unlink()
+
+
+# -- quotas --------------------------------------------------------------------------------------------------------------------
+
+
+@verb(Kind.ALONE, weight=3)
+def exceed_quota(step: Step) -> None:
+    """All mounts must show as much of a write as it has reported, and no more. Then the write is repeated with room."""
+    file = step.file()
+    area, old = step.world.url(area_of(file)), (step.model.top / file).read_bytes()
+    if len(old) > SIZES[-1]:
+        raise Skip
+    offset, data = step.chance.randint(0, len(old)), step.data(len(old) + SIZES[-2])
+    step.compare(file)  # now the kernel has its pages
+    step.world.sync(MOUNTS)
+    used = json.loads(step.command("quota", "get", area, "--json"))["bytes_used"]
+    limit = used + step.pick([1, 8192, 100_000])
+    step.command("quota", "set", area, "--bytes", limit, "--trash-bytes", "100GiB", "--trash-inodes", "1M", is_told=False)
+    step.tell(f"{len(data)} bytes at {offset} of {file}")
+    try:
+        written = files.write(step.top / file, data, offset)
+    except OSError as error:
+        assert error.errno == errno.EDQUOT, error  # noqa: PT017 - a short write is right too
+        written = 0
+    wanted = old[:offset] + data[:written] + old[offset + written :]
+    for mount in MOUNTS:
+        found = (step.world.home / mount / file).read_bytes()
+        assert found == wanted, f"after a write of {written} bytes, the file on {mount} {difference(found, wanted)}"
+    now = json.loads(step.command("quota", "get", area, "--json"))["bytes_used"]
+    assert now <= limit, f"{now} bytes are used, with a quota of {limit}"
+    step.command("quota", *step.pick([("unset", area), ("set", area, "--bytes", "100GiB")]))
+    step.call(files.write, file, data, offset, user=ROOT)

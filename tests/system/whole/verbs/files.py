@@ -1,0 +1,307 @@
+"""What programs do, as root and as a plain user."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from tests.kit import acl_text
+from tests.kit.waiting import wait_for
+from tests.system.whole.model import AREAS, OpenFile, Place, area_of
+from tests.system.whole.plan import Kind, verb
+from tests.system.whole.step import NAMES, ROOT, SIZES, USER, Skip, Step
+from tests.system.whole.tree import SET_TIMES_END_NS, difference
+from tests.system.whole.world import HELD, MOUNTS, World
+
+_MODES: Final = (0o777, 0o777, 0o755, 0o666, 0o644, 0o600, 0o070)
+_XATTRS: Final = ("user.one", "user.two", "trusted.three")
+_OPEN_FILES_MAX: Final = 4  # on each mount
+_TRASHED_MAX: Final = 4
+_PUNCH_HOLE: Final = 3  # with FALLOC_FL_KEEP_SIZE
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
+
+
+@contextlib.contextmanager
+def opened(path: Path, flags: int) -> Iterator[int]:
+    fd = os.open(path, flags | os.O_NOFOLLOW, 0o666)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def write(path: Path, data: bytes, offset: int = 0, flags: int = 0) -> int:
+    with opened(path, os.O_WRONLY | flags) as fd:
+        return os.pwrite(fd, data, offset)
+
+
+def replace(path: Path, data: bytes) -> int:
+    return write(path, data, 0, os.O_CREAT | os.O_TRUNC)
+
+
+def utime(path: Path, time_ns: int) -> None:
+    os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
+
+
+def unpack(path: Path, data: bytes, time_ns: int) -> None:
+    """As tar does."""
+    with opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
+        os.write(fd, data)
+        os.utime(fd, ns=(time_ns, time_ns))
+
+
+def _time(step: Step) -> int:
+    return step.chance.randrange(SET_TIMES_END_NS)
+
+
+def _offset(step: Step, file: Place) -> int:
+    """Mostly inside the file. A write beyond its end leaves a hole."""
+    return step.chance.randint(0, min((step.model.top / file).stat().st_size * 5 // 4 + 100, SIZES[-1]))
+
+
+def populate(step: Step) -> None:
+    """The first step of each run: a directory in each area, with files of all sizes."""
+    for area in AREAS:
+        step.call(os.mkdir, area / "start", user=USER)
+        for name, size in zip(NAMES, SIZES, strict=False):
+            step.call(unpack, area / "start" / name, step.data(size), _time(step), user=USER)
+
+
+# -- data ----------------------------------------------------------------------------------------------------------------------
+
+
+@verb(Kind.FILES, weight=30)
+def create(step: Step) -> None:
+    step.call(replace, step.name(), step.data())
+
+
+@verb(Kind.FILES, weight=2)
+def create_many(step: Step) -> None:
+    """Enough to take a lease. The longer runs put small files into packs."""
+    directory, size_max = step.parent(), step.pick(SIZES[1:3])
+    for number in range(step.pick([8, 8, 30, 80])):
+        step.call(unpack, directory / f"many{number}", step.data(step.chance.randint(1, size_max)), _time(step), user=ROOT)
+
+
+@verb(Kind.FILES, weight=10)
+def rewrite(step: Step) -> None:
+    step.call(replace, step.file(), step.data())
+
+
+@verb(Kind.FILES, weight=20)
+def overwrite(step: Step) -> None:
+    step.call(write, file := step.file(), step.data(), _offset(step, file), step.pick([0, 0, os.O_SYNC]))
+
+
+@verb(Kind.FILES, weight=15)
+def append(step: Step) -> None:
+    step.call(write, step.file(), step.data(), 0, os.O_APPEND)
+
+
+@verb(Kind.FILES, weight=10)
+def truncate(step: Step) -> None:
+    step.call(os.truncate, step.file(), step.size())
+
+
+@verb(Kind.FILES, weight=6)
+def allocate_or_punch(step: Step) -> None:
+    def fallocate(path: Path, mode: int, offset: int, size: int) -> None:
+        with opened(path, os.O_WRONLY) as fd:
+            if _LIBC.fallocate(fd, mode, ctypes.c_long(offset), ctypes.c_long(size)):
+                raise OSError(ctypes.get_errno(), "fallocate")
+            os.utime(fd)  # file systems differ in whether a call that changes no byte sets the time
+
+    step.call(fallocate, file := step.file(), step.pick([0, _PUNCH_HOLE, _PUNCH_HOLE]), _offset(step, file), step.size())
+
+
+@verb(Kind.FILES, weight=10)
+def copy_range(step: Step) -> None:
+    def copy_file_range(source: Path, start: int, target: Path, offset: int, size: int) -> int:
+        copied = 0
+        with opened(source, os.O_RDONLY) as old, opened(target, os.O_WRONLY | os.O_CREAT) as new:
+            while copied < size and (count := os.copy_file_range(old, new, size - copied, start + copied, offset + copied)):
+                copied += count
+        return copied
+
+    source = step.file()
+    if step.pick([True, False]):  # as cp does
+        step.call(copy_file_range, source, 0, step.new_name(source), 0, SIZES[-1])
+    else:
+        target = step.file(source)
+        step.call(copy_file_range, source, _offset(step, source), target, _offset(step, target), step.size())
+
+
+@verb(Kind.FILES, weight=25)
+def read(step: Step) -> None:
+    step.call(Path.read_bytes, step.file())
+
+
+# -- names ---------------------------------------------------------------------------------------------------------------------
+
+
+@verb(Kind.FILES, weight=10)
+def mkdir(step: Step) -> None:
+    step.call(os.mkdir, step.name())
+
+
+@verb(Kind.FILES, weight=20)
+def rename(step: Step) -> None:
+    places = (old := step.entry(), step.name(old))
+    if step.mount == HELD or step.model.open_on(step.mount):
+        # The reference asks for a stat if another mount has moved a directory that is in use here, or was before a takeover.
+        for place in places:
+            if (step.model.top / place).is_dir():
+                os.path.lexists(step.top / place)
+    step.call(os.rename, *places)
+
+
+@verb(Kind.FILES, weight=6)
+def link(step: Step) -> None:
+    step.call(os.link, old := step.file(), step.name(old))
+
+
+@verb(Kind.FILES, weight=4)
+def symlink(step: Step) -> None:
+    step.call(os.symlink, "nowhere/" * step.pick([1, 100]) + str(step.number), step.name())
+
+
+@verb(Kind.FILES, weight=20)
+def unlink(step: Step) -> None:
+    step.call(os.unlink, step.entry())
+
+
+@verb(Kind.FILES, weight=4)
+def rmdir(step: Step) -> None:
+    step.call(os.rmdir, step.directory())
+
+
+@verb(Kind.FILES, weight=2)
+def remove_recursively(step: Step) -> None:
+    step.call(shutil.rmtree, step.directory(), user=ROOT)
+
+
+@verb(Kind.FILES, weight=2)
+def remove_many(step: Step) -> None:
+    for place in step.model.below([step.pick(AREAS)], lambda entry: entry.name.startswith("many")):
+        step.call(os.unlink, place, user=ROOT)
+
+
+@verb(Kind.FILES, weight=2)
+def put_into_trash(step: Step) -> None:
+    """Under a name that no other file has had, so that it is clear which one a restore brings back."""
+    file = step.file()
+    if len(step.model.trashed) >= _TRASHED_MAX or (step.model.top / file).stat().st_nlink > 1:
+        raise Skip
+    place = area_of(file) / f"trashed{step.number}"
+    step.call(os.rename, file, place, user=ROOT)
+    os.link(step.model.top / place, step.model.trash / place.name)
+    step.call(os.unlink, place, user=ROOT)
+    step.model.trashed.append(place)
+
+
+# -- attributes ----------------------------------------------------------------------------------------------------------------
+
+
+@verb(Kind.FILES, weight=8)
+def chmod(step: Step) -> None:
+    step.call(os.chmod, step.file_or_directory(), step.pick(_MODES))
+
+
+@verb(Kind.FILES, weight=4)
+def chown(step: Step) -> None:
+    step.call(os.lchown, step.entry(), step.pick([ROOT, USER]), step.pick([ROOT, USER, USER + 1]))
+
+
+@verb(Kind.FILES, weight=6)
+def set_time(step: Step) -> None:
+    step.call(utime, step.entry(), _time(step))
+
+
+@verb(Kind.FILES, weight=8)
+def set_xattr(step: Step) -> None:
+    step.call(os.setxattr, step.file_or_directory(), step.pick(_XATTRS), step.data(step.pick([1, 40, 700])))
+
+
+@verb(Kind.FILES, weight=6)
+def set_acl(step: Step) -> None:
+    def setfacl(path: Path, kind: str, text: str) -> None:
+        os.setxattr(path, kind, acl_text.to_bytes(text))
+
+    user, group, mask, others = (step.pick(["rwx", "rwx", "r-x", "---"]) for _ in range(4))
+    text = f"u::rwx,u:{USER}:{user},g::{group},m::{mask},o::{others}"
+    place, kind = step.pick([(step.file_or_directory, acl_text.ACCESS), (step.directory, acl_text.DEFAULT)])
+    step.call(setfacl, place(), kind, text)
+
+
+@verb(Kind.FILES, weight=3)
+def remove_xattr(step: Step) -> None:
+    place = step.pick(step.model.below(AREAS, lambda entry: bool(os.listxattr(entry, follow_symlinks=False))))
+    step.call(os.removexattr, place, step.pick(sorted(os.listxattr(step.model.top / place))))
+
+
+# -- descriptors that stay open, also when their file is renamed or removed ----------------------------------------------------
+
+
+def _open_file(step: Step) -> OpenFile:
+    if not step.model.open_on(step.mount):
+        keep_open(step)
+    file = step.pick(step.model.open_on(step.mount))
+    step.tell(f"the descriptor that was opened as {file.place}")
+    return file
+
+
+@verb(Kind.FILES, weight=6)
+def keep_open(step: Step) -> None:
+    """The oldest descriptor is closed to make room."""
+    place, flags = step.file(), os.O_RDWR | step.pick([0, 0, os.O_APPEND])
+    step.tell(f"{place} with flags {flags:#o}")
+    step.world.close_files(step.model.open_on(step.mount)[: 1 - _OPEN_FILES_MAX])
+    real, modelled = (os.open(top / place, flags) for top in (step.top, step.model.top))
+    step.model.open_files.append(OpenFile(place, step.mount, real, modelled))
+
+
+@verb(Kind.FILES, weight=10)
+def read_open_file(step: Step) -> None:
+    compare_open_file(step.world, _open_file(step))
+
+
+@verb(Kind.FILES, weight=15)
+def write_open_file(step: Step) -> None:
+    file, data, offset = _open_file(step), step.data(), step.size()
+    step.tell(f"{len(data)} bytes at {offset}")
+    file.is_dirty = True
+    assert os.pwrite(file.real, data, offset) == os.pwrite(file.modelled, data, offset)
+
+
+@verb(Kind.ALONE, weight=12)
+def write_while_read_elsewhere(step: Step) -> None:
+    """The other mount has just cached the file, and must show the change through its open descriptor."""
+    place, [other] = step.file(), set(MOUNTS) - {step.mount}
+    with opened(step.world.home / other / place, os.O_RDONLY) as real, opened(step.model.top / place, os.O_RDONLY) as modelled:
+        reader = OpenFile(place, other, real, modelled)
+        compare_open_file(step.world, reader)
+        step.call(write, place, step.data(), _offset(step, place), step.pick([0, os.O_APPEND, os.O_TRUNC]), user=ROOT)
+        compare_open_file(step.world, reader)
+
+
+def compare_open_file(world: World, file: OpenFile) -> None:
+    """The guarantees have one exception: on a mount that has lost the right to cache, a descriptor shows a change late."""
+    wrong = _difference_of(file)
+    if wrong and not world.may_cache(file.mount):
+        wait_for(lambda: not _difference_of(file), f"the end of this: {wrong}")
+    else:
+        assert not wrong, wrong
+
+
+def _difference_of(file: OpenFile) -> str:
+    size = os.fstat(file.modelled).st_size
+    found, wanted = (os.pread(fd, size + 1, 0) for fd in (file.real, file.modelled))
+    what = f"the descriptor of {file.place} on {file.mount}"
+    if found != wanted:
+        return f"{what} {difference(found, wanted)}"
+    return "" if os.fstat(file.real).st_size == size else f"{what} has another size than {size}"

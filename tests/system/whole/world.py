@@ -1,0 +1,264 @@
+"""The real system: three nodes with two Raft groups, two volumes, a mirror, and the mounts."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import os
+import re
+import shutil
+import signal
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from types import TracebackType
+from typing import Final, Self
+
+from jepsen.founding import start_and_join
+from keelfs.admin.node import cluster_view, groups, local_plan
+from keelfs.admin.node.cluster_view import ClusterView, Level
+from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.base.errors import ClientError
+from keelfs.metaserver.groups.addresses import shifted
+from keelfs.tls.certificates import make_node
+from tests.kit.real.cluster import SUITE_SETTINGS, VOLUME, Cluster, keelfs
+from tests.kit.real.held_mounts import Held
+from tests.kit.waiting import wait_for
+from tests.system.whole import defects
+from tests.system.whole.listed_backups import ListedBackups
+from tests.system.whole.model import AREAS, VOLUMES, Model, OpenFile, Place, volume_of
+from tests.system.whole.submounts import Submounts
+from tests.system.whole.tree import JUNCTION
+
+#: The mounts on which programs work: one with takeover, and one without.
+HELD, PLAIN = MOUNTS = ("held", "plain")
+#: The mount at the mirror.
+FAR: Final = "far"
+GROUPS: Final = (1, 2)
+#: For whatever must come back after a fault, also on a busy machine.
+RECOVERY_S: Final = 180.0
+
+_RIGHT_TO_CACHE: Final = re.compile(r"has (lost|regained) the right to cache.* process=(\d+) root=(\d+)")
+_COMPLAINT: Final = re.compile(r".*(Traceback|set aside |quarantin).*")
+_MNT_FORCE: Final = 1
+#: Longer than any pause. But a new leader removes nothing until the session of a killed mount has expired.
+_SESSION_TTL: Final = ("--session-ttl", "30s")
+
+
+class World:
+    """Everything lies below `home`. The volumes of one mount are all encrypted, or none is."""
+
+    def __init__(self, home: Path, *, is_encrypted: bool, defect: str = "") -> None:
+        self.home = home
+        self.key_file = home / "keys" if is_encrypted else None
+        env = SUITE_SETTINGS | ({"KEELFS_KEY_FILE": str(self.key_file)} if is_encrypted else {})
+        self.cluster = Cluster(home, 3, _SESSION_TTL, env=env, groups=len(GROUPS))
+        self.mirror = _mirror_at(home / "mirror")
+        self.model = Model(home / "model", home / "model-trash", dict(zip(VOLUMES, GROUPS, strict=True)))
+        self.held = Held(self.cluster, HELD)
+        self.submounts: dict[str, Submounts] = {}
+        self._stack = contextlib.ExitStack()
+        if defect:
+            defects.plant(defect, self.cluster, self.mirror)
+
+    @functools.cached_property
+    def listed(self) -> ListedBackups:
+        return self._stack.enter_context(
+            contextlib.closing(ListedBackups(self.home / "objects", self.home / "replays", self.model))
+        )
+
+    def start(self) -> None:
+        if self.key_file:
+            keelfs("volume", "key", "create", self.key_file)
+        self._start_volumes()
+        shutil.copytree(self.cluster.plan.certs, self.mirror.plan.certs)
+        make_node(self.mirror.plan.certs, self.mirror.plan.nodes[0].name, ["127.0.0.1"])
+        self._start_mirror()
+        for directory in (self.model.trash, self.model.top / JUNCTION, self.home / "bound"):
+            directory.mkdir(parents=True)
+        for mount in MOUNTS:
+            self.mount(mount)
+        for top in (self.model.top, self.home / HELD):
+            for place in (*VOLUMES.values(), *AREAS):
+                (top / place).mkdir(exist_ok=True)
+                (top / place).chmod(0o777)
+        self.cluster.mount(FAR, url=self.mirror.url)
+
+    def _start_volumes(self) -> None:
+        cluster, second = self.cluster, volume_of(Place(JUNCTION))
+        cluster.start("--group", self.model.groups[VOLUME], "--trash-days", 1, "--block-size", "256KiB")
+        options = ("--group", self.model.groups[second], "--block-size", "64KiB", "--compression", "lz4")
+        cluster.keelfs("format", cluster.url_of(second), "--store", cluster.store, *options)
+        cluster.keelfs("volume", "attach", second, f"{cluster.url}/{JUNCTION}")
+
+    def _start_mirror(self) -> None:
+        mirror, plan = self.mirror, self.mirror.plan
+        [node] = plan.nodes
+        options = ("--data", plan.data(node), "--name", node.name, "--listen", node.listen, "--certs", plan.certs)
+        self.cluster.keelfs("mirror", "create", "--source", self.cluster.address, *options)
+        mirror.server.start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
+        with self._stack, self.mirror, self.cluster:
+            self.abort_mounts()
+            for submounts in self.submounts.values():
+                submounts.close()
+            for file in self.model.open_files:
+                os.close(file.modelled)
+                with contextlib.suppress(OSError):  # its mount is aborted
+                    os.close(file.real)
+
+    # -- mounts ----------------------------------------------------------------------------------------------------------------
+
+    def mount(self, name: str) -> None:
+        """One of MOUNTS, with its submounts. Only in a cache group does a mount cache a `file://` store on its disk."""
+        top = self.cluster.mount(name, "--cache-group", "system", *(("--state-dir", self.held.state) if name == HELD else ()))
+        self.submounts[name] = Submounts([top / area for area in AREAS], self.home / "bound")
+
+    @contextlib.contextmanager
+    def fresh_mount(self, url: str = "") -> Iterator[Path]:
+        """One that has nothing cached, and reads all data from the store."""
+        yield self.cluster.mount("fresh", url=url)
+        self.cluster.unmount("fresh")
+
+    def unmount(self) -> None:
+        """Cleanly. That fails if a mount has lost changes."""
+        self.close_files(self.model.open_files)
+        while self.submounts:
+            self.submounts.popitem()[1].close()
+        for name in list(self.cluster.mounts):
+            self.cluster.unmount(name)
+
+    def abort_mounts(self) -> None:
+        """End all calls that wait for a mount."""
+        for name in self.cluster.mounts:
+            ctypes.CDLL(None).umount2(bytes(self.home / name), _MNT_FORCE)
+
+    def publish(self, mounts: Iterable[str]) -> None:
+        """Make what was written through the open files of these mounts visible everywhere."""
+        for mount in mounts:
+            for file in self.model.open_on(mount):
+                if file.is_dirty:
+                    os.fsync(file.real)
+                    file.is_dirty = False
+
+    def sync(self, mounts: Iterable[str]) -> None:
+        """Make all changes of these mounts durable."""
+        for mount in mounts:
+            self.publish([mount])
+            fd = os.open(self.home / mount, os.O_RDONLY)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+
+    def close_files(self, files: Iterable[OpenFile]) -> None:
+        for file in list(files):
+            self.model.open_files.remove(file)
+            os.close(file.modelled)
+            os.close(file.real)
+
+    # -- servers ---------------------------------------------------------------------------------------------------------------
+
+    def url(self, place: Place) -> str:
+        volume = volume_of(place)
+        return self.cluster.url_of(str(volume / place.relative_to(VOLUMES[volume])))
+
+    def leaders(self) -> dict[int, str]:
+        """Wait until all servers work. Returns the leader of each Raft group."""
+
+        def healthy() -> tuple[ClusterView, ...]:
+            with contextlib.suppress(ClientError):
+                views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
+                if len(views) == len(GROUPS) and all(cluster_view.judge(view).level is Level.OK for view in views):
+                    return views
+            return ()
+
+        return {view.group: view.leader for view in wait_for(healthy, "all servers to work", RECOVERY_S, every_s=0.2)}
+
+    def await_archive(self) -> None:
+        """Wait until the backups have all changes. It only looks, so the leaders upload at their own pace."""
+
+        def has_all() -> bool:
+            with contextlib.suppress(ClientError):
+                views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
+                leaders = [shifted(self.cluster.place(view.leader).admin, 1, view.group) for view in views if view.leader]
+                return len(leaders) == len(GROUPS) and not any(map(lag_ms, leaders))
+            return False
+
+        def lag_ms(address: str) -> int:
+            with self.cluster.connect(address) as leader:
+                return leader.status(brief=True).backup.lag_ms
+
+        wait_for(has_all, "the backups to have all changes", RECOVERY_S, every_s=0.2)
+
+    def lose_servers(self, but: str = "") -> None:
+        """Kill all servers, and delete their disks, except that of one node. The mounts and the mirror end too, because they
+        cannot follow a restored cluster. The mounts keep their disk caches."""
+        cluster = self.cluster
+        self.close_files(self.model.open_files)
+        while self.submounts:
+            self.submounts.popitem()[1].close()
+        if cluster.mounts:
+            self.held.end()
+            cluster.unmount(FAR)
+            cluster.kill_mount(PLAIN)  # its sessions are part of the backups
+        for servers in (cluster, self.mirror):
+            servers.kill(*servers.nodes)
+            for data in (servers.data(name) for name in servers.nodes if name != but):
+                wait_for(lambda data=data: not _kill_groups(data), "the servers to die")
+                shutil.rmtree(data, ignore_errors=True)
+
+    def rebuild(self, first: str, *, takes_ownership: bool = False) -> None:
+        """After `lose_servers`, start the node that has data, add the others, and make the mirror and the mounts anew."""
+        cluster = self.cluster
+        nodes = sorted(cluster.plan.nodes, key=lambda node: node.name != first)
+        start_and_join(replace(cluster.plan, nodes=tuple(nodes)), cluster.nodes, cluster.connect)
+        with cluster.admin() as client:
+            groups.await_nodes(client, RECOVERY_S, lambda text: None)
+            for group in client.each_group().values():
+                for lost in group.mirrors():
+                    group.forget_mirror(lost.cluster)
+        for volume in VOLUMES if takes_ownership else ():
+            cluster.keelfs("volume", "claim", cluster.url_of(volume))
+        self._start_mirror()
+        for mount in MOUNTS:
+            self.mount(mount)
+        cluster.mount(FAR, url=self.mirror.url)
+        self.leaders()
+        self.await_archive()
+
+    def server_pid(self, node: str, group: int) -> int:
+        return self.cluster.nodes[node].pid if group == 1 else wait_for(lambda: self.cluster.group_pid(node, group))
+
+    def may_cache(self, mount: str) -> bool:
+        """False while the mount's present process has lost that right for a volume, so that no change waits for it."""
+        log = (self.home / f"{mount}.log").read_text(errors="replace")
+        last = {(process, root): event for event, process, root in _RIGHT_TO_CACHE.findall(log)}
+        return not any(event == "lost" and Path(f"/proc/{process}").exists() for (process, _), event in last.items())
+
+    def complaints(self) -> list[str]:
+        """The lines of all logs that tell of a bug, or of data that did not reach its file."""
+        logs = [*self.home.glob("*.log"), *self.mirror.home.glob("*.log")]
+        return [f"{log}: {line[0]}" for log in logs for line in _COMPLAINT.finditer(log.read_text(errors="replace"))]
+
+
+def _kill_groups(data: Path) -> bool:
+    """Kill the servers of a node's further Raft groups. Returns whether there were any."""
+    pids = local_plan.group_servers(data).values()
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    return bool(pids)
+
+
+def _mirror_at(home: Path) -> Cluster:
+    home.mkdir()
+    [port] = free_ports(1, 3 * len(GROUPS))
+    node = LocalNode("m1", *(f"127.0.0.1:{port + more}" for more in range(3)))
+    return Cluster(home, options=_SESSION_TTL, plan=LocalPlan(home, (node,)), groups=len(GROUPS))

@@ -1,0 +1,29 @@
+"""Damages the objects of a volume, and checks them."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from keelfs.admin.fsck.findings import Findings
+from keelfs.admin.fsck.run import FsckOptions, run
+from keelfs.admin.fsck.source import StoppedNode
+from keelfs.objects.layout import object_keys
+from tests.kit.servers.checking import silent
+from tests.kit.servers.fsck_scene import BIG, BLOCK, Scene
+
+
+def fsck(scene: Scene, options: FsckOptions) -> Findings:
+    with contextlib.closing(StoppedNode(scene.data)) as node:
+        return run(node, options, silent, lambda text: None)
+
+
+def path_of(scene: Scene, index: int, path: str = "e/x/y/deep") -> Path:
+    """Where block `index` of a file's slice lies."""
+    return scene.objects / object_keys("vol", scene.slice[path], len(BIG), BLOCK)[index]
+
+
+def flip(path: Path, at: int) -> None:
+    data = bytearray(path.read_bytes())
+    data[at] ^= 1
+    path.write_bytes(data)

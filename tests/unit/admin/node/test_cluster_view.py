@@ -1,0 +1,163 @@
+"""Whether a cluster is well, as its nodes tell it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, HealthVerdict, Level, judge, look
+from keelfs.admin.node.problems import ProblemKind
+from keelfs.admin.node.protection import GroupBackups
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.protos import admin_pb2
+from tests.kit.servers.fake_admin import CLUSTER, FakeCluster, admin_of
+
+OTHER_DISK = "n2 at h:201 does not have this member's data"
+
+
+def seen(cluster: FakeCluster, *asked: str) -> ClusterView:
+    return look([admin_of(name) for name in asked or ("n1",)], cluster.connect)
+
+
+def verdict(cluster: FakeCluster, *asked: str) -> HealthVerdict:
+    return judge(seen(cluster, *asked))
+
+
+def three() -> FakeCluster:
+    return FakeCluster.of("n1", "n2", "n3")
+
+
+def test_all_is_well() -> None:
+    view = seen(three())
+    assert (view.cluster_id, view.leader, view.term, view.quorum, view.together) == (CLUSTER, "n1", 3, 2, 3)
+    assert [(node.name, node.role, node.answers, node.reachable, node.lag) for node in view.nodes] == [
+        ("n1", "leader", True, True, 0),
+        ("n2", "follower", True, True, 0),
+        ("n3", "follower", True, True, 0),
+    ]
+    assert judge(view) == (Level.OK, (), 1)
+
+
+def test_every_node_is_asked_whoever_was_named() -> None:
+    cluster = three()
+    assert seen(cluster, "n3").leader == "n1"
+    assert {call.split()[0] for call in cluster.calls} == {"n1", "n2", "n3"}
+
+
+@pytest.mark.parametrize(
+    ("what", "level", "problems", "may_lose"),
+    [
+        ({"silent": {"n2"}}, Level.DEGRADED, ("n2 does not answer at h:201",), 0),
+        ({"cut": {"n3"}}, Level.DEGRADED, ("n3 is not connected to the leader n1",), 0),
+        ({"read_only": {"n1": "no space"}}, Level.DEGRADED, ("n1 is read-only: no space",), 1),
+        ({"disks": {"n2": "another"}}, Level.DEGRADED, (OTHER_DISK,), 1),
+        ({"silent": {"n2", "n3"}}, Level.DOWN, ("the leader n1 reaches 1 of 3 voters, and 2 are needed",), 0),
+        (
+            {"silent": {"n2", "n3"}, "leader": ""},
+            Level.DOWN,
+            ("there is no leader: 1 of 3 voters answer, and 2 are needed",),
+            0,
+        ),
+    ],
+)
+def test_what_is_wrong_is_named(what: dict[str, Any], level: Level, problems: tuple[str, ...], may_lose: int) -> None:
+    found = verdict(replace(three(), **what))
+    assert (found.level, found.may_lose) == (level, may_lose)
+    texts = tuple(one.text for one in found.problems)
+    assert texts[: 1 if level is Level.DOWN else None] == problems  # when it is down, the first one says why
+
+
+def test_the_first_address_may_be_the_dead_one() -> None:
+    cluster = three()
+    cluster.silent = {"n2"}
+    assert verdict(cluster, "n2", "n3").level is Level.DEGRADED
+
+
+def test_a_leader_of_an_older_term_is_none() -> None:
+    cluster = three()
+    cluster.leader, cluster.term, cluster.stale = "n2", 4, {"n1": ("n1", 3)}
+    view = seen(cluster, "n1")
+    assert (view.leader, view.term) == ("n2", 4)
+
+
+def test_a_leader_that_does_not_answer_is_none() -> None:
+    cluster = three()
+    cluster.silent = {"n1"}
+    view = seen(cluster, "n2")
+    assert view.leader == ""
+    assert judge(view).level is Level.DOWN
+    assert all(node.lag is None for node in view.nodes)
+
+
+@pytest.mark.parametrize(("lag", "level"), [(LAG_MAX, Level.OK), (LAG_MAX + 1, Level.DEGRADED)])
+def test_a_voter_may_be_behind_by_so_much(lag: int, level: Level) -> None:
+    cluster = three()
+    cluster.lags = {"n3": lag}
+    assert verdict(cluster).level is level
+
+
+def test_learners_count_for_nothing() -> None:
+    cluster = FakeCluster.of("n1", learners=("n2",))
+    cluster.silent = {"n2"}
+    view = seen(cluster)
+    assert [node.name for node in view.nodes] == ["n1", "n2"]
+    assert judge(view) == (Level.OK, (), 0)
+
+
+def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
+    cluster = FakeCluster.of("n1", learners=("n2", "n3"))
+    cluster.lags = {"n2": LAG_MAX + 1}
+    level, problems, _ = verdict(cluster)
+    assert level is Level.DEGRADED
+    assert [(one.kind, one.subject, str(one)) for one in problems] == [
+        (
+            ProblemKind.NODE_WITHOUT_VOTE,
+            "n3",
+            "n3 has caught up but has no vote; make it a voter with `keelfs cluster promote n3`",
+        )
+    ]
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "says"),
+    [
+        ({"lag_ms": 3000}, "", ""),
+        ({"store": ""}, "", "no backup protects volume v"),
+        ({"error": "no credentials"}, "", "do not work: no credentials"),
+        ({"lag_ms": 7200_000}, "", "lack the last 2 hours: s3://b is too slow"),
+        ({"error": "denied", "has_state": False}, "", "lack a current state: denied"),
+        ({}, "it is full", "volume v gets no earlier backups: it is full"),
+        ({"rehearsal_error": "a gap"}, "", "rehearsal of a restore has failed: a gap"),
+        ({"since_s": 1}, "", "no restore was rehearsed for"),
+        ({"since_s": 1, "rehearsed_s": 10**6 - 86400}, "", ""),
+    ],
+)
+def test_a_backup_that_should_be_there_and_is_not_degrades(status: dict[str, Any], error: str, says: str) -> None:
+    told = admin_pb2.BackupStatus(**{"store": "s3://b", "since_s": 10**6, "has_state": True} | status)
+    backups = GroupBackups(told, (admin_pb2.VolumeBackup(volume="v", error=error),), 10**6)
+    level, problems, _ = judge(replace(seen(three()), backups=backups))
+    assert level is (Level.DEGRADED if says else Level.OK)
+    assert says in "".join(one.text for one in problems)
+
+
+def test_a_node_of_another_cluster_at_a_members_address_does_not_count() -> None:
+    cluster = three()
+    cluster.clusters = {"n3": "another"}
+    view = seen(cluster)
+    assert [node.answers for node in view.nodes] == [True, True, False]
+    assert "another" in view.nodes[2].why
+
+
+def test_nobody_answers() -> None:
+    cluster = three()
+    cluster.silent = {"n1", "n2", "n3"}
+    with pytest.raises(ClientError, match=r"h:101.*h:201") as raised:
+        seen(cluster, "n1", "n2")
+    assert raised.value.exit_code == ExitCode.UNAVAILABLE
+
+
+def test_the_exit_codes() -> None:
+    assert [level.exit_code for level in Level] == [0, 3, 11]

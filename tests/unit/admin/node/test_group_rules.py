@@ -1,0 +1,107 @@
+"""Which members a Raft group keeps, and when its leader hands over."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from keelfs.admin.node import group_keeper, group_rules
+from keelfs.admin.node.group_rules import CHOSEN_S, DEPARTED_S, STEADY_S, Departures, LeaderHandover
+from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.base.errors import ClientError
+from keelfs.protos import admin_pb2
+from tests.kit.waiting import wait_for
+
+FIRST = {"a": True, "b": True, "c": True, "d": False}
+
+
+def seen(members: str, leader: str = "a") -> admin_pb2.MembersReply:
+    """By node a. After a name: ? is a learner, ! is unreachable, ~ is behind."""
+    reply = admin_pb2.MembersReply(name="a", leader=leader)
+    for word in members.split():
+        reply.members.add(name=word[0], voter="?" not in word, reachable="!" not in word, lag=10**6 * ("~" in word))
+    return reply
+
+
+@pytest.mark.parametrize("missing", ["a", "a b?", "a b!", "a b~"])
+def test_a_leader_misses_a_vote_also_while_the_server_is_starting(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
+    """The check used to wait for the start. If it had met an election before, the node stayed ready for its whole recovery."""
+    ending, led = threading.Event(), Mock(side_effect=ClientError("there is no leader"))
+    for name, value in {"client_of": Mock(), "LOOK_S": 0.001, "_COUNTS_FOR_S": 0}.items():
+        monkeypatch.setattr(group_keeper, name, value)
+    monkeypatch.setattr(group_keeper.GroupKeeper, "_led", led)
+    monkeypatch.setattr(group_keeper.GroupKeeper, "_step", lambda _: ending.wait())
+    first = Mock(data=Path(), settings=NodeSettings("b", "b:7420", "b:7421", "b:7422"))
+    keeper = group_keeper.GroupKeeper(first, 2, Mock(), ending)
+    assert keeper.is_missed
+    keeper.start()
+    try:
+        wait_for(lambda: not keeper.is_missed, "a group without a leader misses no vote")
+        led.side_effect = lambda _: seen(missing)
+        wait_for(lambda: keeper.is_missed, "the new leader misses the vote")
+        led.side_effect = lambda _: seen("a b")
+        wait_for(lambda: not keeper.is_missed, "the vote counts again")
+    finally:
+        ending.set()
+        keeper.join()
+
+
+def test_a_group_follows_the_first_unless_one_of_its_nodes_is_a_member() -> None:
+    assert group_rules.wanted((), FIRST) == group_rules.wanted(("x", "y"), FIRST) == FIRST
+    assert group_rules.wanted(("c", "d", "x"), FIRST) == {"c": True, "d": True}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "members", "leaves"),
+    [
+        ("", "a b c d?", ""),
+        ("", "a b c x!", ""),
+        ("", "a b c d", "d"),  # it joins again without a vote
+        ("", "a b c! d", ""),
+        ("bcd", "a b c d", "a"),
+        ("bcd", "a b c", ""),
+        ("bcd", "a b c d?", ""),
+        ("bcd", "a b c d!", ""),
+        ("bcd", "a b c d~", ""),
+        ("cd", "a b c d", "b"),  # the leader leaves last
+        ("axy", "a b c", ""),  # a promoted mirror shares one name with its source
+    ],
+)
+def test_a_working_member_leaves_only_when_all_wanted_voters_work(nodes: str, members: str, leaves: str) -> None:
+    assert group_rules.surplus(tuple(nodes), FIRST, seen(members)) == leaves
+
+
+def test_a_node_that_left_the_cluster_is_removed_only_after_a_long_silence() -> None:
+    """A restored first group lacks the other nodes until the operator has added them again."""
+    departures = Departures()
+    looks = [(0, "x!"), (DEPARTED_S - 1, "x!"), (DEPARTED_S, "x"), (DEPARTED_S + 1, "x!"), (2 * DEPARTED_S + 1, "x!")]
+    assert [departures.due(FIRST, seen(f"a b! {member}"), now_s) for now_s, member in looks] == ["", "", "", "", "x"]
+
+
+def test_the_leaders_are_spread_over_the_voters() -> None:
+    assert [group_rules.preferred(group, seen("c a d? b!")) for group in range(1, 6)] == list("abcab")
+
+
+def waited_s(handover: LeaderHandover, reply: admin_pb2.MembersReply, start_s: int = 0) -> int | None:
+    return next((at for at in range(2 * int(CHOSEN_S)) if handover.due(reply, start_s + at)), None)
+
+
+@pytest.mark.parametrize("members", ["a b! c", "a b~ c", "a"])
+def test_no_handover_to_a_node_that_is_not_ready(members: str) -> None:
+    assert waited_s(LeaderHandover(2), seen(members)) is None
+
+
+def test_each_handover_waits_longer_than_the_one_before() -> None:
+    handover = LeaderHandover(2)
+    assert [waited_s(handover, seen("a b c"), start_s) for start_s in (0, 100, 200)] == [STEADY_S, 2 * STEADY_S, 4 * STEADY_S]
+
+
+@pytest.mark.parametrize(("is_chosen", "wait_s"), [(True, CHOSEN_S), (False, STEADY_S)])
+def test_an_operators_transfer_stays_but_an_election_or_a_quick_restart_does_not(is_chosen: bool, wait_s: float) -> None:
+    handover, now = LeaderHandover(2), seen("a b c")
+    assert handover.due(seen("a b c", "b"), 0) is None
+    now.chosen = is_chosen
+    assert waited_s(handover, now, 1) == wait_s

@@ -1,0 +1,86 @@
+"""What `keelfs status` and the dashboard say that a volume would lose."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keelfs.admin.node import protection
+from keelfs.admin.node.cluster_view import ClusterView, Level, judge, look
+from keelfs.dashboard import advice
+from keelfs.protos.admin_pb2 import BackupStatus, StatusReply, VolumeBackup
+from keelfs.protos.changelog_pb2 import KnownMirror
+from tests.kit.servers.fake_admin import FakeCluster, admin_of
+
+NOW = 1_800_000_000
+NO_BACKUPS = {"store": "", "has_state": False}
+
+
+def mirror(**fields: Any) -> KnownMirror:
+    return KnownMirror(**{"cluster": "far", "has_reported": True, "own_store": True, "covers": ["*"]} | fields)
+
+
+def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
+    told = BackupStatus(**{"store": "s3://b", "since_s": NOW, "has_state": True} | status)
+    reply = StatusReply(backup=told, backups=[VolumeBackup(volume="v")], time_ns=NOW * 10**9)
+    backups = protection.of_status(reply)
+    assert backups is not None
+    view = look([admin_of("n1")], FakeCluster.of("n1", "n2", "n3", leader="n1").connect)
+    return replace(view, backups=backups, mirrors=mirrors, warnings=protection.warnings(backups, mirrors))
+
+
+@pytest.mark.parametrize(
+    ("mirrors", "lost", "note"),
+    [
+        ((), "everything, if the store is at the site", ""),
+        ((mirror(own_store=False, covers=[]), mirror(covers=["w"])), "everything, if the store is at the site", ""),
+        ((mirror(announced=True),), "everything, if the store is at the site", ""),
+        ((mirror(lag_ms=5000),), "the last 5 s", ""),
+        ((mirror(covers=["v"], in_part=True),), "nothing", "the mirror cannot be promoted, only dumped"),
+        ((mirror(silent_ms=7200_000),), "the last 2 hours", "the mirror has been silent for 2 hours"),
+        ((mirror(lag_ms=7200_000),), "the last 2 hours", "the mirror is 2 hours behind"),
+        ((mirror(silent_ms=7200_000), mirror(lag_ms=5000)), "the last 5 s", ""),
+        ((mirror(lacks={"v": "lacks blocks"}),), "what the mirror lacks", "the mirror lacks blocks"),
+        ((mirror(lacks={"v": "lacks blocks"}), mirror(lag_ms=5000, lacks={"w": "lacks blocks"})), "the last 5 s", ""),
+        (
+            (mirror(has_reported=False, lag_ms=7200_000),),
+            "the last 2 hours",
+            "the mirror has not reported to this leader yet, and may be 2 hours behind",
+        ),
+    ],
+)
+def test_what_is_lost_with_the_site(mirrors: tuple[KnownMirror, ...], lost: str, note: str) -> None:
+    view = seen(*mirrors)
+    assert [(one.site_loss_text, one.note) for one in view.every_backup] == [(lost, note)]
+    assert judge(view).level is Level.OK
+    assert len(view.warnings) == sum(7200_000 in (one.silent_ms, one.lag_ms) for one in mirrors)
+
+
+def test_without_backups_only_a_mirror_keeps_anything() -> None:
+    [alone], [mirrored] = seen(**NO_BACKUPS).every_backup, seen(mirror(lag_ms=5000), **NO_BACKUPS).every_backup
+    assert (alone.server_loss_text, alone.site_loss_text) == ("everything", "everything")
+    assert (mirrored.server_loss_text, mirrored.site_loss_text) == ("what the mirror lacks", "the last 5 s")
+
+
+@pytest.mark.parametrize(
+    "status",
+    [
+        NO_BACKUPS,
+        {"error": "no keys"},
+        {"lag_ms": 61_000},
+        {"rehearsal_error": "a gap"},
+        {"since_s": 1},
+        {"belong_in": "s3://own"},
+    ],
+)
+def test_a_volume_whose_backups_have_a_problem_is_never_green(status: dict[str, Any]) -> None:
+    view = seen(**status)
+    assert view.every_backup[0].error
+    assert advice.health(view).level == "degraded"
+
+
+def test_the_dashboard_has_nothing_to_do_only_once_a_backup_is_complete() -> None:
+    assert advice.health(seen()).advice == "Nothing to do."
+    assert advice.health(seen(has_state=False)).level == "unknown"

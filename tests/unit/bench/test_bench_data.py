@@ -1,0 +1,106 @@
+"""The benchmark of the data path: its measure of the interpreter lock, its tables, and a tiny run."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from argparse import Namespace
+from dataclasses import replace
+
+import pytest
+
+from bench.data import tables
+from bench.data.__main__ import PARTS, conditions
+from bench.data.lock_time import LockTime
+from bench.data.meter import Sample
+from bench.models.figures import table
+from bench.programs import BenchError
+from bench.recording import DOCUMENT
+from jepsen import network
+from keelfs.fuseclient.kernel.mount import PAGES_LIMIT
+from tests.kit.real import programs
+
+SAMPLE = Sample(
+    500, cpu=2, busiest_thread=0.05, main_thread=0.04, lock=0.1, programs_cpu=0, moved_mb=1, store_mb=1, memory_mib=9, kept_mb=8
+)
+#: For 0.2 s of CPU time each, one thread holds the lock, and one hashes without it.
+TWO_THREADS = """
+import hashlib, os, threading, time
+def repeat(call):
+    end = time.thread_time() + 0.2
+    while time.thread_time() < end:
+        call()
+data = bytes(4 << 20)
+threads = [threading.Thread(target=repeat, args=(call,)) for call in (int, lambda: hashlib.sha256(data))]
+print(os.getpid(), time.process_time())
+for thread in threads:
+    thread.start()
+for thread in threads:
+    thread.join()
+"""
+
+
+def test_only_the_time_under_the_lock_counts(tmp_path):
+    lock = LockTime(tmp_path / "lock")
+    pid, start_s = subprocess.check_output([sys.executable, "-Sc", TWO_THREADS], env=os.environ | lock.environment).split()
+    assert 0.19 < lock.held_s(int(pid)) < 0.3 + float(start_s)
+    with pytest.raises(BenchError, match="does not find the lock"):
+        lock.held_s(os.getpid())
+
+
+def test_medians_are_compared_and_the_largest_peak_of_keelfs_counts():
+    samples = {
+        ("keelfs", "cold"): [replace(SAMPLE, mb_per_s=rate, memory_mib=rate / 2) for rate in (100, 620, 600)],
+        ("juicefs", "cold"): [replace(SAMPLE, memory_mib=900, kept_mb=4)],
+    }
+    assert table(tables.figures(samples, "J", 300)).splitlines()[2:] == [
+        "| cold read | 600 MB/s | 500 MB/s, J | 1.2 | ≥ 1.1 | yes |",
+        "| cold read, CPU of the mount | 2 s/GB | 2 s/GB, J | 1 | ≤ 0.8 | **no** |",
+        "| cold read, kept in the disk cache | 8 MB | 4 MB, J | 2 |  |  |",
+        "| the mount's peak memory above its idle size (`cold`) | 310 MiB | 300 MiB, its buffer | 1.03 | ≤ 1 | **no** |",
+    ]
+
+
+def test_the_projection_takes_the_lowest_limit_and_the_disk_cache_needs_no_link():
+    fast = replace(SAMPLE, lock=0.01)
+    text = tables.projection({("lock", "write"): [SAMPLE], ("lock", "cold"): [fast], ("lock", "cached"): [fast]})
+    assert text.startswith("**A projection, not a measurement")
+    assert re.findall(r"\*\*([\d.]+)\*\*, limited by the ([\w ]+) \|", text) == [
+        ("10", "lock"),
+        ("12.5", "link"),
+        ("25", "event loop"),
+    ]
+
+
+def test_the_conditions_say_who_built_the_peer():
+    options = Namespace(rounds=3, scale=1, mount_options=[], juicefs_origin="a third party's build")
+    assert conditions(options, "JuiceFS 1.4.2").endswith("3 rounds. Origin of JuiceFS 1.4.2: a third party's build.")
+    assert conditions(options, "").endswith("3 rounds.")
+
+
+@pytest.mark.parametrize("package", ["bench", "jepsen"])
+def test_the_caches_of_a_run_work_on_a_nearly_full_disk(package):
+    program = f"import os, {package}; print(os.environ['KEELFS_CACHE_FREE'])"
+    assert subprocess.check_output([sys.executable, "-Sc", program], env={}, cwd=DOCUMENT.parents[1]) == b"1%\n"
+
+
+def test_every_part_of_the_data_path_is_described():
+    text = DOCUMENT.read_text().partition("## The data path")[2].partition("<!-- data: begin -->")[0]
+    assert sorted(re.findall(r"`([\w-]+)`", "".join(re.findall(r"^\|(.*?)\|", text, re.MULTILINE)))) == sorted(PARTS)
+
+
+@pytest.mark.fuse
+@pytest.mark.soak
+def test_every_part_of_the_data_path_runs(home):
+    if lack := programs.why_not() or network.why_not():
+        pytest.skip(f"this machine lacks something: {lack}")
+    programs.install()
+    options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--systems=keelfs", "--rounds=1", "--scale=0.02"]
+    done = subprocess.run([sys.executable, "-m", "bench.data", *options], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert not list(home.iterdir())
+    assert float(re.search(r"for 64 streams .* read \| ([\d.]+)", done.stdout)[1]) >= 1
+    # Three cases with TLS, and one with large READs if the kernel has those.
+    assert done.stdout.count("limited by") == 3 + PAGES_LIMIT.exists()

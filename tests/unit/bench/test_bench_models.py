@@ -1,0 +1,94 @@
+"""The benchmarks of model data: how figures are judged and recorded, and tiny runs with the real link and MinIO."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from functools import partial
+
+import pytest
+
+from bench.models import jobs, record
+from bench.models.__main__ import PARTS
+from bench.models.figures import Figure, table
+from bench.programs import BenchError
+from bench.recording import DOCUMENT
+from jepsen import network
+from tests.kit.real import programs
+
+
+@pytest.mark.parametrize(
+    ("figure", "row"),
+    [
+        (Figure("read", "MB/s", 1800, 2000, "disk", 0.9), "| read | 1,800 MB/s | 2,000 MB/s, disk | 0.9 | ≥ 0.9 | yes |"),
+        (Figure("read", "MB/s", 80, 100, "disk", 0.9), "| 0.8 | ≥ 0.9 | **no** |"),
+        (Figure("wait", "ms", 0.25, 29, "store", 97), "| 116 | ≥ 97 | yes |"),
+        (Figure("wait", "s", 20, 400, "store", 400 / 15), "| 20 | ≥ 26.7 | **no** |"),
+        (Figure("sent", "MB", 101, 100, "model", 1.02), "| 1.01 | ≤ 1.02 | yes |"),
+        (Figure("sent", "MB", 200, 100, "model", 1.02), "| 2 | ≤ 1.02 | **no** |"),
+        (Figure("sent", "MB", 800, 100, "model"), "| 8 |  |  |"),
+        (Figure("lock", "s/GB", 0.3, goal=0.25), "| lock | 0.3 s/GB |  |  | ≤ 0.25 | **no** |"),
+    ],
+)
+def test_a_figure_is_judged_in_the_direction_of_its_unit(figure, row):
+    assert table([figure]).endswith(row)
+
+
+def test_a_recorded_part_replaces_only_its_own_figures(tmp_path):
+    document = tmp_path / "benchmarks.md"
+    document.write_text("before\n<!-- models: begin -->\n<!-- models: end -->\nafter\n")
+    add = partial(record.add, file=tmp_path / "recorded.json", document=document)
+    add({"warm": [Figure("old", "s", 1, 2, "x", 1)], "cold": [Figure("kept <", "s", 1, 2, "x", 1)]}, "first run")
+    add({"warm": [Figure("new", "s", 4, 2, "x", 1)]}, "second run")
+    text = document.read_text()
+    assert re.findall(r"^\| (old|new|kept)", text, re.MULTILINE) == ["new", "kept"]
+    assert text.startswith("before\n")
+    assert text.endswith("- `warm`: second run\n- `cold`: first run\n\n<!-- models: end -->\nafter\n")
+
+
+def test_every_part_is_described_and_in_a_table():
+    assert [part for parts in record.TABLES.values() for part in parts] == list(PARTS)
+    text = DOCUMENT.read_text().partition("## Model data")[2]
+    assert re.findall(r"^\| `(\w+)` \|", text.partition("<!-- models: begin -->")[0], re.MULTILINE) == list(PARTS)
+
+
+def test_readers_notice_wrong_bytes(tmp_path):
+    path, size = tmp_path / "model.safetensors", 4 * jobs.MIB
+    readers = [partial(read, path, size) for read in (jobs.read_model, jobs.model_loader())]
+    readers.append(partial(jobs.read_pages, path, [size - jobs.PAGE_BYTES]))
+    jobs.write_model(path, size)
+    for read in readers:
+        read()
+    path.write_bytes(path.read_bytes()[:-8] + bytes(8))
+    for read in readers:
+        with pytest.raises(BenchError, match="wrong bytes"):
+            read()
+
+
+def tiny_run(home, *parts):
+    """Its output. MinIO comes from the cache of the Kubernetes tests."""
+    if lack := programs.why_not() or network.why_not():
+        pytest.skip(f"this machine lacks something: {lack}")
+    programs.install()
+    options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--juicefs=none", "--mounts=2", "--scale=0.02"]
+    done = subprocess.run([sys.executable, "-m", "bench.models", *parts, *options], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert not list(home.iterdir())
+    return done.stdout
+
+
+@pytest.mark.fuse
+@pytest.mark.soak
+def test_the_link_delays_limits_and_counts(home):
+    """Only lower bounds, which a busy machine cannot break."""
+    said = tiny_run(home, "group", "--link-mbit=100")
+    assert int(re.search(r"round trip (\d+) ms", said)[1]) >= 25
+    assert float(re.search(r"([\d.]+) MB/s, without a group", said)[1]) <= 13
+    assert float(re.search(r"the store sent, without a group .* the model \| ([\d.]+)", said)[1]) >= 2
+
+
+@pytest.mark.fuse
+@pytest.mark.soak
+def test_every_part_runs(home):
+    assert "encrypted write" in tiny_run(home)

@@ -1,0 +1,15 @@
+"""keelfs/base/exit_codes.py has every exit code."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+_LITERAL = re.compile(r"(exit_code(=| [=!]= |: int = )|\b(_exit|exit|Exit|SystemExit)\()\d")
+
+
+def test_no_exit_code_is_a_literal() -> None:
+    files = {path.resolve() for top in ("keelfs", "fuseclient", "metaserver", "raft") for path in (ROOT / top).rglob("*.py")}
+    assert len(files) > 100
+    assert [path for path in sorted(files) if _LITERAL.search(path.read_text())] == []

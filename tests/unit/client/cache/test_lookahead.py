@@ -1,0 +1,181 @@
+"""Listings bring the first chunks of small files to a mount whose programs read files for the first time."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from keelfs.client.attr import Attr
+from keelfs.client.cache import lookahead
+from keelfs.client.filesystem import FileSystem, FileSystemOptions
+from keelfs.client.lease import demand
+from keelfs.client.warmup.blocks import Blocks
+from keelfs.metaserver.serving import listing_pages
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer
+from tests.kit.client.local_mount import USER
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import Mount, Scene, scene
+
+FILES = 10
+FIRST = lookahead.READS_MIN + 1  # so many reads start the lookahead
+
+
+def contents(number: int) -> bytes:
+    """Empty, inline, or in the store."""
+    return b"%d" % number * (0, 100, 5000)[number % 3]
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    """`two` has written d/0 to d/9, d/below/f and other/f, and holds no lease."""
+    monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 0)
+    async with scene(tmp_path) as made:
+        for path in ("d", "d/below", "other"):
+            await made.two.mkdir(path)
+        for number in range(FILES):
+            await made.two.write(f"d/{number}", contents(number))
+        for path in ("d/below/f", "other/f"):
+            await made.two.write(path, b"f")
+        for path in ("d", "d/below", "other"):  # a request of another mount recalls the lease
+            await made.one.meta.read(pb.Request(getattr=pb.GetAttr(ino=await made.two.ino(path))))
+        made.one.fs.cache.late_holds._after_s = 3600
+        yield made
+
+
+def count_requests(mount: Mount, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    counts, read = Counter[str](), mount.meta.read
+
+    def counted(request: pb.Request) -> object:
+        counts["first_chunks" if request.readdir.first_chunks else request.WhichOneof("op")] += 1
+        return read(request)
+
+    monkeypatch.setattr(mount.meta, "read", counted)
+    return counts
+
+
+async def begin_reading(mount: Mount, files: int = FIRST) -> None:
+    for number in range(files):
+        assert await mount.read(f"d/{number}") == contents(number)
+    await until(lambda: not mount.fs.listings._walks)
+
+
+async def test_the_other_files_and_the_subdirectories_need_no_request(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listing_pages, "CHUNKS_BYTES_MAX", 150)
+    counts = count_requests(both.one, monkeypatch)
+    await begin_reading(both.one, FIRST + 1)
+    await both.one.fs.listings.with_maps(await both.one.ino("d"))
+    assert await both.one.read("d/5") == contents(5)
+    await until(lambda: not both.one.fs.listings._walks)
+    assert counts["first_chunks"] > 2  # the limit has ended pages
+    counts.clear()
+    for number in range(6, FILES):
+        assert await both.one.read(f"d/{number}") == contents(number)
+    assert await both.one.read("d/below/f") == b"f"
+    assert not counts
+
+
+async def test_a_few_reads_and_listings_bring_no_contents(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    counts, listings = count_requests(both.one, monkeypatch), both.one.fs.listings
+    await begin_reading(both.one, FIRST - 1)
+    other = await both.one.ino("other")
+    assert await answer(listings.readdir(other, listings.opendir(other, USER).fh, 0, plus=True))
+    assert counts["readdir"]
+    assert not counts["first_chunks"]
+
+
+async def test_a_listing_answers_the_first_lookup_in_a_new_directory(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    await both.one.ino("other")
+    await begin_reading(both.one, FIRST + 1)
+    counts = count_requests(both.one, monkeypatch)
+    assert await both.one.read("other/f") == b"f"
+    assert counts == {"first_chunks": 1}
+
+
+async def test_without_prefetch_nothing_is_listed_ahead(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    both.one.fs = FileSystem(both.one.meta, both.one.fs.cache.data, FileSystemOptions(prefetch=False))
+    counts = count_requests(both.one, monkeypatch)
+    await begin_reading(both.one, FILES)
+    assert (counts["open"], counts["first_chunks"]) == (FILES, 0)
+
+
+async def test_a_small_file_in_memory_needs_no_reader_until_it_changes(both: Scene) -> None:
+    await begin_reading(both.one, FILES)
+    fs, ino = both.one.fs, await both.one.ino("d/8")
+    fs.cache.pages.drop(ino)
+    fh = (await fs.io.open(ino, os.O_RDONLY, USER)).fh
+    assert b"".join(await answer(fs.io.read(ino, fh, 0, 8192))) == contents(8)
+    assert fs.cache.files[ino].used is None
+    assert b"".join(await answer(fs.io.read(ino, fh, 0, 10))) == contents(8)[:10]
+    other = await both.one.ino("d/5")
+    fs.cache.pages.drop(other)
+    fh = (await fs.io.open(other, os.O_RDONLY, USER)).fh
+    await both.two.write("d/5", b"x" * 5000, flags=0)
+    assert b"".join(await answer(fs.io.read(other, fh, 0, 8192))) == b"x" * 5000
+
+
+@pytest.mark.parametrize("writer", ["one", "two"])
+async def test_a_change_ends_what_a_listing_has_brought(both: Scene, writer: str) -> None:
+    await begin_reading(both.one)
+    assert both.one.fs.listings.known_map(await both.one.ino("d/7"))
+    await getattr(both, writer).write("d/7", b"x" * 100, flags=0)
+    assert await both.one.read("d/7") == b"x" * 100
+
+
+async def test_a_listed_file_outlives_its_name(both: Scene) -> None:
+    await begin_reading(both.one)
+    ino, held = await both.one.ino("d/8"), both.harness.server.leader_state.tables.open_files.held
+    await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
+    assert not held(ino)
+    await both.two.unlink("d/8")
+    assert held(ino)
+
+
+async def test_a_file_with_two_names_is_left_out(both: Scene) -> None:
+    """Another mount may change it under the lease of its other directory."""
+    await both.two.link("d/7", "other/7")
+    asking = pb.ReadDir(ino=await both.one.ino("d"), attrs=True, first_chunks=True)
+    page = await both.one.meta.read(pb.Request(readdir=asking))
+    assert {one.name for one in page.entries if not one.first_chunk} == {b"below", b"7"}
+
+
+async def test_the_prefetch_of_samples_asks_for_no_single_map(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    service, source, _, settings = both.one.fs.cache.data.for_warming()
+    blocks, counts = Blocks(service, source, settings, both.one.fs), count_requests(both.one, monkeypatch)
+    items = {one.name: one.ino for one in await blocks.listed(await both.two.ino("d"))}
+    assert [len(blocks.known(items[name])) for name in (b"0", b"1", b"2")] == [0, 0, 1]
+    assert counts == {"first_chunks": 1}
+
+
+def test_unread_files_and_a_pause_end_the_lookahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lookahead, "_BYTES_MAX", 10_000)
+    now_s = 0.0
+    ahead, unlisted = lookahead.Lookahead(lambda: now_s), Attr(bytes(128))
+    for _ in range(FIRST):
+        ahead.take(unlisted)
+    assert ahead.is_paid
+    entries = [pb.DirEntry(ino=ino, first_chunk=b"x") for ino in range(1, lookahead.FILES_PER_READ)]
+    ahead.add(1, pb.Response(entries=entries), lambda _: False)
+    assert not ahead.is_paid
+    assert not ahead.has_capacity
+    now_s += lookahead.PAUSE_S + 1
+    ahead.take(unlisted)
+    assert ahead.has_capacity
+    assert not ahead.is_paid
+
+
+async def test_a_warm_up_of_a_snapshot_gets_the_maps_from_listings(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, counts = both.one, count_requests(both.one, monkeypatch)
+    monkeypatch.setattr(one.meta, "attachment", replace(one.meta.attachment, snapshot=1))
+    service, source, _, settings = one.fs.cache.data.for_warming()
+    blocks, found = Blocks(service, source, settings, one.fs), {}
+    for ino in [await both.two.ino(f"d/{number}") for number in range(FILES)]:
+        found[ino] = await blocks.in_bulk(ino, 0, 1 << 20)
+        await until(lambda: not one.fs.listings._walks)
+    assert counts["read_slices"] == FIRST
+    assert found == {ino: await blocks.of(ino, 0) for ino in found}

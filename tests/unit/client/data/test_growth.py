@@ -1,0 +1,42 @@
+"""How much a write makes a file grow: exactly the bytes that were holes before, neither stored nor dirty."""
+
+from __future__ import annotations
+
+import asyncio
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from keelfs.objects.slices import CHUNK_BYTES
+from tests.unit.client.data.writing_mount import BLOCK, World
+
+STEP = BLOCK // 4
+START = CHUNK_BYTES - 20 * STEP  # a chunk ends in the middle
+RANGES = st.tuples(st.integers(0, 40), st.integers(1, 12))
+
+
+@given(st.lists(st.tuples(st.sampled_from(["write", "write", "flush", "cut"]), RANGES), max_size=12), RANGES)
+@settings(deadline=None, max_examples=60)
+def test_growth_is_what_held_nothing(steps: list[tuple[str, tuple[int, int]]], asked: tuple[int, int]) -> None:
+    async def run() -> None:
+        world = World()
+        file = world.open()
+        covered: set[int] = set()
+        for step, (at, count) in [*steps, ("look", asked)]:
+            offset, length = START + at * STEP, count * STEP
+            growth = file.growth(offset, length)
+            if growth is None:
+                await world.do(file.locate(offset, length))
+                growth = file.growth(offset, length)
+            assert growth == STEP * len(set(range(at, at + count)) - covered)
+            if step == "write":
+                file.write(offset, memoryview(bytes(length)), False)
+                covered |= set(range(at, at + count))
+            elif step == "flush":
+                await world.do(file.flush())
+            elif step == "cut":
+                await world.do(file.truncate(offset))
+                file.refresh(world.service.set_size(file.ino, offset))
+                covered -= set(range(at, 100))
+
+    asyncio.run(run())

@@ -1,0 +1,238 @@
+"""A mount opens an unchanged file without a request, and the file behaves as if the server knew (invariant L6)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.client.files.namespace import Namespace
+from keelfs.client.lease import demand
+from keelfs.client.warmup.blocks import Blocks
+from keelfs.core import footprint
+from keelfs.metaserver.session.endings import MOVED
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer, close, read
+from tests.kit.client.local_mount import USER, Kernel
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import Scene, scene
+
+OLD, NEW = b"old" * 4000, b"new" * 4000  # too large for the metadata
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    """`one` has read the file `f`, and reports an open only when a test makes it."""
+    monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 0)
+    async with scene(tmp_path) as made:
+        await made.two.write("f", OLD)
+        assert await made.one.read("f") == OLD
+        await until(lambda: not len(made.harness.server.leader_state.tables.open_files))
+        made.one.fs.cache.late_holds._after_s = 3600
+        yield made
+
+
+async def cached_open(both: Scene) -> tuple[int, int]:
+    ino = await both.one.ino("f")
+    opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
+    assert not both.harness.server.leader_state.tables.open_files.held(ino)
+    return ino, opened.fh
+
+
+async def test_the_lease_may_rest_only_under_a_kernel_and_while_nothing_is_open(both: Scene) -> None:
+    fs, needs_lease = both.one.fs, both.one.meta.events.needs_lease
+    assert any(needs_lease.ask())
+    fs.attach_kernel(mock.Mock(**{"settled.return_value": None}))
+    ino, fh = await cached_open(both)
+    assert any(needs_lease.ask())
+    await close(fs, ino, fh)
+    await until(lambda: not any(needs_lease.ask()), "the end of the open")
+    await both.one.mkdir("leased")
+    assert any(needs_lease.ask())
+
+
+async def assert_survives(both: Scene, ino: int, fh: int) -> None:
+    """The file is not reaped with a file that is removed later, but when it is closed."""
+    store, late = both.harness.server.store, both.one.fs.cache.late_holds
+    await both.two.write("later")
+    later = await both.two.ino("later")
+    await both.two.unlink("later")
+    await until(lambda: footprint.find(store, later) is None)
+    await (late.reported() if late.files else asyncio.sleep(0))
+    assert await read(both.one.fs, ino, fh, 0, 1 << 20) == OLD
+    await close(both.one.fs, ino, fh)
+    await until(lambda: footprint.find(store, ino) is None)
+
+
+async def test_an_unchanged_file_is_read_again_without_a_request(both: Scene) -> None:
+    with mock.patch.object(both.one.meta, "read", side_effect=AssertionError):
+        assert await both.one.read("f") == OLD
+
+
+async def test_cached_attributes_and_pages_are_enough_for_an_open(both: Scene) -> None:
+    """So the number of files is not limited by the cache of maps."""
+    both.one.fs.cache.kernel = Kernel()
+    both.one.fs.cache.opens.clear()
+    ino, fh = await cached_open(both)
+    await both.two.unlink("f")
+    await assert_survives(both, ino, fh)
+
+
+async def test_a_file_from_a_returned_lease_outlives_its_name(both: Scene) -> None:
+    both.one.fs.cache.kernel = Kernel()
+    await both.one.mkdir("d")
+    await both.one.write("d/f", OLD)
+    assert await both.one.holds("d/f")
+    assert await both.two.read("d/f") == OLD
+    ino = await both.one.ino("d/f")
+    await until(lambda: not both.harness.server.leader_state.tables.open_files.held(ino))
+    opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
+    assert both.one.fs.cache.late_holds.files
+    await both.two.unlink("d/f")
+    await assert_survives(both, ino, opened.fh)
+
+
+async def test_only_an_open_that_lasts_is_reported(both: Scene) -> None:
+    late = both.one.fs.cache.late_holds
+    await both.two.write("g", NEW)
+    await both.one.read("g")
+    first, _ = await cached_open(both)
+    second = await both.one.ino("g")
+    await answer(both.one.fs.io.open(second, os.O_RDONLY, USER))
+    for reported in ([first], [first, second]):
+        late._tick()
+        assert [file.ino for file, task in late.files.items() if task is not None] == reported
+
+
+async def test_a_prefetched_file_is_read_without_a_request(both: Scene) -> None:
+    await both.two.write("g", NEW)
+    service, source, _, settings = both.one.fs.cache.data.for_warming()
+    await Blocks(service, source, settings, both.one.fs).of(await both.one.ino("g"), 0)
+    with mock.patch.object(both.one.meta, "read", side_effect=AssertionError):
+        assert await both.one.read("g") == NEW
+
+
+@pytest.mark.parametrize("writer", ["one", "two"])
+@pytest.mark.parametrize("is_open", [False, True])
+async def test_a_change_of_contents_ends_the_cached_map(both: Scene, writer: str, is_open: bool) -> None:
+    ino, fh = await cached_open(both)
+    if not is_open:
+        await close(both.one.fs, ino, fh)
+    await getattr(both, writer).write("f", NEW, flags=0)
+    if is_open:
+        assert await read(both.one.fs, ino, fh, 0, 1 << 20) == NEW
+        await close(both.one.fs, ino, fh)
+    assert await both.one.read("f") == NEW
+
+
+@pytest.mark.parametrize(("remover", "how"), [("one", "unlink"), ("one", "rename"), ("two", "rename")])
+async def test_the_file_outlives_its_name(both: Scene, remover: str, how: str) -> None:
+    await both.two.write("g", NEW)
+    ino, fh = await cached_open(both)
+    mount = getattr(both, remover)
+    await (mount.unlink("f") if how == "unlink" else mount.rename("g", "f"))
+    await assert_survives(both, ino, fh)
+
+
+async def test_a_file_that_is_only_cached_is_kept_no_longer_than_its_removal_takes(both: Scene) -> None:
+    ino = await both.one.ino("f")
+    await both.two.unlink("f")
+    await until(lambda: not both.harness.server.leader_state.tables.acknowledgements.unfinished)
+    assert not both.harness.server.leader_state.tables.open_files.held(ino)
+
+
+async def test_a_new_stream_lists_the_file(both: Scene) -> None:
+    ino, fh = await cached_open(both)
+    both.harness.server.leader_state.tables.streams.end_all(MOVED)
+    await until(lambda: both.harness.server.leader_state.tables.open_files.held(ino))
+    await both.two.unlink("f")
+    await assert_survives(both, ino, fh)
+
+
+async def test_no_other_mount_gets_a_lease_on_the_file(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Invariant L1: its changes would not be announced."""
+    ino, fh = await cached_open(both)
+    monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 1000)
+    await both.two.write("g")
+    assert not await both.two.holds("f")
+    await close(both.one.fs, ino, fh)
+
+
+@pytest.mark.parametrize("how", ["unlink", "rename"])
+async def test_an_open_asks_while_the_mount_itself_removes_a_name(both: Scene, how: str) -> None:
+    """The leader tells the author nothing, so it would reap the file under a cached open."""
+    await both.two.write("g", NEW)
+    ino, fs, change = await both.one.ino("f"), both.one.fs, both.one.meta.change
+    applied, may_answer = asyncio.Event(), asyncio.Event()
+
+    async def answer_late(request: pb.Request) -> pb.Response:
+        response = await change(request)
+        applied.set()
+        await may_answer.wait()
+        return response
+
+    with mock.patch.object(both.one.meta, "change", lambda request: asyncio.ensure_future(answer_late(request))):
+        removing = asyncio.create_task(both.one.unlink("f") if how == "unlink" else both.one.rename("g", "f"))
+        await applied.wait()
+    try:
+        with pytest.raises(FsError) as refused:
+            await answer(fs.io.open(ino, os.O_RDONLY, USER))
+    finally:
+        may_answer.set()
+        await removing
+    assert refused.value.errno in (errno.ESTALE, errno.ENOENT)
+    await both.two.write("h", NEW)
+    await both.one.read("h")
+    with mock.patch.object(both.one.meta, "read", side_effect=AssertionError):
+        assert await both.one.read("h") == NEW
+
+
+async def test_the_file_outlives_keelfs_rmr(both: Scene) -> None:
+    ino, fh = await cached_open(both)
+    async with both.harness.admin_stub() as stub:
+        await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"/f", skip_trash=True))
+    leader = both.harness.server.leader_state
+    await until(lambda: not leader.tables.acknowledgements.unfinished)
+    assert leader.tables.open_files.held(ino)
+    await both.one.fs.cache.late_holds.reported()
+    assert await read(both.one.fs, ino, fh, 0, 1 << 20) == OLD
+    await close(both.one.fs, ino, fh)
+
+
+def test_presumptions_end_in_any_order_and_after_a_new_attach() -> None:
+    """A file was renamed and then removed. Only the first change had to wait for a report."""
+    freed: list[int] = []
+    files = OpenFiles()
+    files.on_free = freed.append
+    end_first, end_second = files.presume(7, {1}), files.presume(7, {1})
+    end_second()
+    assert files.may_be_open(1, 7)
+    files.attach(1, set())
+    assert not files.may_be_open(1, 7)
+    end_third = files.presume(7, {1})
+    end_first()
+    assert files.may_be_open(1, 7)
+    end_third()
+    assert (freed, files.held(7), files.may_be_open(1, 7)) == ([7], False, False)
+
+
+async def test_a_replaced_file_is_not_opened_from_the_cache_after_an_overtaken_rename(both: Scene) -> None:
+    """Another mount has changed one of the names meanwhile. An open that had looked up the old file may still arrive."""
+    await both.two.write("g", NEW)
+    ino, change = await both.one.ino("f"), Namespace._change
+
+    async def overtaken(names: Namespace, request: pb.Request, *places: tuple[int, bytes]) -> tuple[pb.Response, bool]:
+        return (await change(names, request, *places))[0], True
+
+    with mock.patch.object(Namespace, "_change", overtaken):
+        await both.one.rename("g", "f")
+    with pytest.raises(FsError):
+        await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))

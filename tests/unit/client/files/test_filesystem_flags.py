@@ -1,0 +1,114 @@
+"""Inode flags at the client: who may change them, and that nothing is written or forgotten that they forbid."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+import pytest
+
+from keelfs.client.attr import Attr
+from keelfs.client.files.permission import flags_allow
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, AttrChanges, Caller
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import ATTR_BYTES
+from tests.kit.client.kernel_calls import answer, at_once, refusal
+from tests.kit.client.local_meta import ROOT, LocalMeta
+from tests.kit.client.local_mount import SUPERUSER, USER
+
+pytestmark = pytest.mark.usefixtures("privileges")
+
+OWNER = Caller(1000, 1000, 0)  # a process that cannot be seen: it has no capabilities
+
+
+async def opened(fs: FileSystem, flags: int = os.O_RDWR) -> tuple[int, int]:
+    attr, file = await fs.io.create(ROOT, b"f", 0o644, 0o022, flags | os.O_CREAT, USER)
+    return attr.ino, file.fh
+
+
+async def test_flags_are_set_and_known_without_asking(fs: FileSystem, meta: LocalMeta) -> None:
+    ino, _ = await opened(fs)
+    assert at_once(fs.attributes.getflags(ino)) == 0
+    assert await fs.attributes.setflags(ino, IMMUTABLE_FL | NODUMP_FL, SUPERUSER) == IMMUTABLE_FL | NODUMP_FL
+    before = len(meta.sent)
+    assert at_once(fs.attributes.getflags(ino)) == IMMUTABLE_FL | NODUMP_FL
+    assert len(meta.sent) == before
+    meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=0))
+    assert await answer(fs.attributes.getflags(ino)) == 0
+
+
+async def test_who_may_change_which(fs: FileSystem) -> None:
+    ino, _ = await opened(fs)
+    assert await refusal(fs.attributes.setflags(ino, IMMUTABLE_FL, OWNER)) == errno.EPERM
+    assert await refusal(fs.attributes.setflags(ino, 0x04, SUPERUSER)) == errno.EOPNOTSUPP
+    await fs.attributes.setflags(ino, APPEND_FL, SUPERUSER)
+    assert await refusal(fs.attributes.setflags(ino, 0, OWNER)) == errno.EPERM
+    assert await fs.attributes.setflags(ino, APPEND_FL | NODUMP_FL, OWNER) == APPEND_FL | NODUMP_FL
+
+
+async def test_what_was_written_before_is_stored_before(fs: FileSystem, meta: LocalMeta) -> None:
+    ino, fh = await opened(fs)
+    fs.io.write(ino, fh, 0, memoryview(b"before"), False)
+    await fs.attributes.setflags(ino, IMMUTABLE_FL, SUPERUSER)
+    assert meta.content(ino) == b"before"
+    assert await refusal(fs.io.write(ino, fh, 0, memoryview(b"after"), False)) == errno.EPERM
+    assert await answer(fs.io.read(ino, fh, 0, 100)) == [b"before"]
+
+
+async def test_a_flag_set_elsewhere_stops_the_next_write(fs: FileSystem, meta: LocalMeta) -> None:
+    ino, fh = await opened(fs)
+    fs.io.write(ino, fh, 0, memoryview(b"x"), False)
+    await answer(fs.locks.flush(ino, fh, 0))
+    meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=IMMUTABLE_FL))
+    assert await refusal(fs.io.write(ino, fh, 0, memoryview(b"y"), False)) == errno.EPERM
+    meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=0))
+    assert await answer(fs.io.write(ino, fh, 0, memoryview(b"y"), False)) == 1
+
+
+async def test_a_truncation_that_is_refused_forgets_nothing(fs: FileSystem, meta: LocalMeta) -> None:
+    """The client drops what lies beyond the new end before it asks, because the server refuses no truncation but this."""
+    ino, fh = await opened(fs, os.O_WRONLY | os.O_APPEND)
+    await fs.attributes.setflags(ino, APPEND_FL, SUPERUSER)
+    assert await answer(fs.io.write(ino, fh, 0, memoryview(b"a line"), False)) == 6
+    cut = AttrChanges(8, 0, 0, 0, 1, 0, 0, 0)
+    assert await refusal(fs.attributes.setattr(ino, cut, fh, USER)) == errno.EPERM
+    await answer(fs.locks.flush(ino, fh, 0))
+    assert meta.content(ino) == b"a line"
+
+
+@pytest.mark.parametrize(
+    ("flags", "how", "code"),
+    [
+        (IMMUTABLE_FL, os.O_RDONLY, 0),
+        (IMMUTABLE_FL, os.O_WRONLY, errno.EPERM),
+        (IMMUTABLE_FL, os.O_RDONLY | os.O_TRUNC, errno.EPERM),
+        (APPEND_FL, os.O_WRONLY, errno.EPERM),
+        (APPEND_FL, os.O_RDWR | os.O_APPEND, 0),
+        (APPEND_FL, os.O_WRONLY | os.O_APPEND | os.O_TRUNC, errno.EPERM),
+        (NODUMP_FL, os.O_WRONLY | os.O_TRUNC, 0),
+    ],
+)
+async def test_a_create_that_finds_the_file_there(fs: FileSystem, meta: LocalMeta, flags: int, how: int, code: int) -> None:
+    """The kernel believed the name to be free and sends no open."""
+    meta.populate(ROOT, [b"f"])
+    meta.foreign(set_flags=pb.SetFlags(ino=meta.path(b"f").ino, flags=flags))
+    made = fs.io.create(ROOT, b"f", 0o644, 0, how | os.O_CREAT, SUPERUSER)
+    if code:
+        assert await refusal(made) == code
+        assert not meta.holds
+    else:
+        await made
+
+
+async def test_the_server_hears_how_a_file_is_opened(fs: FileSystem, meta: LocalMeta) -> None:
+    meta.populate(ROOT, [b"f"])
+    ino = meta.path(b"f").ino
+    for flags in (os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR | os.O_SYNC | os.O_NONBLOCK):
+        await answer(fs.io.open(ino, flags, USER))
+    assert [request.flags for request in meta.asked("open")] == [os.O_RDONLY, os.O_WRONLY | os.O_APPEND, os.O_RDWR]
+
+
+def test_a_file_without_flags_may_be_opened_anyhow() -> None:
+    attr = Attr(bytes(ATTR_BYTES))
+    assert flags_allow(attr, os.O_WRONLY | os.O_TRUNC)

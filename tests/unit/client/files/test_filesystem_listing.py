@@ -1,0 +1,233 @@
+"""Listings: complete, in order, paged, while the directory changes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+
+import pytest
+
+from keelfs.client.cache import staleness
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.session.events import LOST
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer, at_once, make, names, refusal, walk
+from tests.kit.client.local_meta import ROOT, LocalMeta
+from tests.kit.client.local_mount import USER, mount
+
+
+@pytest.mark.parametrize("entries", [0, 1, 24, 25, 999, 1000, 1001, 2500])
+async def test_every_entry_once_in_order_with_attributes(fs: FileSystem, meta: LocalMeta, entries: int) -> None:
+    expected = [b"n%d" % n for n in range(entries)]
+    meta.populate(ROOT, expected)
+    found = await walk(fs, ROOT)
+    assert names(found) == [b".", b"..", *expected]
+    assert [item.cookie for item in found] == list(range(1, entries + 3))
+    assert all(item.attr.ino == item.ino for item in found[2:])
+    assert len(meta.sent) == meta.counts["readdir"] == max(1, -(-entries // 1000))
+    assert names(await walk(fs, ROOT, take=1000)) == names(found)  # now from the cache
+    assert len(meta.sent) == max(1, -(-entries // 1000))
+    if entries:
+        assert at_once(fs.names.lookup(ROOT, b"n0", USER)).ino == found[2].ino
+
+
+async def test_a_directory_we_filled_is_listed_without_asking(fs: FileSystem, meta: LocalMeta) -> None:
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    for n in range(100):
+        await make(fs, top, b"f%d" % n)
+    await fs.names.unlink(top, b"f50", USER)
+    await fs.names.rename(top, b"f10", top, b"g", 0, USER)
+    found = await walk(fs, top)
+    assert sorted(names(found)[2:]) == sorted(meta.entries(top))
+    assert meta.counts["readdir"] == 0
+    assert names(await walk(fs, top)) == names(found)
+
+
+async def test_a_name_whose_place_is_not_known_is_asked_for(fs: FileSystem, meta: LocalMeta) -> None:
+    """A rename within a directory keeps the cookie, and the answer does not repeat it."""
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    meta.foreign(create=pb.Create(parent=top, name=b"theirs", mode=0o600))
+    await make(fs, top, b"a")
+    await fs.names.rename(top, b"theirs", top, b"ours", 0, USER)
+    assert names(await walk(fs, top)) == [b".", b"..", b"ours", b"a"]
+    assert meta.counts["readdir"] == 1
+
+
+@pytest.mark.parametrize("huge", [True, False])
+@pytest.mark.parametrize("page_entries", [50, 300])
+async def test_a_listing_while_its_entries_are_removed(meta: LocalMeta, huge: bool, page_entries: int) -> None:
+    fs = mount(meta, huge_directory=200 if huge else 10**6, page_entries=page_entries)
+    expected = [b"n%d" % n for n in range(1000)]
+    meta.populate(ROOT, expected)
+
+    async def remove(items: list) -> None:
+        for item in items:
+            if item.cookie > 2:
+                await fs.names.unlink(ROOT, item.name, USER)
+
+    found = await walk(fs, ROOT, between=remove)
+    assert names(found)[2:] == expected
+    assert not meta.entries(ROOT)
+    assert names(await walk(fs, ROOT)) == [b".", b".."]
+    assert meta.counts["readdir"] <= 3 * 1000 / page_entries + 3
+
+
+@pytest.mark.parametrize("huge", [True, False])
+async def test_entries_that_stay_are_seen_once_while_others_come_and_go(meta: LocalMeta, huge: bool) -> None:
+    fs = mount(meta, huge_directory=100 if huge else 10**6, page_entries=60)
+    stay = [b"stay%d" % n for n in range(500)]
+    go = [b"go%d" % n for n in range(500)]
+    for pair in zip(stay, go, strict=True):
+        meta.populate(ROOT, list(pair))
+    ours, theirs = iter(go[::2]), iter(reversed(go[1::2]))
+    made = iter(range(10**6))
+
+    async def churn(items: list) -> None:
+        if next(made) > 100:
+            return  # a listing that grows as fast as it is read has no end
+        await fs.names.unlink(ROOT, next(ours), USER)
+        meta.foreign(unlink=pb.Unlink(parent=ROOT, name=next(theirs)))
+        await make(fs, ROOT, b"ours%d" % next(made))
+        meta.foreign(create=pb.Create(parent=ROOT, name=b"theirs%d" % next(made), mode=0o600))
+
+    found = names(await walk(fs, ROOT, take=20, between=churn))
+    assert [name for name in found if name.startswith(b"stay")] == stay
+    assert len(found) == len(set(found))
+    after = names(await walk(fs, ROOT))
+    assert sorted(after[2:]) == sorted(meta.entries(ROOT))
+
+
+async def test_two_readers_of_one_listing_share_its_pages(fs: FileSystem, meta: LocalMeta) -> None:
+    meta.populate(ROOT, [b"n%d" % n for n in range(3000)])
+    first, second = await asyncio.gather(walk(fs, ROOT), walk(fs, ROOT))
+    assert names(first) == names(second)
+    assert meta.counts["readdir"] == 3
+
+
+async def test_a_listing_goes_on_after_everything_was_forgotten(meta: LocalMeta) -> None:
+    fs = mount(meta, page_entries=50)
+    expected = [b"n%d" % n for n in range(400)]
+    meta.populate(ROOT, expected)
+    countdown = iter([False] * 5 + [True] + [False] * 100)
+
+    async def forget(items: list) -> None:
+        if next(countdown):
+            meta.reset("lost")
+
+    assert names(await walk(fs, ROOT, between=forget))[2:] == expected
+
+
+async def test_a_cookie_from_long_ago_is_understood(fs: FileSystem, meta: LocalMeta) -> None:
+    meta.populate(ROOT, [b"n%d" % n for n in range(100)])
+    items = await answer(fs.listings.readdir(ROOT, 77 << 8, 50, plus=False))  # a handle that another process has made
+    assert names(list(items))[0] == b"n48"
+
+
+async def test_listed_attributes_are_those_of_now(fs: FileSystem, meta: LocalMeta) -> None:
+    meta.populate(ROOT, [b"n%d" % n for n in range(50)])
+    await walk(fs, ROOT)
+    ino = meta.path(b"n7").ino
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600))
+    (item,) = (item for item in await walk(fs, ROOT) if item.name == b"n7")
+    assert item.attr is None  # not known: the kernel will ask
+    await answer(fs.attributes.getattr(ino, None))
+    (item,) = (item for item in await walk(fs, ROOT) if item.name == b"n7")
+    assert item.attr.fields.mode & 0o777 == 0o600
+
+
+async def test_attributes_that_are_missing_are_asked_for_together(fs: FileSystem, meta: LocalMeta) -> None:
+    meta.populate(ROOT, [b"n%d" % n for n in range(500)])
+    await walk(fs, ROOT)
+    for ino, _ in meta.entries(ROOT).values():
+        meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600))
+    before = len(meta.sent)
+    found = await walk(fs, ROOT)
+    assert all(item.attr.fields.mode & 0o777 == 0o600 for item in found[2:])
+    assert len(meta.sent) <= before + 2
+
+
+async def test_parents_and_dots(fs: FileSystem, meta: LocalMeta) -> None:
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    sub = (await fs.names.mkdir(top, b"e", 0o755, 0, USER)).ino
+    assert [(item.name, item.ino) for item in await walk(fs, sub)] == [(b".", sub), (b"..", top)]
+    assert [(item.name, item.ino) for item in await walk(fs, ROOT)][:2] == [(b".", ROOT), (b"..", ROOT)]
+
+
+async def test_a_hundred_thousand_entries_are_listed_and_removed_in_linear_time(meta: LocalMeta) -> None:
+    fs = mount(meta, page_entries=4096)
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    directory = fs.cache.dirs.at(top)
+    from keelfs.client.operations import DirItem
+
+    for n in range(100_000):
+        directory.set(DirItem(b"n%d" % n, 10_000 + n, 8, n + 3, None))
+    started = time.perf_counter()
+    seen = 0
+    cookie = 2
+    while items := at_once(fs.listings.readdir(top, 1 << 8, cookie, plus=False)):
+        for item in items[:32]:
+            directory.remove(item.name)
+            seen += 1
+        cookie = items[:32][-1].cookie
+    assert seen == 100_000
+    assert time.perf_counter() - started < 10  # it takes half a second; quadratic work would take minutes
+
+
+@pytest.mark.parametrize("cause", ["a lost stream", "another reader"])
+async def test_a_listing_does_not_end_early_if_its_cache_is_dropped_while_it_fetches_attributes(
+    fs: FileSystem, meta: LocalMeta, cause: str
+) -> None:
+    expected = [b"n%d" % n for n in range(100)]
+    meta.populate(ROOT, expected)
+    found = await walk(fs, ROOT)
+    fs.cache.attrs.clear()
+    fh = fs.listings.opendir(ROOT, USER).fh
+    fetching = asyncio.ensure_future(answer(fs.listings.readdir(ROOT, fh, found[51].cookie, plus=True)))
+    if cause == "a lost stream":
+        fs.reset(LOST)
+    else:
+        fs.cache.dirs.at(ROOT).relist()
+    assert names(await fetching)[:3] == expected[50:53]
+
+
+async def test_a_page_is_not_taken_for_empty_when_many_own_changes_overtake_it(
+    fs: FileSystem, meta: LocalMeta, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(staleness, "MARKS_MAX", 3)
+    meta.populate(ROOT, [b"old"])
+    reading = await _with_page_under_way(fs, meta)
+    for n in range(4):
+        await fs.names.mkdir(ROOT, b"new%d" % n, 0o755, 0, USER)
+    meta.deliver()
+    assert b"old" in names(await reading)
+    assert await answer(fs.names.lookup(ROOT, b"old", USER)) is not None
+
+
+@pytest.mark.parametrize("first", ["the page", "the refusal"])
+@pytest.mark.parametrize("listed", [[b"kept"], [b"a", b"kept", b"z"]])
+async def test_a_listing_has_an_entry_whose_change_is_refused_meanwhile(
+    fs: FileSystem, meta: LocalMeta, listed: list[bytes], first: str
+) -> None:
+    meta.populate(ROOT, listed)
+    reading = await _with_page_under_way(fs, meta)
+    meta.holding = True
+    refused = asyncio.ensure_future(refusal(fs.names.rmdir(ROOT, b"kept", USER)))
+    await asyncio.sleep(0)
+    meta.holding = False
+    if first == "the refusal":
+        meta.held.reverse()
+    meta.deliver()
+    assert await refused == errno.ENOTDIR
+    assert names(await reading) == listed
+
+
+async def _with_page_under_way(fs: FileSystem, meta: LocalMeta) -> asyncio.Future[list]:
+    """One readdir of the root, after the dots. Its page arrives with `meta.deliver`."""
+    meta.holding = True
+    reading = asyncio.ensure_future(answer(fs.listings.readdir(ROOT, fs.listings.opendir(ROOT, USER).fh, 2, plus=True)))
+    for _ in ("the reader", "its page"):  # each is a task
+        await asyncio.sleep(0)
+    assert meta.held
+    meta.holding = False
+    return reading

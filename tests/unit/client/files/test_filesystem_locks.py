@@ -1,0 +1,292 @@
+"""Locks of a mount against a metadata service in memory: what is asked, what is not, and what losses do."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.client.files.locks import F_UNLCK, LAST
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import LockRange
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer
+from tests.kit.client.local_meta import ROOT, LocalMeta
+from tests.kit.client.local_mount import USER, Kernel, data_path
+
+F_WRLCK = 1
+WRITE = LockRange(7, 0, 1, 0, LAST, 99)
+READ = WRITE._replace(type=0)
+FLOCK = WRITE._replace(kind=1)
+UNLOCK = WRITE._replace(type=F_UNLCK)
+
+
+class Mount:
+    def __init__(self) -> None:
+        self.meta = LocalMeta()
+        self.meta.populate(ROOT, [b"f", b"g"])
+        self.fs = FileSystem(self.meta, data_path(self.meta))
+        self.kernel = Kernel()
+        self.fs.attach_kernel(self.kernel)
+        self.ino = self.meta.path(b"f").ino
+
+    async def open(self, flags: int = os.O_RDWR) -> int:
+        return (await self.fs.io.open(self.ino, flags, USER)).fh
+
+    async def set(self, fh: int, lock: LockRange, *, wait: bool = False) -> None:
+        waiting = self.fs.locks.setlk(self.ino, fh, lock, wait=wait)
+        if waiting is not None:
+            await waiting
+
+    async def flush(self, fh: int, owner: int = 7) -> None:
+        waiting = self.fs.locks.flush(self.ino, fh, owner)
+        if waiting is not None:
+            await waiting
+
+    def unlocked(self) -> list[tuple[int, int, int, int]]:
+        return [(one.owner, one.kind, one.first, one.last) for one in self.meta.asked("set_lock") if one.type == F_UNLCK]
+
+    def theirs(self, type: int, *, told: bool = True) -> None:
+        """Another mount takes the lock, or gives it up."""
+        lock = pb.SetLock(ino=self.ino, owner=1, type=type, last=LAST)
+        self.meta.foreign(set_lock=lock, told=told)
+
+    async def waiting(self, fh: int, lock: LockRange = WRITE) -> asyncio.Task[None]:
+        """A SetLock that is queued, behind that of another mount if nothing else is in its way."""
+        if not self.meta.asked("set_lock"):
+            self.theirs(F_WRLCK)
+        task = asyncio.ensure_future(self.set(fh, lock, wait=True))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert not task.done()
+        return task
+
+
+@pytest.fixture
+async def mount() -> Mount:
+    return Mount()
+
+
+async def test_closing_a_file_that_is_not_locked_asks_nobody(mount: Mount) -> None:
+    fh, other = await mount.open(), await mount.open()
+    await mount.set(other, WRITE._replace(owner=8))
+    before = len(mount.meta.sent)
+    assert mount.fs.locks.flush(mount.ino, fh, 7) is None
+    mount.fs.locks.release(mount.ino, fh)
+    assert len(mount.meta.sent) == before
+
+
+async def test_giving_up_what_is_not_held_asks_nobody(mount: Mount) -> None:
+    fh = await mount.open()
+    before = len(mount.meta.sent)
+    assert mount.fs.locks.setlk(mount.ino, fh, UNLOCK, wait=False) is None
+    assert len(mount.meta.sent) == before
+
+
+async def test_a_close_gives_up_the_record_locks_of_its_owner_alone(mount: Mount) -> None:
+    fh = await mount.open()
+    for lock in (READ, READ._replace(owner=8), FLOCK._replace(owner=9)):
+        await mount.set(fh, lock)
+    await mount.flush(fh)
+    assert mount.unlocked() == [(7, 0, 0, LAST)]
+    await mount.flush(fh)
+    assert mount.unlocked() == [(7, 0, 0, LAST)], "once is enough"
+
+
+async def test_the_last_close_gives_up_what_was_locked_through_the_handle(mount: Mount) -> None:
+    fh, other = await mount.open(), await mount.open()
+    await mount.set(fh, FLOCK._replace(type=0))
+    await mount.set(fh, WRITE._replace(owner=8))
+    await mount.set(other, FLOCK._replace(type=0, owner=9))
+    mount.fs.locks.release(mount.ino, fh)
+    await mount.fs.cache.settled()
+    assert sorted(mount.unlocked()) == [(7, 1, 0, LAST), (8, 0, 0, LAST)]
+    assert mount.meta.holds[mount.ino] == 2, "the other handle keeps the file"
+    mount.fs.locks.release(mount.ino, other)
+    await mount.fs.cache.settled()
+    assert len(mount.unlocked()) == 3
+    assert mount.meta.holds[mount.ino] == 0
+
+
+@pytest.mark.parametrize("how", ["unlock", "flush", "downgrade"])
+async def test_what_was_written_is_stored_before_a_lock_is_given_up(mount: Mount, how: str) -> None:
+    fh = await mount.open()
+    await mount.set(fh, WRITE)
+    mount.fs.io.write(mount.ino, fh, 0, memoryview(b"data"), False)
+    if how == "flush":
+        await mount.flush(fh)
+    else:
+        await mount.set(fh, UNLOCK if how == "unlock" else WRITE._replace(type=0))
+    assert [request.WhichOneof("op") for request in mount.meta.sent[1:]] == ["set_lock", "commit_slices", "set_lock"]
+    assert mount.meta.asked("set_lock")[-1].type == (0 if how == "downgrade" else F_UNLCK)
+
+
+async def test_a_lock_is_given_up_also_when_the_data_cannot_be_stored(mount: Mount) -> None:
+    fh = await mount.open()
+    await mount.set(fh, WRITE)
+    mount.fs.io.write(mount.ino, fh, 0, memoryview(b"data"), False)
+    mount.meta.failures["commit_slices"] = errno.EIO
+    with pytest.raises(FsError):
+        await mount.set(fh, UNLOCK)
+    assert mount.unlocked() == [(7, 0, 0, LAST)]
+
+
+async def test_whoever_gets_a_lock_sees_what_others_wrote_before(mount: Mount) -> None:
+    """Also when the notification has not come: the answer that grants says how the file is."""
+    fh = await mount.open()
+    mount.meta.foreign_write(mount.ino, b"theirs", told=False)
+    await mount.set(fh, WRITE)
+    assert (mount.ino, True) in mount.kernel.inodes
+    assert await answer(mount.fs.io.read(mount.ino, fh, 0, 100)) == [b"theirs"]
+    mount.kernel.inodes.clear()
+    await mount.set(fh, WRITE)
+    assert mount.kernel.inodes == [], "nothing has changed since"
+
+
+async def test_a_wait_ends_with_the_push_and_then_the_file_is_asked_for(mount: Mount) -> None:
+    fh = await mount.open()
+    task = await mount.waiting(fh)
+    mount.meta.foreign_write(mount.ino, b"theirs", told=False)
+    mount.theirs(F_UNLCK)
+    await task
+    assert await answer(mount.fs.io.read(mount.ino, fh, 0, 100)) == [b"theirs"]
+
+
+async def test_a_push_before_the_answer_counts(mount: Mount) -> None:
+    fh = await mount.open()
+    mount.theirs(F_WRLCK)
+    mount.meta.holding = True
+    task = asyncio.ensure_future(mount.set(fh, WRITE, wait=True))
+    await asyncio.sleep(0)
+    mount.theirs(F_UNLCK)
+    mount.meta.holding = False
+    mount.meta.deliver()
+    await task
+
+
+@pytest.mark.parametrize("answered", [True, False])
+async def test_after_a_lost_stream_each_wait_is_asked_for(mount: Mount, answered: bool) -> None:
+    fh = await mount.open()
+    mount.theirs(F_WRLCK)
+    mount.meta.holding = not answered
+    task = asyncio.ensure_future(mount.set(fh, WRITE, wait=True))
+    for _ in range(5):
+        await asyncio.sleep(0)
+    mount.theirs(F_UNLCK, told=False)
+    mount.meta.reset("reconnected")
+    mount.meta.holding = False
+    mount.meta.deliver()
+    await asyncio.wait_for(task, 60)
+
+
+async def test_a_wait_that_lasts_goes_on_after_a_lost_stream(mount: Mount) -> None:
+    fh = await mount.open()
+    task = await mount.waiting(fh)
+    mount.meta.reset("reconnected")
+    await mount.fs.cache.settled()
+    assert not task.done()
+    mount.theirs(F_UNLCK)
+    await task
+
+
+async def test_an_interrupted_wait_is_given_up(mount: Mount) -> None:
+    fh = await mount.open()
+    task = await mount.waiting(fh)
+    task.cancel()
+    with pytest.raises(FsError, match="EINTR"):
+        await task
+    assert mount.meta.counts["cancel_lock"] == 1
+    assert mount.fs.locks.flush(mount.ino, fh, 7) is None, "nothing is held"
+
+
+async def test_an_interrupt_that_comes_after_the_grant_leaves_the_lock(mount: Mount) -> None:
+    fh = await mount.open()
+    task = await mount.waiting(fh)
+    mount.theirs(F_UNLCK, told=False)
+    task.cancel()
+    await task
+    await mount.flush(fh)
+    assert mount.unlocked() == [(7, 0, 0, LAST)]
+
+
+async def test_an_interrupted_request_that_was_refused_says_why(mount: Mount) -> None:
+    fh = await mount.open()
+    mount.meta.holding = True
+    mount.meta.failures["set_lock"] = errno.EDEADLK
+    task = asyncio.ensure_future(mount.set(fh, WRITE, wait=True))
+    await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.sleep(0)
+    mount.meta.deliver()
+    with pytest.raises(FsError) as refused:
+        await task
+    assert refused.value.errno == errno.EDEADLK
+
+
+async def test_a_session_that_ends_takes_locks_and_waits_along(mount: Mount) -> None:
+    fh, waiter = await mount.open(), await mount.open()
+    await mount.set(fh, WRITE)
+    task = await mount.waiting(waiter, WRITE._replace(owner=8))
+    mount.meta.reset("expired")
+    with pytest.raises(FsError, match="EIO"):
+        await task
+    await mount.fs.cache.settled()
+    with pytest.raises(FsError, match="EIO"):
+        await mount.set(fh, WRITE)
+    await mount.set(fh, WRITE)
+    for _ in range(2):
+        with pytest.raises(FsError, match="EIO"):
+            await mount.fs.io.write(mount.ino, fh, 0, memoryview(b"late"), False)  # type: ignore[misc]
+    assert mount.fs.io.write(mount.ino, waiter, 0, memoryview(b"fine"), False) == 4
+
+
+async def test_lost_locks_are_forgotten_with_the_close(mount: Mount) -> None:
+    fh = await mount.open()
+    await mount.set(fh, WRITE)
+    await mount.set(fh, FLOCK)
+    mount.meta.reset("expired")
+    await mount.fs.cache.settled()
+    await mount.flush(fh)
+    mount.fs.locks.release(mount.ino, fh)
+    assert mount.fs.locks._lost == {}
+    fresh = await mount.open()
+    await mount.set(fresh, WRITE)
+    await mount.set(fresh, FLOCK)
+
+
+async def test_closing_another_handle_leaves_a_wait_alone(mount: Mount) -> None:
+    fh, other = await mount.open(), await mount.open()
+    task = await mount.waiting(fh)
+    await mount.flush(other)
+    mount.theirs(F_UNLCK)
+    await task
+    assert mount.unlocked() == [], "the lock was given back"
+
+
+async def test_a_lock_that_is_granted_after_the_close_is_given_back(mount: Mount) -> None:
+    fh = await mount.open()
+    task = await mount.waiting(fh)
+    await mount.flush(fh)
+    mount.theirs(F_UNLCK)
+    with pytest.raises(FsError, match="EINTR"):
+        await task
+    assert len(mount.unlocked()) == 1
+
+
+async def test_a_lock_does_not_wait_for_an_invalidation_that_another_volume_holds_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While one Raft group was down, every lock in the mount's other volumes waited for it."""
+    mount, loop = Mount(), asyncio.get_running_loop()
+    other = mount.meta.path(b"g").ino
+    await mount.fs.io.open(other, os.O_RDONLY, USER)
+    asked, cleared = loop.create_future(), loop.create_future()
+    monkeypatch.setattr(mount.kernel, "settled", loop.create_future)
+    fh = await mount.open()
+    monkeypatch.setattr(mount.kernel, "cleared", lambda inodes: asked.set_result(set(inodes)) or cleared)
+    locking = asyncio.ensure_future(mount.set(fh, FLOCK))
+    assert await asyncio.wait_for(asked, 30) == {mount.ino, other}
+    assert not locking.done()
+    cleared.set_result(None)
+    await locking

@@ -1,0 +1,186 @@
+"""Names: what a lookup and a change cost, and what the caches say afterwards."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import APPEND_FL
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer, at_once, lookup, make
+from tests.kit.client.local_meta import ROOT, LocalMeta
+from tests.kit.client.local_mount import USER, mount
+
+
+async def test_create_in_a_directory_of_ours_is_one_change_and_nothing_else(fs: FileSystem, meta: LocalMeta) -> None:
+    made = await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)
+    before = meta.changes, meta.reads
+    for n in range(10):
+        name = b"f%d" % n
+        assert at_once(fs.names.lookup(made.ino, name, USER)) is None
+        ino = await make(fs, made.ino, name)
+        assert at_once(fs.names.lookup(made.ino, name, USER)).ino == ino
+        assert at_once(fs.attributes.getattr(made.ino, None)).fields.version >> 20 == meta.inode(made.ino).version
+        with pytest.raises(FsError, match="ENODATA"):
+            fs.attributes.getxattr(ino, b"security.capability", USER)
+    assert (meta.changes, meta.reads) == (before[0] + 10, before[1])
+    assert not meta.holds
+
+
+async def test_unlink_rename_and_rmdir_cost_one_change_each(fs: FileSystem, meta: LocalMeta) -> None:
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    sub = (await fs.names.mkdir(top, b"sub", 0o755, 0, USER)).ino
+    ino = await make(fs, top, b"a")
+    other = await make(fs, sub, b"b")
+    before = meta.changes
+    reads = meta.reads
+    await fs.names.rename(top, b"a", sub, b"b", 0, USER)
+    assert at_once(fs.names.lookup(top, b"a", USER)) is None
+    assert at_once(fs.names.lookup(sub, b"b", USER)).ino == ino
+    assert not meta.exists(other)
+    await fs.names.unlink(sub, b"b", USER)
+    assert at_once(fs.names.lookup(sub, b"b", USER)) is None
+    await fs.names.rmdir(top, b"sub", USER)
+    assert at_once(fs.names.lookup(top, b"sub", USER)) is None
+    assert at_once(fs.attributes.getattr(top, None)).fields.nlink == 2
+    assert meta.changes == before + 3
+    assert meta.reads == reads
+
+
+async def test_a_second_name_is_the_same_inode(fs: FileSystem, meta: LocalMeta) -> None:
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    ino = await make(fs, top, b"a")
+    attr = await fs.names.link(ino, top, b"b", USER)
+    assert attr.fields.nlink == 2
+    assert at_once(fs.names.lookup(top, b"a", USER)).fields.nlink == 2
+    await fs.names.unlink(top, b"a", USER)
+    assert at_once(fs.names.lookup(top, b"b", USER)).fields.nlink == 1
+
+
+async def test_exchange_swaps_the_meanings(fs: FileSystem) -> None:
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    a, b = await make(fs, top, b"a"), await make(fs, top, b"b")
+    await fs.names.rename(top, b"a", top, b"b", 2, USER)
+    assert at_once(fs.names.lookup(top, b"a", USER)).ino == b
+    assert at_once(fs.names.lookup(top, b"b", USER)).ino == a
+
+
+async def test_rename_between_two_names_of_a_file_is_asked_again(fs: FileSystem, meta: LocalMeta) -> None:
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    ino = await make(fs, top, b"a")
+    await fs.names.link(ino, top, b"b", USER)
+    await fs.names.rename(top, b"a", top, b"b", 0, USER)
+    assert (await lookup(fs, top, b"a")).ino == ino
+    assert (await lookup(fs, top, b"b")).ino == ino
+
+
+async def test_a_refused_change_casts_doubt_on_its_names(fs: FileSystem, meta: LocalMeta) -> None:
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    meta.populate(top, [b"sneaked-in"])  # the notification has not come yet
+    with pytest.raises(FsError, match="EEXIST"):
+        await fs.io.create(top, b"sneaked-in", 0o644, 0, os.O_EXCL, USER)
+    assert (await lookup(fs, top, b"sneaked-in")) is not None
+
+
+async def test_names_that_are_too_long_are_refused_whatever_is_known(fs: FileSystem) -> None:
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    for parent in (ROOT, top):
+        with pytest.raises(FsError, match="ENAMETOOLONG"):
+            fs.names.lookup(parent, b"n" * 256, USER)
+
+
+async def test_a_missing_name_is_asked_once(fs: FileSystem, meta: LocalMeta) -> None:
+    assert await lookup(fs, ROOT, b"nothing") is None
+    assert at_once(fs.names.lookup(ROOT, b"nothing", USER)) is None
+    meta.foreign(create=pb.Create(parent=ROOT, name=b"nothing", mode=0o600))
+    assert (await lookup(fs, ROOT, b"nothing")) is not None
+
+
+async def test_stat_of_a_thousand_names_costs_a_few_lookups_and_pages(fs: FileSystem, meta: LocalMeta) -> None:
+    top = (await fs.names.mkdir(ROOT, b"x", 0o755, 0, USER)).ino
+    names = [b"n%d" % n for n in range(1000)]
+    meta.populate(top, names)
+    meta.reset("lost")
+    for name, (ino, _) in meta.entries(top).items():
+        assert (await lookup(fs, top, name)).ino == ino
+    assert meta.counts["lookup"] <= 4
+    assert meta.counts["readdir"] == 1
+    assert at_once(fs.names.lookup(top, b"no such name", USER)) is None
+
+
+async def test_prefetch_stops_when_nobody_is_interested(meta: LocalMeta) -> None:
+    fs = mount(meta, page_entries=10)
+    meta.populate(ROOT, [b"n%03d" % n for n in range(500)])
+    for n in range(3):
+        await lookup(fs, ROOT, b"n%03d" % (100 + n))
+    await fs.cache.settled()
+    assert 2 <= meta.counts["readdir"] <= 4
+    assert (await lookup(fs, ROOT, b"n499")) is not None
+
+
+async def test_a_huge_directory_still_creates_without_looking(meta: LocalMeta) -> None:
+    """Names are not kept any more, but what does not exist is still known."""
+    fs = mount(meta, huge_directory=100)
+    top = (await fs.names.mkdir(ROOT, b"x", 0o755, 0, USER)).ino
+    reads = meta.reads
+    for n in range(500):
+        assert await lookup(fs, top, b"f%d" % n) is None
+        await make(fs, top, b"f%d" % n)
+    assert meta.reads - reads <= 2  # the filter may be wrong about a name in a thousand
+    assert len(fs.cache.dirs.at(top).names) <= 101
+    for n in range(0, 500, 7):
+        assert (await lookup(fs, top, b"f%d" % n)).ino == meta.path(b"x", b"f%d" % n).ino
+    meta.foreign(create=pb.Create(parent=top, name=b"theirs", mode=0o600))
+    assert (await lookup(fs, top, b"theirs")) is not None
+
+
+async def test_symlink_targets_are_asked_once(fs: FileSystem, meta: LocalMeta) -> None:
+    ino = (await fs.names.symlink(ROOT, b"l", b"a/b", USER)).ino
+    assert at_once(fs.names.readlink(ino)) == b"a/b"
+    meta.reset("lost")
+    other = meta.foreign(symlink=pb.SymLink(parent=ROOT, name=b"m", target=b"c")).inode
+    assert await answer(fs.names.readlink(other.ino)) == b"c"
+    assert at_once(fs.names.readlink(other.ino)) == b"c"
+
+
+@pytest.mark.usefixtures("privileges")
+async def test_create_that_finds_a_file_checks_its_permissions_and_truncates(fs: FileSystem, meta: LocalMeta) -> None:
+    meta.populate(ROOT, [b"theirs"])
+    ino = meta.path(b"theirs").ino
+    meta.foreign_write(ino, b"old")
+    flags = os.O_CREAT | os.O_WRONLY | os.O_TRUNC
+    with pytest.raises(FsError, match="EACCES"):
+        await fs.io.create(ROOT, b"theirs", 0o644, 0, flags, USER)
+    assert meta.content(ino) == b"old"
+    assert not meta.holds
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=2, uid=USER.uid))
+    attr, opened = await fs.io.create(ROOT, b"theirs", 0o644, 0, flags, USER)
+    assert attr.fields.size == 0
+    assert not meta.content(ino)
+    fs.locks.release(attr.ino, opened.fh)
+    assert not meta.holds
+
+
+async def test_a_strong_mount_asks_whatever_it_knows(meta: LocalMeta) -> None:
+    fs = mount(meta, strong=True)
+    top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    ino = await make(fs, top, b"f")
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o600), told=False)  # and nobody is told
+    assert (await lookup(fs, top, b"f")).fields.mode & 0o777 == 0o600
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o640), told=False)
+    assert (await answer(fs.attributes.getattr(ino, None))).fields.mode & 0o777 == 0o640
+    meta.populate(top, [b"new"])
+    opened = fs.listings.opendir(top, USER)
+    assert b"new" in [item.name for item in await answer(fs.listings.readdir(top, opened.fh, 0, plus=True))]
+
+
+async def test_a_strong_mount_asks_for_the_names_of_extended_attributes_and_for_flags(meta: LocalMeta) -> None:
+    fs = mount(meta, strong=True)
+    ino = await make(fs, ROOT, b"f")
+    meta.foreign(setxattr=pb.SetXattr(ino=ino, name=b"user.a", value=b"1"), told=False)
+    assert await answer(fs.attributes.listxattr(ino, USER)) == b"user.a\0"
+    meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=APPEND_FL), told=False)
+    assert await answer(fs.attributes.getflags(ino)) == APPEND_FL

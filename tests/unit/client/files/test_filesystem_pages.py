@@ -1,0 +1,61 @@
+"""The kernel's pages of an open file across lost connections."""
+
+from __future__ import annotations
+
+import inspect
+import os
+
+import pytest
+
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import FATTR_SIZE
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.local_meta import ROOT, LocalMeta
+from tests.kit.client.local_mount import USER, Kernel, data_path
+
+
+async def test_pages_are_dropped_again_after_a_read_that_a_reconnect_has_overtaken(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mount took them for dropped, so the descriptor showed old contents after the next outage."""
+    meta, kernel = LocalMeta(), Kernel()
+    meta.populate(ROOT, [b"f"])
+    fs, ino, read = FileSystem(meta, data_path(meta)), meta.path(b"f").ino, meta.read
+    fs.attach_kernel(kernel)
+    fh = (await fs.io.open(ino, os.O_RDONLY, USER)).fh
+    fs.cache.forget_all()
+
+    async def overtaken(request: pb.Request) -> pb.Response:
+        fs.cache.forget_all()
+        return await read(request)
+
+    monkeypatch.setattr(meta, "read", overtaken)
+    reading = fs.io.read(ino, fh, 0, 4096)
+    assert inspect.isawaitable(reading)
+    await reading
+    kernel.inodes.clear()
+    fs.cache.forget_all()
+    assert (ino, True) in kernel.inodes
+
+
+async def test_a_second_open_keeps_no_pages_that_the_first_has_yet_to_drop() -> None:
+    """The kernel drops them in the first caller's thread, which may run later than the second."""
+    meta = LocalMeta()
+    meta.populate(ROOT, [b"f"])
+    fs, ino = FileSystem(meta, data_path(meta)), meta.path(b"f").ino
+    fs.attach_kernel(Kernel())
+    first, second = [await fs.io.open(ino, os.O_RDONLY, USER) for _ in range(2)]
+    assert (first.keep_cache, second.keep_cache) == (False, False)
+    fs.io.read(ino, first.fh, 0, 4096)
+    assert (await fs.io.open(ino, os.O_RDONLY, USER)).keep_cache
+
+
+async def test_the_kernel_learns_the_size_that_a_changed_file_had() -> None:
+    """Only then does it check that a short read has shortened the file (fuseclient/kernel/file_ends.py)."""
+    meta, kernel = LocalMeta(), Kernel()
+    meta.populate(ROOT, [b"f"])
+    fs, ino = FileSystem(meta, data_path(meta)), meta.path(b"f").ino
+    fs.attach_kernel(kernel)
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_SIZE, size=3000))
+    await fs.io.open(ino, os.O_RDONLY, USER)
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_SIZE, size=100))
+    fs.cache.forget_all()
+    assert kernel.old_sizes == [(ino, 3000)] * 2

@@ -1,0 +1,344 @@
+"""A member stays responsive, and within its memory, while its loop is busy or a disk, the store or another member hangs."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import weakref
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from keelfs.base.clock import LoopClock
+from keelfs.base.workers import in_worker
+from keelfs.client.blocks.block_cache import UNVERIFIED, CacheDisk
+from keelfs.client.blocks.memory import BlockMemory, BlockRef
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.url_source import FilePosition
+from keelfs.client.data.transfers import Transfers
+from keelfs.client.group.channel import MemberChannel
+from keelfs.client.group.memory import MemoryShare
+from keelfs.client.group.protocol import NO, BlockRequest, MemberOp, data_frame
+from keelfs.client.group.relay import Transfer
+from keelfs.objects import block
+from keelfs.objects.compression import Compression
+from keelfs.objects.local_dir import pread_nowait
+from keelfs.objects.object_store import ObjectStoreError
+from tests.kit.waiting import let_pass_async, until
+from tests.unit.client.group.group_scene import BLOCK, Scene, entry_of, forever, intercept
+
+PLACE = FilePosition(1, 0)
+PING = BlockRequest(MemberOp.PING, BlockRef(0, 0, 0))
+
+
+@pytest.fixture
+def thawed() -> Iterator[threading.Event]:
+    """Threads hang until it is set."""
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+def open_holdings(home: Path) -> list[str]:
+    links = [os.path.realpath(entry.path) for entry in os.scandir("/proc/self/fd")]
+    return [link for link in links if link.startswith(str(home.resolve())) and UNVERIFIED in link]
+
+
+async def test_a_burst_of_new_connections_takes_no_more_turns_of_the_loop_than_one(scene: Scene) -> None:
+    """With eight members on two cores, a turn took 0.1 s and 30 connections waited. The listener accepted one in each turn, so
+    the last ones saw a member that was silent for its whole timeout."""
+    owner, reader = await scene.group(1, 0)
+    pings, turns = asyncio.gather(*(reader.peers.ask(entry_of(owner), PING) for _ in range(60))), 0
+    while not pings.done():
+        await asyncio.sleep(0)
+        turns += 1
+    assert pings.result() == [True] * 60
+    assert turns < 30
+
+
+async def test_the_loop_moves_no_large_block_and_touches_no_disk(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Either would make its turns long."""
+    owner, other = await scene.group(1, 0)
+    on_loop: dict[str, list[Any]] = {}
+
+    def watch(kind: type, name: str) -> None:
+        def watched(*arguments: Any, **options: Any) -> Any:
+            result = original(*arguments, **options)
+            if threading.current_thread() is threading.main_thread():
+                on_loop.setdefault(name, []).append(result)
+            return result
+
+        original = getattr(kind, name)
+        monkeypatch.setattr(kind, name, watched)
+
+    for name in ("read", "put", "holds", "open", "drop", "remove"):
+        watch(CacheDisk, name)
+    for name in ("_sent", "_received", "_received_into"):
+        watch(MemberChannel, name)
+    for number, member in enumerate((owner, other), 1):
+        ref, written = scene.stored(), BlockRef(number, 0, BLOCK)
+        await member.offer(written, [scene.held(written, scene.written(written, bytes(BLOCK)))])
+        await member.warm(ref, PLACE)
+        await until(lambda: scene.files(written))  # noqa: B023
+        await scene.at_rest()
+        os.truncate(scene.files(ref)[0], 1000)
+        assert [await scene.reads(member, ref), await scene.reads(member, written), await member.holds(ref, PLACE)] == [
+            True
+        ] * 3
+        await member.evict(ref, PLACE)
+    assert on_loop.keys() == {"_sent", "_received"}
+    assert max(*on_loop["_sent"], *map(len, on_loop["_received"])) < 2000
+
+
+async def test_an_owner_whose_disk_hangs_still_answers(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, thawed: threading.Event
+) -> None:
+    owner, reader = await scene.group(1, 0)
+    entered, original = threading.Event(), CacheDisk.open
+    monkeypatch.setattr(CacheDisk, "open", lambda *given: (entered.set(), thawed.wait(60), original(*given))[2])
+    reading = asyncio.create_task(scene.reads(reader, scene.stored()))
+    await until(entered.is_set)
+    assert await reader.peers.ask(entry_of(owner), PING)
+    assert not reading.done()
+    thawed.set()
+    assert await reading
+
+
+async def test_an_answer_that_waits_for_several_things_in_a_row_is_never_silent_for_long(scene: Scene) -> None:
+    [owner], sent, now_s = await scene.group(1), [], [0.0]
+    owner.answers._loop = SimpleNamespace(time=lambda: now_s[0])  # noqa: SLF001
+
+    async def send(frame: bytes) -> None:
+        sent.append(now_s[0])
+
+    async def takes_12_s() -> None:  # a frame is due every 15 s
+        now_s[0] += 12
+
+    for _ in range(5):
+        await owner.answers._wait_for(SimpleNamespace(send=send, until_s=1000), asyncio.create_task(takes_12_s()))  # noqa: SLF001
+    assert sent == [24, 36, 48, 60]
+
+
+async def test_an_owner_without_a_disk_in_service_passes_blocks_on(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, reader = await scene.group(1, 0)
+    monkeypatch.setattr("keelfs.client.blocks.block_cache.BlockCache.run", lambda *_: asyncio.create_task(asyncio.sleep(0)))
+    ref = scene.stored()
+    assert [await scene.reads(member, ref) for member in (reader, owner)] == [True, True]
+    await scene.at_rest()
+    assert not await reader.holds(ref, PLACE)
+
+
+async def test_small_reads_need_no_thread_while_the_file_is_open(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, reader = await scene.group(1, 0)
+    warmed, read = scene.stored(), scene.stored()
+    await reader.warm(warmed, PLACE)
+    assert await scene.reads(reader, read)
+    await scene.at_rest()
+    assert await reader.read(read, None, 0, 1)
+    with scene.files(read)[0].open("rb") as file:
+        try:
+            pread_nowait(file.fileno(), bytearray(1), 0)
+        except OSError:
+            pytest.skip("this file system cannot read without waiting")
+    monkeypatch.setattr("keelfs.client.blocks.block_cache.BlockCache.run", None)
+    for ref in (warmed, read):
+        assert [await one.read(ref, None, 1, 1) for one in (owner, reader)] == [scene.payloads[ref][1 << 16 : 2 << 16]] * 2
+
+
+async def test_few_files_stay_open_and_not_for_long(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An open file keeps its space on the disk when it is evicted."""
+    monkeypatch.setattr("keelfs.client.blocks.open_files._OPEN_BYTES_MAX", 2 * BLOCK)
+    owner, reader = await scene.group(1, 0)
+    refs = [scene.stored(9000) for _ in range(4)]
+    for _ in ("from the store", "from the disk"):
+        assert all([await scene.reads(reader, ref) for ref in refs])
+        await scene.at_rest()
+    assert len(open_holdings(scene.home)) == 2
+    await reader.evict(refs[0], PLACE)
+    await until(lambda: len(open_holdings(scene.home)) == 1)
+    monkeypatch.setattr("keelfs.client.blocks.open_files._OPEN_S", 0.01)
+    owner.holdings.files._open._timer.cancel()  # noqa: SLF001
+    owner.holdings.files._open._close_aged()  # noqa: SLF001
+    await until(lambda: not open_holdings(scene.home))
+
+
+async def test_a_member_that_reads_no_answers_takes_limited_memory_and_delays_nobody_else(scene: Scene) -> None:
+    owner, reader = await scene.group(1, 0)
+    ref, sending, stuck = scene.stored(), owner.memory.sending, []
+    assert await scene.reads(reader, ref)
+    await scene.at_rest()
+    sending.limit_bytes = 9 * BLOCK
+
+    async def unread(*parts: object) -> None:
+        stuck.append(parts)
+        await forever()
+
+    channel: Any = SimpleNamespace(send=unread, until_s=float("inf"))
+    frozen = asyncio.gather(*(owner.answers.answer(channel, b"frozen", BlockRequest(MemberOp.DIRECT, ref)) for _ in range(50)))
+    await until(lambda: len(stuck) == 5)
+    assert await scene.reads(reader, ref)
+    assert await reader.read(ref, None, 0, 1)
+    await until(lambda: sending.used // BLOCK == 5)
+    assert len(stuck) == 5
+    frozen.cancel()
+    await asyncio.gather(frozen, return_exceptions=True)
+    await until(lambda: not sending.used)
+
+
+async def test_answers_that_wait_for_their_turn_keep_few_fetched_blocks(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a member that asks for many cold blocks, and reads slowly, would fill the owner's memory."""
+    owner, reader = await scene.group(1, 0)
+    refs, fetched, hashed = [scene.stored() for _ in range(6)], [], owner.holdings._hashed  # noqa: SLF001
+
+    def watched(key: str, data: Any) -> Any:
+        if (held := hashed(key, data)) is not None:
+            fetched.append(weakref.ref(held))
+        return held
+
+    monkeypatch.setattr(owner.holdings, "_hashed", watched)
+    monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 0)
+    owner.answers._overdraft.blocks_max = 2  # noqa: SLF001
+    with owner.memory.sending.reserve(1 << 40):
+        asked = [(BlockRequest(MemberOp.FRESH, ref), Transfer(2 * BLOCK)) for ref in refs]
+        answers = asyncio.gather(*(reader.peers.ask(entry_of(owner), *one) for one in asked))
+        await until(lambda: all(map(scene.files, refs)))
+        await until(lambda: sum(one() is not None for one in fetched) == 2)
+    assert await answers == [True] * 6
+    assert [into.data[:BLOCK] for _, into in asked] == [scene.payloads[ref] for ref in refs]
+
+
+async def test_a_member_that_reads_no_relayed_blocks_keeps_few_of_them_alive(scene: Scene) -> None:
+    _, relay = await scene.group(1, 0)
+    refs, sent = [scene.stored() for _ in range(4)], []
+    relay.answers._overdraft.blocks_max = 2  # noqa: SLF001
+
+    async def unread(frame: bytes) -> None:
+        sent.append(frame)
+        await forever()
+
+    for ref in refs:
+        relay.receiving.begin(ref, transfer := Transfer(BLOCK))
+        transfer.take(memoryview(bytes(BLOCK)))
+    channel: Any = SimpleNamespace(send=unread, until_s=float("inf"))
+    frozen = asyncio.gather(*(relay.answers.answer(channel, b"frozen", BlockRequest(MemberOp.RELAY, ref)) for ref in refs * 2))
+    await until(lambda: len(sent) == 8)
+    assert [frame == NO for frame in sent] == [False, False, True, True] * 2
+    frozen.cancel()
+    await asyncio.gather(frozen, return_exceptions=True)
+
+
+async def test_the_loop_decompresses_no_large_block(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, reader = await scene.group(1, 0)
+    in_thread, verify = [], block.verify_by_hashes
+    monkeypatch.setattr(block, "verify_by_hashes", lambda *given: (in_thread.append(in_worker()), verify(*given))[1])
+    assert await scene.reads(reader, scene.stored(BLOCK, 0, bytes(BLOCK), Compression.ZSTD))
+    assert in_thread == [True]
+
+
+async def test_a_store_that_hangs_takes_limited_memory_and_delays_no_cached_block(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, thawed: threading.Event
+) -> None:
+    owner, reader = await scene.group(1, 0)
+    cached, gets, get = scene.stored(), [], owner.holdings._gets[0]  # noqa: SLF001
+    assert await scene.reads(reader, cached)
+    await scene.at_rest()
+    owner.memory.loading.limit_bytes = 2 << 20
+    monkeypatch.setattr(owner.holdings, "_gets", [lambda key: (gets.append(key), thawed.wait(60), get(key))[2]])
+    refs = [scene.stored(9000) for _ in range(5)]
+    cold = asyncio.gather(*(scene.reads(reader, ref) for ref in refs))
+    await until(lambda: len(gets) >= 2 and all(map(owner.holdings.loading, refs)))
+    assert await scene.reads(reader, cached)
+    assert len(gets) == 2
+    thawed.set()
+    assert all(await cold)
+
+
+async def test_an_owner_retries_the_store_but_not_for_long(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, reader = await scene.group(1, 0)
+    failures, get = [1], owner.holdings._gets[0]  # noqa: SLF001
+
+    def failing(key: str) -> Any:
+        failures[0] -= 1
+        if failures[0] < 0:
+            return get(key)
+        raise ObjectStoreError("connection reset", transient=True)
+
+    monkeypatch.setattr(owner.holdings, "_gets", [failing])
+    assert await scene.reads(reader, scene.stored())
+    failures[0] = 1000
+    assert not await asyncio.wait_for(scene.reads(reader, scene.stored()), 30)
+    assert not reader.peers.avoided
+
+
+async def test_an_owner_waits_for_a_slow_store_longer_than_it_retries(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, thawed: threading.Event
+) -> None:
+    """Eight owners on one link need seconds for a block. When they gave up, the store sent the model eight times."""
+    monkeypatch.setattr("keelfs.client.group.holdings._RETRYING_S", 0.001)
+    owner, reader = await scene.group(1, 0)
+    entered, get = threading.Event(), owner.holdings._gets[0]  # noqa: SLF001
+    monkeypatch.setattr(owner.holdings, "_gets", [lambda key: (entered.set(), thawed.wait(60), get(key))[2]])
+    reading = asyncio.create_task(scene.reads(reader, scene.stored()))
+    await until(entered.is_set)
+    await let_pass_async(0.05, "longer than the owner retries")
+    thawed.set()
+    assert await reading
+
+
+async def test_a_reader_that_is_cancelled_midway_leaves_no_connection_and_no_memory(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A thread is receiving for it, so its socket must stay open until that has returned."""
+    monkeypatch.setattr("keelfs.client.group.channel._STEP_S", 60)
+    owner, reader = await scene.group(1, 0)
+    steps, advance, was_closed = [], MemberChannel._advance, asyncio.Event()  # noqa: SLF001
+    monkeypatch.setattr(MemberChannel, "_advance", lambda channel, *given: (steps.append(channel), advance(channel, *given))[1])
+
+    async def announces(channel: MemberChannel, _: BlockRequest) -> None:
+        await channel.send(data_frame(BLOCK, BLOCK))
+        try:
+            await channel.read(1)
+        finally:
+            was_closed.set()
+
+    intercept(owner, announces)
+    reading = asyncio.create_task(scene.reads(reader, scene.stored()))
+    await until(lambda: steps)
+    reading.cancel()
+    await until(lambda: was_closed.is_set() and steps[0]._sock.fileno() == -1)  # noqa: SLF001
+    assert not reader.memory.used
+
+
+async def test_a_member_and_its_data_path_share_their_limits(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, reader = await scene.group(1, 0)
+    settings, paced = DataSettings("vol", BLOCK), []
+    store = SimpleNamespace(get=None)
+    transfers = Transfers(store, settings, LoopClock(), print, cache=None, group=owner, urls=None, workers=None)
+    assert transfers.budget.limit_bytes + owner.memory.limit_bytes <= settings.buffer_bytes
+    for number in range(4):
+        owner.memory.whole.add(BlockRef(1, number, 50 << 20), 0, range(50 << 20), for_stream=True)  # only its length counts
+    assert transfers.stats()["memory_bytes"] == 200 << 20
+    owner.memory.loading.take(150 << 20)
+    assert transfers.stats()["memory_bytes"] == 150 << 20
+    owner.memory.loading.give(150 << 20)
+    monkeypatch.setattr(owner.download, "reserve", lambda size: paced.append(size))
+    assert await scene.reads(reader, scene.stored())
+    assert paced == [BLOCK]
+    await transfers.close()
+
+
+async def test_a_share_grants_reservations_in_their_order_and_loses_nothing() -> None:
+    share = MemoryShare(10, BlockMemory(100))
+    reservations = [share.reserve(size) for size in (30, 6, 6, 6)]
+    granted = [one.__enter__() for one in reservations]
+    assert [one.done() for one in granted] == [True, False, False, False]  # one buffer may have any size
+    granted[1].cancel()
+    reservations[0].__exit__(None, None, None)
+    assert ([one.done() for one in granted[2:]], share.used) == ([True, False], 6)
+    for one in reversed(reservations[1:]):
+        one.__exit__(None, None, None)
+    assert share.used == 0

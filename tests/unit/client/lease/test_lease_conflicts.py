@@ -1,0 +1,564 @@
+"""A mount comes back, and the volume refuses one of its changes. Only that file is set aside, whole (invariants L4, L7)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import json
+import os
+import stat
+import time
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.base.errors import FsError, Refusal
+from keelfs.client.data.draft import Draft, DraftPiece
+from keelfs.client.data.volume_store import VolumeStore
+from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_UID
+from keelfs.core import reads
+from keelfs.core.entry import RENAME_EXCHANGE
+from keelfs.core.inode import acl
+from keelfs.metaserver.session import dormant
+from keelfs.objects.object_store import ObjectMissing
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer, close, write
+from tests.kit.client.local_mount import USER
+from tests.kit.logs import capture_logs
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import Mount, Scene, scene
+
+OLD, MINE, THEIRS, OTHER = (letter * 9000 for letter in (b"o", b"m", b"t", b"x"))
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr("keelfs.client.files.set_aside._SHARED", tmp_path / "shared")
+    async with scene(tmp_path / "server", sets_aside=True) as made:
+        for path in ("d", "e"):
+            await made.one.mkdir(path)
+        await made.one.write("d/f", OLD)
+        await made.one.sync()
+        yield made
+
+
+@contextlib.asynccontextmanager
+async def meanwhile(both: Scene) -> AsyncIterator[None]:
+    """After its changes so far, mount one writes a file that conflicts with nothing, in the same pack. Then it expires."""
+    await both.one.write("e/other", OTHER)
+    both.one.meta.router.journal.packer.close_pack()
+    await both.one.data.transfers.pack_uploader.settle()
+    await both.expire()
+    yield
+
+
+async def set_aside(both: Scene) -> dict[str, bytes | None]:
+    """The contents of the files that were set aside, by their paths."""
+    await answer(both.one.meta.drained())
+    found = {}
+    for path, place in both.one.aside_files.listed.named:
+        is_inside = place.startswith("/mnt/")
+        found[path] = await both.two.read(place[5:]) if is_inside else await asyncio.to_thread(Path(place).read_bytes)
+    return found
+
+
+async def chmod(mount: Mount, path: str, mode: int) -> None:
+    await mount.meta.change(pb.Request(setattr={"ino": await mount.ino(path), "valid": FATTR_MODE, "mode": mode}))
+
+
+@pytest.mark.parametrize("mine", ["rewrite", "replace"])
+@pytest.mark.parametrize("theirs", ["rewrite", "replace", "remove"])
+async def test_only_the_file_that_both_have_changed_is_set_aside(both: Scene, mine: str, theirs: str) -> None:
+    async def change(mount: Mount, how: str, data: bytes) -> None:
+        if how == "remove":
+            await mount.unlink("d/f")
+        else:
+            await mount.write("d/f" if how == "rewrite" else f"d/tmp-{data[0]}", data)
+        if how == "replace":
+            await mount.rename(f"d/tmp-{data[0]}", "d/f")
+
+    async with both.away():
+        await change(both.one, mine, MINE)
+        async with meanwhile(both):
+            await change(both.two, theirs, THEIRS)
+    merges = (mine, theirs) == ("replace", "remove")
+    assert await set_aside(both) == ({} if merges else {"d/f": MINE})
+    for mount in (both.one, both.two):
+        assert await mount.read("d/f") == (MINE if merges else None if theirs == "remove" else THEIRS)
+        assert await mount.read("e/other") == OTHER
+
+
+async def test_a_chmod_a_new_name_and_an_append_of_another_mount_cost_nothing(both: Scene) -> None:
+    await both.one.write("d/log", b"0")
+    await both.one.sync()
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        await both.one.write("d/log", b"1", os.O_APPEND)
+        await chmod(both.one, "d", 0o700)
+        async with meanwhile(both):
+            await chmod(both.two, "d/f", 0o600)
+            await both.two.write("d/log", b"2", os.O_APPEND)
+            await both.two.take("d")
+    await both.one.sync()
+    assert (await both.two.read("d/f"), await both.two.read("d/log")) == (MINE, b"021")
+    assert [stat.S_IMODE((await both.two.find(path)).fields.mode) for path in ("d", "d/f")] == [0o700, 0o600]
+
+
+async def test_its_own_earlier_truncation_is_not_taken_for_a_write_of_another_mount(both: Scene) -> None:
+    journal = both.one.meta.router.journal
+    both.store.open.clear()
+    await both.one.write("d/f", MINE)
+    await until(lambda: len(journal) == 1, "the answer to the truncation")
+    async with both.away():
+        both.store.open.set()
+        async with meanwhile(both):
+            await chmod(both.two, "d/f", 0o600)
+    await both.one.sync()
+    assert await both.two.read("d/f") == MINE
+
+
+async def test_its_own_late_append_does_not_hide_the_write_of_another_mount(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/f", b"1", os.O_APPEND)
+        await both.one.write("d/slow", OTHER)  # its pack holds the rest back until the append is applied
+        both.store.open.clear()
+        await both.one.write("d/f", b"mine")
+        await both.expire()
+        await both.two.write("d/f", b"2", os.O_APPEND)
+    state, ino = both.harness.server.store, await both.two.ino("d/f")
+    await until(lambda: reads.getattr(state, ino).size == len(OLD) + 2, "the append")
+    both.store.open.set()
+    assert await set_aside(both) == {"d/f": b"mine"}
+    assert await both.two.read("d/f") == OLD + b"21"
+
+
+async def test_a_leader_that_does_not_know_its_earlier_late_change_sets_nothing_aside(both: Scene) -> None:
+    both.store.open.clear()
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        await both.expire()
+    await until(lambda: len(both.one.meta.router.journal) == 1, "the answer to the truncation")
+    both.harness.server.leader_state.leasing.admission._conflicts._own.clear()  # as after a failover
+    both.store.open.set()
+    await both.one.sync()
+    assert await both.two.read("d/f") == MINE
+
+
+async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        await chmod(both.one, "d/f", 0o666)
+        async with meanwhile(both):
+            await chmod(both.two, "d/f", 0o600)
+    assert await set_aside(both) == {}
+    assert (stat.S_IMODE((await both.two.find("d/f")).fields.mode), await both.two.read("d/f")) == (0o600, MINE)
+
+
+async def test_new_names_that_are_taken_are_named_in_the_log_and_reported_by_fsync(both: Scene) -> None:
+    with capture_logs() as logs:
+        async with both.away():
+            await both.one.write("d/new", MINE)
+            await both.one.mkdir("d/sub")
+            await both.one.write("d/sub/below", OLD)
+            await both.one.write("d/tmp", OTHER)
+            await both.one.rename("d/tmp", "d/free")
+            async with meanwhile(both):
+                for name in ("new", "sub", "tmp"):
+                    await both.two.write(f"d/{name}", THEIRS)
+        with pytest.raises(FsError, match="EIO"):
+            await both.one.sync()
+    places = dict(both.one.aside_files.listed.named)
+    assert list(places) == ["d/new", "d/sub", "d/sub/below"]
+    assert [await both.two.read(places[path][5:]) for path in ("d/new", "d/sub/below")] == [MINE, OLD]
+    assert [await both.one.read(f"d/{name}") for name in ("new", "tmp", "free")] == [THEIRS, THEIRS, OTHER]
+    assert any(one["event"].startswith(f"set aside d/new as {places['d/new']}: ") for one in logs)
+
+
+async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        await both.one.write("d/new", OLD)
+        async with meanwhile(both):
+            await both.two.unlink("d/f")
+            await answer(both.two.fs.names.rmdir(both.two.fs.root, b"d", USER))
+    assert await set_aside(both) == {"d/f": MINE, "d/new": OLD}
+    places = {path: (await both.two.find(place.split("/")[2])).fields for path, place in both.one.aside_files.listed.named}
+    found = {path: (stat.S_IMODE(one.mode), one.uid) for path, one in places.items()}
+    assert found == {"d/f": (0o700, os.geteuid()), "d/new": (0o700, USER.uid)}, "an owner may have had no way to the file"
+
+
+async def may_read(mount: Mount, path: str, uid: int, gid: int) -> bool:
+    cred, names = pb.Cred(uid=uid, gid=gid, enforce=True), path.split("/")
+    try:
+        for end in range(1, len(names) + 1):
+            ino, mask = await mount.ino("/".join(names[:end])), os.R_OK if end == len(names) else os.X_OK
+            await mount.meta.read(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=cred)))
+    except FsError as error:
+        if error.errno != errno.EACCES:
+            raise
+        return False
+    return True
+
+
+@pytest.mark.parametrize("barrier", ["ACL", "default ACL", "setgid", "chmod", "chown", "move"])
+async def test_nobody_can_read_a_copy_who_cannot_read_the_file(both: Scene, barrier: str) -> None:
+    one, two, path, stranger = both.one, both.two, "d/f", (2000, 2000)
+
+    async def set_acl(path: str, name: bytes, uid: int) -> None:
+        entries = [(acl.USER_OBJ, 7), (acl.USER, 7, uid), (acl.GROUP_OBJ, 0), (acl.MASK, 7), (acl.OTHER, 0)]
+        value = acl.encode(tuple(acl.AclEntry(*entry) for entry in entries))
+        await one.meta.change(pb.Request(setxattr={"ino": await one.ino(path), "name": name, "value": value}))
+
+    async def chown(mount: Mount, path: str, uid: int, gid: int) -> None:
+        change = {"ino": await mount.ino(path), "valid": FATTR_UID | FATTR_GID, "uid": uid, "gid": gid}
+        await mount.meta.change(pb.Request(setattr=change))
+
+    await chmod(one, "d/f", 0o644 if barrier == "chmod" else 0o640)
+    if barrier == "ACL":
+        await set_acl("d/f", acl.ACCESS, 3000)
+        stranger = (2000, USER.gid)
+    elif barrier == "default ACL":
+        await set_acl("d", acl.DEFAULT, 2000)
+    elif barrier == "setgid":
+        await chown(one, "d", USER.uid, 2000)
+        await chmod(one, "d", 0o2755)
+    elif barrier in ("chown", "move"):
+        stranger = (USER.uid, 2000)
+    await one.sync()
+    async with both.away():
+        await one.write("d/f", b"mine", 0)
+        async with meanwhile(both):
+            await two.write("d/f", THEIRS)
+            if barrier == "chmod":
+                await chmod(two, "d/f", 0o600)
+            elif barrier == "chown":
+                await chown(two, "d/f", 3000, 3000)
+            elif barrier == "move":
+                await two.mkdir("closed")
+                await chmod(two, "closed", 0o700)
+                await chown(two, "closed", 3000, 3000)
+                await two.rename("d/f", path := "closed/f")
+    assert await set_aside(both) == {"d/f": b"mine" + THEIRS[4:]}
+    assert not await may_read(two, path, *stranger)
+    assert not await may_read(two, one.aside_files.listed.named[0].place[5:], *stranger)
+
+
+@pytest.mark.parametrize("closed", ["d/sub/f", "d/sub"])
+@pytest.mark.parametrize("how", ["move", "chmod"])
+async def test_what_is_written_after_a_refused_change_of_access_stays_private(both: Scene, how: str, closed: str) -> None:
+    one, two = both.one, both.two
+    for path in ("d/sub", "d/private"):
+        await one.mkdir(path)
+    await one.write("d/sub/f", OLD)
+    await chmod(one, "d/private", 0o700)
+    await one.sync()
+    async with both.away():
+        if how == "move":
+            await one.rename(closed, "d/private/x")
+        else:
+            await chmod(one, closed, 0o700)
+        await one.write(path := "d/sub/f".replace(closed, "d/private/x" if how == "move" else closed), MINE)
+        async with meanwhile(both):
+            if how == "move":
+                await answer(two.fs.names.rmdir(*await two.place("d/private"), USER))
+            else:
+                await chmod(two, closed, 0o775)
+    await answer(one.meta.drained())
+    assert await two.read("d/sub/f") == OLD
+    place = dict(one.aside_files.listed.named)[path].removeprefix("/mnt/")
+    assert await two.read(place) == MINE
+    assert not await may_read(two, place, 2000, 2000)
+
+
+@pytest.mark.parametrize("how", ["rename", "link", "copy"])
+async def test_no_file_arrives_in_a_directory_whose_chmod_was_refused(both: Scene, how: str) -> None:
+    one, journal = both.one, both.one.meta.router.journal
+    await one.mkdir("d/sub")
+    await one.write("d/large", OLD * 200)
+    await one.sync()
+    async with both.away():
+        await chmod(one, "d/sub", 0o700)
+        arrive = {"rename": one.rename, "link": one.link, "copy": partial(copy, one)}[how]
+        arriving = asyncio.ensure_future(arrive("d/large", "d/sub/x"))  # only the copy waits for the service
+        await until(lambda: arriving.done() or journal._following or any(change.answer for change in journal._queue))
+        async with meanwhile(both):
+            await chmod(both.two, "d/sub", 0o775)
+    with pytest.raises(FsError, match="set aside") if how == "copy" else contextlib.nullcontext():
+        await arriving
+    await answer(one.meta.drained())
+    assert await both.two.read("d/large") == OLD * 200
+    assert await both.two.find("d/sub/x") is None or not await both.two.read("d/sub/x")
+
+
+@pytest.mark.parametrize("how", ["move in", "exchange", "chmod below", "move out", "move above", "chmod above", "deep"])
+async def test_nothing_that_relies_on_a_refused_chmod_is_applied(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    """Others must never read the secret. It begins in a private directory, or is written later."""
+    one, two, secret = both.one, both.two, "d/p/private/in/s"
+    for path in ("d/p", "d/p/private", "d/p/private/in", "d/p/public", "d/private"):
+        await one.mkdir(path)
+    for path, data in ((secret, MINE), ("d/private/s", MINE), ("d/p/public/s", OLD)):
+        await one.write(path, data)
+    for path in ("d/p/private", "d/private"):
+        await chmod(one, path, 0o700)
+    await one.sync()
+    closed, place, relying = {
+        "move in": ("d/p", "d/p/public/x", partial(one.rename, secret, "d/p/public/x")),
+        "exchange": ("d/p", "d/p/public/s", partial(one.rename, "d/p/public/s", "d/private/s", RENAME_EXCHANGE)),
+        "chmod below": ("d/p", secret, partial(chmod, one, "d/p/private", 0o755)),
+        "move out": (secret, "d/x", partial(one.rename, secret, "d/x")),
+        "move above": (secret, "d/x/s", partial(one.rename, "d/p/private/in", "d/x")),
+        "chmod above": (secret, secret, partial(chmod, one, "d/p/private", 0o755)),
+        "deep": ("d/p", "d/p/public/s", partial(one.write, "d/p/public/s", MINE)),
+    }[how]
+    if how == "deep":  # as after a takeover
+        monkeypatch.setattr(one.aside_files, "names", dict)
+    async with both.away():
+        await chmod(one, closed, 0o700)
+        await relying()
+        async with meanwhile(both):
+            await chmod(two, closed, 0o775)
+    await answer(one.meta.drained())
+    assert await two.find(place.removesuffix("/s")) is None or not (
+        await two.read(place) == MINE and await may_read(two, place, 2000, 2000)
+    )
+    if how == "deep":
+        assert await set_aside(both) == {place: MINE}
+
+
+async def test_a_chmod_that_narrows_access_is_applied_after_a_refused_one(both: Scene) -> None:
+    async with both.away():
+        await chmod(both.one, "d/f", 0o600)
+        await chmod(both.one, "d", 0o750)
+        async with meanwhile(both):
+            await chmod(both.two, "d/f", 0o664)
+    await answer(both.one.meta.drained())
+    assert stat.S_IMODE((await both.two.find("d")).fields.mode) == 0o750
+
+
+async def test_buffered_data_that_relies_on_a_refused_chmod_is_set_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The session lasts, so only the replay can keep the data from being committed later."""
+    one, journal = both.one, both.one.meta.router.journal
+    await one.take("d")
+    ino, write_back = await one.ino("d/f"), one.meta.sender.write_back
+    fh = (await answer(one.fs.io.open(ino, os.O_RDWR, USER))).fh
+    await one.sync()
+
+    def refuse_chmod(request: pb.Request) -> asyncio.Future[pb.Response]:
+        if not request.HasField("setattr"):
+            return write_back(request)
+        refused = asyncio.get_running_loop().create_future()
+        refused.set_exception(Refusal(errno.EPERM, "refused"))
+        return refused
+
+    monkeypatch.setattr(one.meta.sender, "write_back", refuse_chmod)
+    await write(one.fs, ino, fh, 0, MINE)
+    await chmod(one, "d/f", 0o600)
+    await until(lambda: journal.lost)
+    with pytest.raises(FsError):
+        await close(one.fs, ino, fh)
+    one.fs.locks.release(ino, fh)
+    assert await set_aside(both) == {"d/f": MINE}
+    assert await both.two.read("d/f") == OLD
+
+
+async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As after a takeover."""
+    monkeypatch.setattr(both.one.aside_files, "names", dict)
+    both.one.meta.router.state.names.clear()
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        async with meanwhile(both):
+            await both.two.write("d/f", THEIRS)
+    assert await set_aside(both) == {"d/f": MINE}
+
+
+@pytest.mark.parametrize("how", ["rename", "link", "link and unlink"])
+async def test_a_file_that_could_not_be_moved_away_is_not_replaced(both: Scene, how: str) -> None:
+    await both.one.mkdir("d/archive")
+    await both.one.sync()
+    async with both.away():
+        await (both.one.rename if how == "rename" else both.one.link)("d/f", "d/archive/f")
+        if how == "link and unlink":
+            await both.one.unlink("d/f")
+        await both.one.write("d/tmp", MINE)
+        await both.one.rename("d/tmp", "d/f")
+        async with meanwhile(both):
+            await answer(both.two.fs.names.rmdir(*await both.two.place("d/archive"), USER))
+    assert await set_aside(both) == {"d/archive/f": OLD, "d/f": MINE}
+
+
+@pytest.mark.parametrize("names", [("d/tmp", "d/f"), ("d/f", "d/tmp")])
+async def test_the_unlink_after_a_refused_exchange_does_not_remove_the_new_file(both: Scene, names: tuple[str, str]) -> None:
+    async with both.away():
+        await both.one.write("d/tmp", MINE)
+        await both.one.rename(*names, RENAME_EXCHANGE)
+        await both.one.unlink("d/tmp")
+        async with meanwhile(both):
+            await both.two.unlink("d/f")
+    assert await set_aside(both) == {"d/f": MINE}
+
+
+async def copy(mount: Mount, path: str, target: str) -> None:
+    """As `cp` does."""
+    fs, source = mount.fs, await mount.ino(path)
+    reading = await answer(fs.io.open(source, os.O_RDONLY, USER))
+    attr, opened = await answer(fs.io.create(*await mount.place(target), 0o644, 0, os.O_WRONLY, USER))
+    await fs.io.copy_range(source, reading.fh, 0, attr.ino, opened.fh, 0, 1 << 30, USER)
+    await close(fs, attr.ino, opened.fh)
+    await close(fs, source, reading.fh)
+
+
+@pytest.mark.parametrize("theirs", ["rewrite", "truncate", "remove"])
+async def test_a_late_copy_keeps_its_contents_whatever_happens_to_its_source(both: Scene, theirs: str) -> None:
+    async with both.away():
+        await copy(both.one, "d/f", "e/copy")
+        async with meanwhile(both):
+            await (both.two.unlink("d/f") if theirs == "remove" else both.two.write("d/f", THEIRS * (theirs == "rewrite")))
+    await both.one.sync()
+    assert await both.two.read("e/copy") == OLD
+
+
+async def test_a_large_copy_shares_its_data_and_returns_when_the_service_has_it(both: Scene) -> None:
+    await both.one.write("d/large", OLD * 200)
+    await copy(both.one, "d/large", "e/copy")
+    state, root = both.harness.server.store, both.one.fs.root
+    source, target = (reads.read_slices(state, reads.resolve(state, root, path).ino, 0, 1) for path in (b"d/large", b"e/copy"))
+    assert source.chunks == target.chunks != {}
+
+
+async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene) -> None:
+    fs, ino = both.one.fs, await both.one.ino("d/f")
+    async with both.away():
+        opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
+        await write(fs, ino, opened.fh, 0, MINE * 200)
+        await both.one.data.store()
+        closing = asyncio.ensure_future(close(fs, ino, opened.fh))
+        async with meanwhile(both):
+            await both.two.write("d/f", THEIRS)
+    with pytest.raises(FsError, match="EIO"):
+        await closing
+
+
+async def test_a_write_after_the_clock_was_set_back_is_not_overwritten(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with both.away():
+        with monkeypatch.context() as patch:
+            patch.setattr(type(both.one.meta.time), "now_ns", lambda _: time.time_ns() + 300 * 10**9)
+            await both.one.write("d/f", MINE)
+        async with meanwhile(both):
+            await both.two.write("d/f", THEIRS)
+    assert await set_aside(both) == {"d/f": MINE}
+    assert (await both.two.read("d/f"), await both.two.read("e/other")) == (THEIRS, OTHER)
+
+
+async def test_a_file_beyond_a_quota_does_not_replace_the_old_one(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/tmp", MINE * 10)
+        await both.one.rename("d/tmp", "d/f")
+        async with meanwhile(both):
+            await both.limit("d", bytes=40_000)
+    assert await set_aside(both) == {"d/f": MINE * 10}
+    assert (await both.two.read("d/f"), await both.two.read("e/other")) == (OLD, OTHER)
+
+
+async def test_a_file_that_the_volume_does_not_take_goes_to_this_machine(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/new", MINE * 10)
+        async with meanwhile(both):
+            await both.limit("", bytes=60_000)
+    assert await set_aside(both) == {"d/new": MINE * 10}
+    place = Path(both.one.aside_files.listed.named[0].place)
+    assert not place.is_relative_to("/mnt")
+    assert not place.parent.stat().st_mode & 0o066
+
+
+async def test_the_changes_of_a_session_that_is_gone_are_set_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        async with meanwhile(both):
+            monkeypatch.setattr(dormant, "KEPT_S", -1)
+            await both.harness.server.leader_state.sessions.sweep()
+    assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
+
+
+async def test_a_mount_that_was_away_during_a_move_commits_nothing_from_the_old_store(both: Scene, tmp_path: Path) -> None:
+    async with both.away(), both.harness.admin_stub() as stub:
+        await both.one.write("d/f", MINE)
+        async with meanwhile(both):
+            for changes in ({"store": f"file://{tmp_path}/new", "far_store": f"file://{tmp_path}/old"}, {"far_store": ""}):
+                assert both.harness.server.leader_state.sessions.dormant
+                await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
+    assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
+
+
+async def test_a_mount_that_wakes_at_the_end_of_a_move_commits_nothing_from_the_old_store(both: Scene, tmp_path: Path) -> None:
+    async def change(**changes: object) -> Any:
+        changed = await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
+        return json.loads(changed.settings_json)
+
+    async with both.away(), both.harness.admin_stub() as stub:
+        await both.one.write("d/new", MINE)
+        async with meanwhile(both):
+            moving = await change(store=f"file://{tmp_path}/new", far_store=f"file://{tmp_path}/old")
+            await change(slices_min=moving["store_since"])
+    assert await set_aside(both) == {"d/new": MINE, "e/other": OTHER}
+
+
+def test_a_mount_that_missed_a_move_still_reads_its_objects_in_the_old_store(tmp_path: Path) -> None:
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    with contextlib.closing(VolumeStore(VolumeSettings(f"file://{tmp_path}/old"))) as store:
+        store.put("vol/uncommitted", [MINE])
+        store.follow(VolumeSettings(f"file://{tmp_path}/new"))
+        assert store.get("vol/uncommitted") == MINE
+        with pytest.raises(ObjectMissing):
+            store.get("vol/other")
+
+
+async def test_a_change_that_has_stalled_a_leader_is_not_sent_again(both: Scene) -> None:
+    session = both.one.meta.session
+    async with both.away():
+        await both.one.write("d/new", MINE)
+        await until(lambda: session.unanswered, "the batch")
+        async with meanwhile(both):
+            session.give_up(next(iter(session._pending)), FsError(errno.EIO, "it has stalled the leader"))
+    assert await set_aside(both) == {"d/new": MINE}
+    assert (await both.two.read("d/new"), await both.two.read("e/other")) == (None, OTHER)
+
+
+@pytest.mark.parametrize("is_journaled", [False, True])
+async def test_an_open_file_is_set_aside_with_its_written_data(both: Scene, is_journaled: bool) -> None:
+    fs, ino = both.one.fs, await both.one.ino("d/f")
+    async with both.away():
+        opened = await answer(fs.io.open(ino, os.O_RDWR | (os.O_TRUNC if is_journaled else 0), USER))
+        await write(fs, ino, opened.fh, 0, MINE)
+        async with meanwhile(both):
+            await both.two.write("d/f", THEIRS)
+    with pytest.raises(FsError, match="EIO"):
+        await answer(fs.fsync(ino, opened.fh, False))
+    with pytest.raises(FsError, match="EIO"):
+        await write(fs, ino, opened.fh, 0, MINE)
+    await fs.cache.settled()
+    assert await set_aside(both) == {"d/f": MINE}
+    assert await both.one.read("d/f") == await both.two.read("d/f") == THEIRS
+
+
+async def test_a_draft_is_cut_moved_and_overwritten_like_a_file() -> None:
+    async def read(off: int, length: int) -> bytes:
+        return b"abcdefghij"[off : off + length]
+
+    draft = Draft(None, "why", 10, [DraftPiece(0, 10, 0, read)])
+    draft.put(2, 4, [DraftPiece(2, 4, 8, read)])
+    draft.put(5, 6)
+    draft.shift(1, -1)
+    draft.shift(6, 6)
+    draft.resize(14)
+    assert [one async for one in draft.blocks(4)] == [(0, b"bije"), (4, b"\0g"), (12, b"hi")]

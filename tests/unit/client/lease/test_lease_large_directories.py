@@ -1,0 +1,154 @@
+"""Partial leases: a mount holds a large directory, and only some of its entries. Here, 3 entries are many."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.client.lease import demand, held_directories, local_state
+from keelfs.core import footprint
+from keelfs.metaserver.lease import records
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer, close, write
+from tests.kit.client.local_mount import USER
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import Scene, change_and_look, scene
+
+OLD = [f"old{n}" for n in range(40)]
+
+
+@pytest.fixture(autouse=True)
+def small(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(footprint, "WHOLE_ENTRIES_MAX", 2)
+    monkeypatch.setattr(records, "NAMES_MAX", 8)
+    monkeypatch.setattr(local_state, "SHED_ENTRIES", 2)
+
+
+@pytest.fixture
+async def both(tmp_path: Path) -> AsyncIterator[Scene]:
+    """Mount `one` has a partial lease on `d`, where the other has made files."""
+    async with scene(tmp_path) as made:
+        await made.two.mkdir("d")
+        for name in OLD:
+            await made.two.write(f"d/{name}", name.encode())
+        await made.two.sync()
+        await until(lambda: not len(made.harness.server.leader_state.tables.open_files))  # no lease covers such a file
+        await made.one.take("d")
+        assert made.one.meta.router.state.partial.rests
+        yield made
+
+
+@pytest.fixture
+def loads(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """The names that mounts have loaded."""
+    names, load = [], records.load
+    monkeypatch.setattr(records, "load", lambda txn, ino, name, *rest: names.append(name) or load(txn, ino, name, *rest))
+    return names
+
+
+async def test_a_writer_adds_and_removes_files_with_few_requests(both: Scene, loads: list[bytes]) -> None:
+    new = [f"new{n}" for n in range(30)]
+    for name in new:
+        await both.one.write(f"d/{name}")
+    assert len(loads) <= 6  # until the filter has all names
+    with pytest.raises(FsError, match="EEXIST"):
+        await both.one.mkdir("d/old39")
+    for name in OLD[:-1]:
+        await both.one.unlink(f"d/{name}")
+    assert len(loads) <= 6 + 1 + 6
+    listing = await both.one.meta.read(pb.Request(readdir={"ino": await both.one.ino("d")}))
+    assert [entry.name.decode() for entry in listing.entries] == ["old39", *new]
+    assert await both.one.holds("d")
+
+
+@pytest.mark.parametrize("directory", ["d", "whole"])
+async def test_a_listing_by_name_has_the_changes_of_the_leaseholder(both: Scene, directory: str) -> None:
+    await both.one.mkdir("whole")
+    for name in ("z", "y", "x"):
+        await both.one.write(f"{directory}/{name}", b"data")
+    await both.one.unlink(f"{directory}/y")
+    for mount in (both.one, both.two):
+        assert await both.one.holds(directory)
+        items, following = await mount.fs.listings.by_name(await both.one.ino(directory), b"p", 9)
+        assert ([(one.name, one.attr.fields.size) for one in items], following) == ([(b"x", 4), (b"z", 4)], None)
+
+
+async def test_a_load_brings_back_no_entry_that_the_journal_has_removed(both: Scene) -> None:
+    both.store.open.clear()
+    await both.one.write("d/waits for its pack", bytes(9000))
+    for name in ("old5", "old6", "old4"):
+        await both.one.unlink(f"d/{name}")
+    for name in (b"old5", b"old6"):
+        with pytest.raises(FsError, match="ENOENT"):
+            await both.one.meta.read(pb.Request(lookup={"parent": await both.one.ino("d"), "name": name}))
+
+
+async def test_others_see_the_change_of_a_file_that_was_loaded_later(both: Scene) -> None:
+    ino = await both.two.ino("d/old7")  # cached
+    await both.one.take("d")
+    await both.one.rename("d/old7", "d/moved")
+    await both.one.write("d/moved", b"longer than before")
+    assert await both.one.holds("d/moved")
+    assert (await answer(both.two.fs.attributes.getattr(ino, None))).fields.size == len(b"longer than before")
+
+
+async def test_a_listing_brings_no_contents_that_the_journal_has_replaced(both: Scene) -> None:
+    one = both.one
+    for name in ("old7", "old8"):
+        await one.rename(f"d/{name}", f"d/{name}.loaded")
+    await one.sync()
+    both.store.open.clear()
+    for name, data in (("old8", bytes(9000)), ("old7", b"new7")):  # the second waits for the pack of the first
+        ino = await one.ino(f"d/{name}.loaded")
+        opened = await answer(one.fs.io.open(ino, os.O_WRONLY, USER))
+        await write(one.fs, ino, opened.fh, 0, data)
+        await close(one.fs, ino, opened.fh)
+    await one.fs.listings.with_maps(await one.ino("d"))
+    both.store.open.set()
+    await both.two.find("d/missing")  # recalls the lease
+    assert await one.read("d/old7.loaded") == b"new7"
+
+
+async def test_a_directory_without_local_entries_is_not_empty(both: Scene) -> None:
+    await both.one.take("")
+    with pytest.raises(FsError, match="ENOTEMPTY"):
+        await answer(both.one.fs.names.rmdir(both.one.fs.root, b"d", USER))
+
+
+async def test_only_the_holder_loads_entries(both: Scene) -> None:
+    with pytest.raises(FsError, match="EAGAIN"):
+        await both.two.meta.read(pb.Request(acquire_lease={"ino": await both.one.ino("d"), "name": b"old1"}))
+
+
+async def test_a_mount_that_fills_a_directory_keeps_its_lease(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_state, "INODES_MAX", 10)
+    async with scene(tmp_path) as both:
+        await both.one.mkdir("d")
+        for name in OLD:
+            await both.one.write(f"d/{name}", name.encode())
+            assert await both.one.holds(f"d/{name}")
+        assert len(both.one.meta.router.state.inodes) <= 10
+        await both.one.rename("d/old0", "d/old1")
+        assert await both.one.holds("d/old1")
+        assert await both.two.read("d/old1") == b"old0"
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(12))
+async def test_random_changes_in_partial_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 1000)
+    monkeypatch.setattr(local_state, "INODES_MAX", 8 + seed)
+    monkeypatch.setattr(held_directories, "RESOLVED_MAX", 4 + seed)
+    async with scene(tmp_path, trash_days=seed % 2) as both:
+        for path in ("a", "a/b", "c"):
+            await both.one.mkdir(path)
+            for name in OLD[:3]:
+                await both.one.write(f"{path}/{name}")
+        workers = 1 + seed % 4
+        await asyncio.gather(*[change_and_look(both, random.Random(f"{seed} {n}"), n, 300 // workers) for n in range(workers)])

@@ -1,0 +1,237 @@
+"""Small files under a lease: `close` does not wait for the object store, and the files share objects."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
+from unittest import mock
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.client.attr import times_of
+from keelfs.client.lease import batcher, packer
+from keelfs.client.operations import FATTR_MTIME, AttrChanges
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.core import keys, reads
+from keelfs.core.inode.inode_flags import TRASH
+from keelfs.objects.object_store import ObjectStoreFull
+from tests.kit.client.kernel_calls import answer, close, write
+from tests.kit.client.local_mount import USER
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import Scene, scene
+
+DATA: Final = bytes(range(256)) * 40
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    """`one` holds the directory `d`. No timer seals a pack or gives it up."""
+    monkeypatch.setattr(packer, "OPEN_S", 3600)
+    monkeypatch.setattr(packer, "UPLOAD_S", 3600)
+    async with scene(tmp_path) as made:
+        await made.one.mkdir("d")
+        yield made
+
+
+async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
+    for n in range(1000):
+        await both.one.write(f"d/{n}", DATA[n:])
+        await asyncio.sleep(0)  # a write under a lease never waits, and the lease must be renewed meanwhile
+    await both.one.sync()
+    assert both.store.puts == 3
+    for n in range(0, 1000, 37):
+        assert await both.two.read(f"d/{n}") == DATA[n:]
+
+
+async def test_a_second_file_of_a_pack_brings_the_others(both: Scene) -> None:
+    for n in range(8):
+        await both.one.write(f"d/{n}", DATA * 6)
+    await both.one.sync()
+    assert await both.two.read("d/0") == DATA * 6
+    assert all(length is not None or offset for _, offset, length in both.store.gets)
+    assert await both.two.read("d/7") == DATA * 6
+    both.store.gets.clear()
+    assert await both.two.read("d/4") == DATA * 6
+    assert not both.store.gets
+
+
+@pytest.mark.parametrize("how", ["written", "committed before the close", "copied"])
+async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, how: str) -> None:
+    """So the file survives a kill -9 of the mount. The pack of an earlier small file holds the journal back."""
+    fs, large = both.one.fs, DATA * 200
+    await both.one.write("d/source", large)
+    await both.one.write("d/small", DATA)
+    attr, opened = await fs.io.create(*await both.one.place("d/large"), 0o644, 0, os.O_WRONLY, USER)
+    if how == "copied":
+        source = await both.one.ino("d/source")
+        reading = await fs.io.open(source, os.O_RDONLY, USER)
+        await fs.io.copy_range(source, reading.fh, 0, attr.ino, opened.fh, 0, len(large), USER)
+    else:
+        await write(fs, attr.ino, opened.fh, 0, large)
+    if how == "committed before the close":
+        await both.one.data.store()
+    assert (b"large" in both.at_server("d")) == (how == "copied")
+    await close(fs, attr.ino, opened.fh)
+    assert reads.resolve(both.harness.server.store, fs.root, b"d/large").size == len(large)
+
+
+async def test_the_commit_of_a_packed_file_carries_the_time_that_tar_sets(both: Scene) -> None:
+    await both.one.write("d/first", DATA)  # waits for slice numbers
+    fs, mtime_ns = both.one.fs, 10**18
+    attr, opened = await fs.io.create(*await both.one.place("d/f"), 0o644, 0, os.O_WRONLY, USER)
+    await write(fs, attr.ino, opened.fh, 0, DATA)
+    with mock.patch.object(both.one.meta, "change", wraps=both.one.meta.change) as changed:
+        await fs.attributes.setattr(attr.ino, AttrChanges(FATTR_MTIME, 0, 0, 0, 0, 0, mtime_ns, 0), opened.fh, USER)
+        await close(fs, attr.ino, opened.fh)
+    assert not any(call.args[0].HasField("setattr") for call in changed.call_args_list)
+    assert times_of(await both.two.find("d/f"))[1] == mtime_ns
+
+
+async def test_a_rename_follows_the_data_that_it_publishes(both: Scene) -> None:
+    """Invariant L2, for a local rename and for one that the service decides."""
+    both.store.open.clear()
+    await both.one.write("d/draft", DATA)
+    await both.one.rename("d/draft", "d/final")
+    assert await both.one.read("d/final") == DATA
+    publishing = asyncio.ensure_future(both.one.rename("d", "published"))
+    await until(lambda: both.one.meta.router.journal.packer.filling is None)
+    await both.two.write("later")
+    assert both.at_server("d") == []
+    both.store.open.set()
+    await publishing
+    assert await both.two.read("published/final") == DATA
+
+
+async def test_a_rename_of_a_file_that_is_still_open_follows_its_data(both: Scene) -> None:
+    attr, opened = await both.one.fs.io.create(*await both.one.place("d/draft"), 0o644, 0, os.O_WRONLY, USER)
+    await write(both.one.fs, attr.ino, opened.fh, 0, DATA)
+    await both.one.rename("d/draft", "d/final")
+    assert await both.two.read("d/final") == DATA
+
+
+async def test_a_stalled_store_does_not_stall_a_recall(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packer, "RECALLED_S", 0.01)
+    both.store.open.clear()
+    await both.one.write("d/f", DATA)
+    assert await both.two.read("d/f") == DATA
+    both.store.open.set()
+    await until(lambda: both.store.puts and not both.store.objects, "the removal of the late pack")
+
+
+async def test_closed_files_survive_a_full_store_and_the_next_close_reports_it(both: Scene) -> None:
+    both.store.fail_puts += [ObjectStoreFull("full")] * 2
+    await both.one.write("d/f", DATA * 100)
+    await both.one.sync()
+    with pytest.raises(FsError, match="ENOSPC"):
+        await both.one.write("d/g", DATA)
+    assert await both.two.read("d/f") == DATA * 100
+
+
+async def test_a_burst_of_tiny_files_survives_a_full_store(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batcher, "BURST_FILES", 0)
+    monkeypatch.setattr(batcher, "WRITE_BACK_S", 3600)
+    await both.one.write("d/first", b"x")  # waits for slice numbers
+    both.store.fail_puts += [ObjectStoreFull("full")] * 2
+    for name in ("d/spilled", "d/inline"):
+        await both.one.write(name, DATA[:4096])
+        await both.one.sync()
+        assert await both.two.read(name) == DATA[:4096]
+    assert len(both.store.fail_puts) == 1
+
+
+async def test_writers_wait_when_too_much_is_not_stored(both: Scene) -> None:
+    async def write_much() -> None:
+        for n in range(20):
+            await both.one.write(f"d/{n}", DATA * 100)
+
+    both.store.open.clear()
+    writing = asyncio.ensure_future(write_much())
+    await until(lambda: both.one.meta.router.journal.packer.is_behind)
+    await both.two.write("later")
+    assert await both.one.find("d/10") is None
+    both.store.open.set()
+    await writing
+
+
+async def test_the_data_of_small_files_is_bounded_by_the_buffer(tmp_path: Path) -> None:
+    buffer_bytes, files = 16 << 20, {f"d/{n}": DATA[n:] * 20 for n in range(50)}
+    async with scene(tmp_path, buffer_bytes=buffer_bytes) as both:
+        router, unstored = both.one.meta.router, []
+        router.on_change = lambda *change: unstored.append(router.journal.packer.unstored_bytes)
+        await both.one.mkdir("d")
+        for path, data in files.items():
+            await both.one.write(path, data)
+        await both.one.sync()
+        assert 0 < max(unstored) <= buffer_bytes // 8
+        copies = [value for key, value in router.state.store._values.items() if key.startswith(keys.INLINE)]
+        assert 0 < sum(map(len, copies)) <= buffer_bytes // 4
+        await asyncio.gather(*(both.one.write(path, data[1:]) for path, data in files.items()))
+        assert max(unstored) <= buffer_bytes // 8
+        for path, data in files.items():
+            assert await both.one.read(path) == await both.two.read(path) == data[1:]
+
+
+@pytest.mark.parametrize("how", ["unlink", "truncate", "overwrite", "append"])
+async def test_a_pack_keeps_an_owner_until_its_last_commit(both: Scene, how: str) -> None:
+    """Invariant L5."""
+    await both.one.write("d/first", DATA)
+    if how == "unlink":
+        await both.one.unlink("d/first")
+    else:
+        await both.one.write("d/first", DATA[::-1], {"truncate": os.O_TRUNC, "overwrite": 0, "append": os.O_APPEND}[how])
+    await both.one.write("d/second", DATA[1:])
+    assert await both.two.read("d/second") == DATA[1:]
+    assert both.store.puts == (1 if how == "append" else 2)
+
+
+async def test_contents_that_have_left_the_memory_are_read_from_the_pack(both: Scene) -> None:
+    both.one.meta.router.state.contents_max = len(DATA)
+    for name in "ab":
+        await both.one.write(f"d/{name}", DATA)
+    assert await both.one.read("d/a") == DATA
+    assert both.store.gets
+    assert await both.one.holds("d/a")
+
+
+async def test_close_waits_for_the_store_if_the_volume_allows_no_data_in_the_metadata(tmp_path: Path) -> None:
+    async with scene(tmp_path, inline_bytes=0) as both:
+        await both.one.mkdir("d")
+        await both.one.write("d/f", DATA)
+        assert both.store.puts == 1
+
+
+async def test_compaction_sees_the_pack_and_not_the_local_copy(both: Scene) -> None:
+    for name in "ab":
+        await both.one.write(f"d/{name}", DATA)
+    known = await MetaSliceService(both.one.meta).read_with_owners(await both.one.ino("d/b"), 0)
+    assert (known.inline, list(known.owners.values())) == ({}, [2])
+
+
+async def test_a_removal_shows_at_once_in_a_trash_that_was_listed_before(tmp_path: Path) -> None:
+    async def listed(ino: int) -> list[int]:
+        opened = await answer(fs.listings.opendir(ino, USER))
+        items = []
+        while more := await answer(fs.listings.readdir(ino, opened.fh, items[-1].cookie if items else 0, plus=False)):
+            items += more
+        fs.listings.releasedir(ino, opened.fh)
+        return [one.ino for one in items if one.name.strip(b".")]
+
+    async with scene(tmp_path, trash_days=1) as made:
+        fs, now_ns = made.one.fs, time.time_ns()
+        made.harness.server.resources.time.clock_ns = lambda: now_ns  # the hour must not end
+        await made.one.mkdir("d")
+        await made.one.write("d/f", DATA)
+        await made.one.unlink("d/f")
+        await made.one.sync()
+        place = await made.one.ino(".trash")
+        while (await answer(fs.attributes.getattr(below := (await listed(place))[0], None))).inode_flags & TRASH:
+            place = below
+        assert len(await listed(place)) == 1
+        await made.one.write("d/f", DATA)  # its pack holds the removal back
+        await made.one.unlink("d/f")
+        assert len(await listed(place)) == 2

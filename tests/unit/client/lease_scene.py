@@ -1,0 +1,222 @@
+"""Two mounts that take leases, without kernels, on a real server in this process. Their files are named by paths."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+import threading
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.base.clock import LoopClock
+from keelfs.client.assembly import enable_set_aside
+from keelfs.client.attr import Attr
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.files.set_aside import SetAsideList
+from keelfs.client.filesystem import FileSystem
+from keelfs.client.lease.packer import Packer
+from keelfs.client.lease.router import Router
+from keelfs.client.operations import Caller
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import invariants, reads
+from keelfs.objects.codec import Codec
+from keelfs.protos import admin_pb2
+from tests.kit.client.kernel_calls import answer, close, read, write
+from tests.kit.client.local_mount import USER
+from tests.kit.servers.stream_peer import Harness, serving
+from tests.kit.stores.memory_store import MemoryStore
+from tests.kit.waiting import until
+
+
+class Store(MemoryStore):
+    """Uploads wait while `open` is clear."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.open = threading.Event()
+        self.open.set()
+
+    def put(self, key: str, parts: Any) -> None:
+        self.open.wait()
+        super().put(key, parts)
+
+
+class Mount:
+    def __init__(self, meta: MetaClient, store: Store, codec: Codec | None = None, buffer_bytes: int = 300 << 20) -> None:
+        settings = DataSettings("vol", inline_bytes=meta.settings.inline_bytes, buffer_bytes=buffer_bytes)
+        if codec is not None:
+            settings = replace(settings, uuid=meta.settings.uuid, codec=codec)
+        data = StoreDataPath(store, MetaSliceService(meta), settings)
+        meta.router.pack_with(
+            Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings), settings.buffer_bytes
+        )
+        self.meta, self.data = meta, data
+        self.fs = FileSystem(meta, data)
+        self.aside_files = enable_set_aside(meta, data, self.fs, SetAsideList("/mnt"))
+
+    async def find(self, path: str) -> Attr | None:
+        return await answer(self.fs.names.lookup(*await self.place(path), USER))
+
+    async def ino(self, path: str) -> int:
+        return (await self.find(path)).ino if path else self.fs.root
+
+    async def place(self, path: str) -> tuple[int, bytes]:
+        parent, _, name = path.rpartition("/")
+        return await self.ino(parent), name.encode()
+
+    async def holds(self, path: str) -> bool:
+        return await self.ino(path) in self.meta.router.state.inodes
+
+    async def mkdir(self, path: str) -> None:
+        await answer(self.fs.names.mkdir(*await self.place(path), 0o755, 0, USER))
+
+    async def write(self, path: str, data: bytes = b"", flags: int = os.O_TRUNC, who: Caller = USER) -> None:
+        attr, opened = await answer(self.fs.io.create(*await self.place(path), 0o644, 0, os.O_WRONLY | flags, who))
+        await write(self.fs, attr.ino, opened.fh, 0, data)
+        await close(self.fs, attr.ino, opened.fh)
+
+    async def read(self, path: str) -> bytes | None:
+        attr = await self.find(path)
+        if attr is None:
+            return None
+        opened = await answer(self.fs.io.open(attr.ino, os.O_RDONLY, USER))
+        data = await read(self.fs, attr.ino, opened.fh, 0, 1 << 24)
+        await close(self.fs, attr.ino, opened.fh)
+        return data
+
+    async def rename(self, path: str, target: str, flags: int = 0) -> None:
+        await answer(self.fs.names.rename(*await self.place(path), *await self.place(target), flags, USER))
+
+    async def link(self, path: str, target: str) -> None:
+        await answer(self.fs.names.link(await self.ino(path), *await self.place(target), USER))
+
+    async def unlink(self, path: str) -> None:
+        await answer(self.fs.names.unlink(*await self.place(path), USER))
+
+    async def sync(self) -> None:
+        await answer(self.meta.settled())
+
+    async def take(self, path: str) -> None:
+        """Change a directory until it is leased."""
+        async with asyncio.timeout(60):
+            while not await self.holds(path):
+                await self.write(f"{path}/scratch")
+                await self.unlink(f"{path}/scratch")
+
+
+@dataclass
+class Scene:
+    harness: Harness
+    store: Store
+    one: Mount
+    two: Mount
+
+    def at_server(self, path: str) -> list[bytes]:
+        """The names that the server has in a directory."""
+        state = self.harness.server.store
+        ino = reads.resolve(state, self.one.fs.root, path.encode()).ino
+        return [entry[0] for entry in reads.readdir(state, ino, 0, 1 << 20).entries]
+
+    @contextlib.asynccontextmanager
+    async def away(self, *, can_send: bool = False) -> AsyncIterator[None]:
+        """Mount `one` hears nothing and cannot connect, but keeps its leases until its stream ends. `can_send`: its own frames
+        still arrive."""
+        meta, back = self.one.meta, asyncio.Event()
+        search, reconnects = meta.dialer.search, meta.connector.reconnects
+
+        async def search_later(*args: Any, **options: Any) -> Any:
+            await back.wait()
+            return await search(*args, **options)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(meta.dialer, "search", search_later)
+            patch.setattr(meta.receiver, "frame", lambda frame: None)
+            if not can_send:
+                patch.setattr(meta.session, "next_frame", lambda due: None)
+            try:
+                yield
+            finally:
+                meta.connector.reconnect("the test is over")
+                back.set()
+        await until(lambda: meta.connector.reconnects > reconnects)
+
+    async def expire(self) -> None:
+        """Let the session of mount `one` expire."""
+        sessions = self.harness.server.leader_state.sessions
+        session = sessions.get(self.one.meta.session_id)
+        if session.stream is not None:
+            session.stream.lease_ends_s = 0.0  # long ago
+        await sessions.close(session, expired=True)
+
+    async def limit(self, path: str, **limits: int) -> None:
+        async with self.harness.admin_stub() as stub:
+            whose = admin_pb2.QuotaRequest(volume="vol", path=f"/{path}".encode())
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, **limits))
+
+    async def limit_owner(self, kind: int, number: int, **limits: int) -> None:
+        async with self.harness.admin_stub() as stub:
+            whose = admin_pb2.QuotaRequest(volume="vol", kind=kind, number=number)
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, **limits))
+
+
+@contextlib.asynccontextmanager
+async def scene(
+    home: Path, *, sets_aside: bool = False, buffer_bytes: int = 300 << 20, **settings: Any
+) -> AsyncIterator[Scene]:
+    """At the end, no change may be set aside unless `sets_aside`, and the server's state must be sound."""
+    async with serving(home, volume=False) as harness:
+        await harness.make_volume(**settings)
+        url, store = VolumeUrl.parse(f"keel://{harness.listen}/vol"), Store()
+        mounts = [
+            Mount(await MetaClient.connect(url, name, router=Router), store, None, buffer_bytes) for name in ("one", "two")
+        ]
+        try:
+            yield Scene(harness, store, *mounts)
+        finally:
+            store.open.set()
+            for mount in mounts:
+                await mount.fs.close()
+                await mount.meta.close()
+        assert sets_aside or not any(mount.meta.router.journal.lost for mount in mounts)
+        assert not list(invariants.check(harness.server.store))
+
+
+async def change_and_look(both: Scene, rng: random.Random, worker: int, steps: int) -> None:
+    """Workers share the directories, but not the names."""
+    paths = [f"{directory}/{worker}{name}" for directory in ("", "a", "a/b", "c") for name in "xy"]
+    files: dict[str, bytearray] = {}
+    mount = both.one
+    for step in range(steps):
+        if rng.random() < 0.15:
+            mount = rng.choice((both.one, both.two))
+        (path, target), kind = rng.sample(paths, 2), rng.randrange(6)
+        data = rng.randbytes(rng.choice((0, 10, 5000, 70_000)))
+        if path not in files or kind == 0:
+            await mount.write(path, data)
+            files.setdefault(path, bytearray())[:] = data
+        elif kind == 1:
+            await mount.write(path, data, os.O_APPEND)
+            files[path] += data
+        elif kind == 2 and files.get(target) is not files[path]:
+            await mount.rename(path, target)
+            files[target] = files.pop(path)
+        elif kind == 3 and target not in files:
+            await mount.link(path, target)
+            files[target] = files[path]
+        elif kind == 4:
+            await mount.unlink(path)
+            del files[path]
+        looking = mount if rng.random() < 0.7 else rng.choice((both.one, both.two))
+        for one in (path, target):
+            found = await looking.find(one)
+            assert (found and found.fields.size) == (len(files[one]) if one in files else None), (worker, step, kind, one)
+            assert await looking.read(one) == files.get(one), (worker, step, kind, one)

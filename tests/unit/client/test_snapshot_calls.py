@@ -1,0 +1,60 @@
+"""Reads and listings without handles (keelfs/client/snapshot_calls.py)."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from keelfs.client import snapshot_calls
+from keelfs.client.session.terms import Terms
+from keelfs.client.snapshot_calls import LISTINGS_MAX, SnapshotCalls
+from keelfs.fuseclient.kernel.negotiation import is_safe_without_opens
+from tests.kit.client.kernel_calls import answer
+from tests.kit.client.local_meta import ROOT, LocalMeta
+from tests.kit.client.local_mount import mount
+
+NAMES = [b"n%d" % number for number in range(400)]
+
+
+@pytest.fixture
+async def meta() -> LocalMeta:
+    made = LocalMeta()
+    made.terms = Terms()
+    made.populate(ROOT, NAMES)
+    return made
+
+
+async def test_readers_of_a_huge_directory_keep_their_own_windows(meta: LocalMeta) -> None:
+    files = mount(meta, huge_directory=60, page_entries=50)
+    calls = SnapshotCalls(files, meta)
+
+    async def read(step: int) -> list[bytes]:
+        found, cookie = [], 2
+        while items := (await calls.readdir(ROOT, 0, cookie, plus=True))[:step]:
+            found += [item.name for item in items]
+            cookie = items[-1].cookie
+            await asyncio.sleep(0)
+        return found
+
+    assert await asyncio.gather(read(3), read(7), read(20)) == [NAMES] * 3
+    assert meta.counts["readdir"] <= 3 * (len(NAMES) / 50 + 3)
+    assert not files.cache.handles.dirs
+    await asyncio.gather(*(calls.readdir(ROOT, 0, 200, plus=True) for _ in range(LISTINGS_MAX + 5)))  # these give up
+    assert len(files.cache.handles.dirs) == LISTINGS_MAX
+
+
+async def test_only_the_files_that_were_read_last_stay_open(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_calls, "FILES_MAX", 2)
+    files = mount(meta)
+    calls, opened, file = SnapshotCalls(files, meta), [], files.cache.data.file
+    monkeypatch.setattr(files.cache.data, "file", lambda attr: opened.append(attr.ino) or file(attr))
+    a, b, c = (meta.path(name).ino for name in NAMES[:3])
+    for ino in (a, b, a, c, a, b):
+        await answer(calls.read(ino, 0, 0, 10))
+    assert opened == [a, b, c, b]
+
+
+def test_kernels_that_can_deadlock_without_opens_keep_them() -> None:
+    assert all(map(is_safe_without_opens, ("5.4.0", "6.8.0-51-generic", "6.18.3", "7.3.0-fc")))
+    assert not any(map(is_safe_without_opens, ("6.9-rc1", "6.14.0-37-generic", "6.18.2")))

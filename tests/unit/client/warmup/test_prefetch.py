@@ -1,0 +1,302 @@
+"""Pins and learned prefetch, without processes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import io
+import os
+import random
+import threading
+import zipfile
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+import pytest
+import safetensors.numpy
+
+from keelfs.base.errors import FsError
+from keelfs.client.blocks.block_cache import BlockCache, CacheDisk
+from keelfs.client.blocks.cache_settings import CacheSettings
+from keelfs.client.blocks.memory import BlockRef
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.file_data import StoredFile
+from keelfs.client.warmup import learning, requests
+from keelfs.client.warmup.blocks import Blocks
+from keelfs.client.warmup.learning import Learning
+from keelfs.client.warmup.loaders import DiskLoader
+from keelfs.client.warmup.models import is_model
+from keelfs.client.warmup.requests import CacheAction
+from keelfs.client.warmup.samples import MISSES_MIN, DirectorySamples
+from keelfs.client.warmup.warmer import DiskWarmer
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.local_meta import ROOT
+from tests.kit.client.manual_threads import ManualClock
+from tests.kit.stores.memory_store import MemoryStore
+from tests.kit.waiting import until
+from tests.unit.client.local_slices import INO, LocalSlices
+
+BLOCK = 1 << 19
+SETTINGS = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)
+MODEL = safetensors.numpy.save({"weights": np.zeros(12 * BLOCK, np.uint8)})
+
+
+class Mount:
+    def __init__(self, world: World, limit: int, free: float, root: int) -> None:
+        self.service, clock = world.service, ManualClock()
+        self.cache = BlockCache(CacheSettings(world.directories, limit, free), "id")
+        self.data = StoreDataPath(world.store, self.service, SETTINGS, cache=self.cache, clock=clock)
+        source = self.data.for_warming()[1]
+        blocks, self.loader = Blocks(self.service, source, SETTINGS), DiskLoader(self.cache, source, SETTINGS, clock)
+        self.warmer = DiskWarmer(blocks, self.loader, root)
+        self.data.observer = self.learning = Learning(self.service.meta, blocks, self.loader, SETTINGS, clock)
+
+    def open(self, ino: int = INO) -> StoredFile:
+        return self.data.file(self.service.attr(ino))
+
+    async def read(self, ino: int, *offsets: int) -> None:
+        for offset in offsets:
+            parts = self.open(ino).read(offset, 100)
+            assert sum(map(len, parts if isinstance(parts, list | tuple) else await parts)) == 100
+
+    async def cached(self, ino: int = INO) -> int:
+        return (await self.warmer.act(CacheAction.CHECK, ino, 0)).cached
+
+    async def quiet(self) -> None:
+        """Wait until no prefetch is under way."""
+        await until(lambda: len(asyncio.all_tasks()) == 1)
+
+    async def close(self) -> None:
+        await self.learning.close()
+        await self.loader.close()
+        await self.data.close()
+        self.cache.close()
+
+
+class World:
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.directories: tuple[Path, ...] = (directory,)
+        self.store, self.service = MemoryStore(), LocalSlices()
+        self.mounts: list[Mount] = []
+
+    def mount(self, limit: int = 100 * BLOCK, free: float = 0, root: int = ROOT) -> Mount:
+        self.mounts.append(Mount(self, limit, free, root))
+        return self.mounts[-1]
+
+    async def write(self, contents: dict[int, bytes]) -> None:
+        data = StoreDataPath(self.store, self.service, SETTINGS)
+        for ino, one in contents.items():
+            assert data.file(self.service.attr(ino)).write(0, memoryview(one), False) is None
+        assert not await data.close()
+
+    def whole_gets(self) -> list[str]:
+        return [key for key, offset, length in self.store.gets if not offset and length is None]
+
+
+@pytest.fixture
+async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    monkeypatch.setattr(learning, "SAMPLE_BYTES_MAX", BLOCK)
+    made = World(tmp_path)
+    yield made
+    for mount in made.mounts:
+        await mount.close()
+
+
+# pins
+
+
+async def test_a_pin_binds_other_mounts_of_the_cache(world: World) -> None:
+    await world.write({INO: bytes(2 * BLOCK), INO + 1: bytes(8 * BLOCK)})
+    await world.mount(5 * BLOCK).warmer.act(CacheAction.PIN, INO, 0)
+    other = world.mount(5 * BLOCK)
+    await other.warmer.act(CacheAction.FETCH, INO + 1, 0)
+    assert other.cache.evictions
+    assert other.cache.used <= 5 * BLOCK
+    assert await other.cached() == 2 * BLOCK
+
+
+async def test_a_shared_block_stays_until_its_last_pin_goes(world: World) -> None:
+    await world.write({INO: bytes(BLOCK)})
+    await world.service.meta.change(pb.Request(copy_range=pb.CopyRange(ino=INO, ino2=INO + 1, length=BLOCK)))
+    warmer = world.mount().warmer
+    for ino in (INO, INO + 1):
+        await warmer.act(CacheAction.PIN, ino, 0)
+    assert [(await warmer.act(CacheAction.EVICT, ino, 0)).cached for ino in (INO, INO + 1)] == [BLOCK, 0]
+
+
+async def test_the_pins_of_removed_and_overwritten_data_give_way(world: World) -> None:
+    await world.write(dict.fromkeys(range(INO, INO + 3), bytes(BLOCK)) | {INO + 3: bytes(2 * BLOCK)})
+    mount = world.mount(4 * BLOCK)
+    for ino in range(INO, INO + 3):
+        await mount.warmer.act(CacheAction.PIN, ino, 0)
+    with pytest.raises(FsError) as caught:
+        await mount.warmer.act(CacheAction.PIN, INO + 3, 0)
+    assert caught.value.errno == requests.TOO_MANY_PINS
+    await world.write({INO: os.urandom(BLOCK)})
+    await world.service.meta.change(pb.Request(unlink=pb.Unlink(parent=ROOT, name=b"1")))
+    await world.mount(root=ROOT + 100).warmer.sweep()  # a mount of another directory cannot judge them
+    assert len(list((world.directory / "pins").rglob(f"{ROOT}_*_0"))) == 3
+    assert (await mount.warmer.act(CacheAction.PIN, INO + 3, 0)).pinned == 2 * BLOCK
+    assert await mount.cached(INO + 2) == BLOCK
+
+
+@pytest.mark.parametrize("code", [requests.NO_SPACE, requests.STORE_AWAY, errno.EIO])
+async def test_a_warm_up_says_why_it_fails(world: World, code: int) -> None:
+    await world.write({INO: bytes(BLOCK)})
+    if code == requests.STORE_AWAY:
+        world.store.fail_gets = [ObjectStoreError("away", transient=True)] * 10_000
+    elif code == errno.EIO:
+        world.store.objects = {key: b"x" + data[1:] for key, data in world.store.objects.items()}
+    mount = world.mount(free=1 if code == requests.NO_SPACE else 0)
+    with pytest.raises(FsError) as caught:
+        await mount.warmer.act(CacheAction.FETCH, INO, 0)
+    assert caught.value.errno == code
+    assert await mount.cached() == 0
+
+
+async def test_pins_are_spread_over_the_disks(world: World) -> None:
+    world.directories = (world.directory / "one", world.directory / "two")
+    await world.write({INO: bytes(8 * BLOCK)})
+    warmer = world.mount().warmer
+    answer = await warmer.act(CacheAction.PIN, INO, 0)
+    assert answer.pinned == answer.cached == 8 * BLOCK
+    for top in world.directories:
+        assert {path.name for path in top.glob("pins/*/*/*/*/*/*")} == {path.name for path in top.glob("blocks/*/*/*/*/*/*")}
+    assert (await warmer.act(CacheAction.EVICT, INO, 0)).changed == 8 * BLOCK
+
+
+@pytest.mark.parametrize("action", [CacheAction.FETCH, CacheAction.PIN, CacheAction.EVICT])
+async def test_a_warm_up_says_that_the_disk_is_out(world: World, monkeypatch: pytest.MonkeyPatch, action: CacheAction) -> None:
+    await world.write({INO: bytes(BLOCK)})
+    monkeypatch.setattr(CacheDisk, "prepare", mock.Mock(side_effect=OSError(errno.EIO, "broken")))
+    monkeypatch.setattr(CacheDisk, "probe", lambda _: False)
+    mount = world.mount()
+    await mount.cache.start()
+    with pytest.raises(FsError) as caught:
+        await mount.warmer.act(action, INO, 0)
+    assert (caught.value.errno, world.store.gets) == (requests.DISK_OUT, [])
+
+
+async def test_the_event_loop_never_touches_a_disk(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    on_loop = []
+
+    def watched(name: str, call: Callable[..., object], path: object, *rest: object, **options: object) -> object:
+        if str(world.directory) in str(path) and threading.current_thread() is threading.main_thread():
+            on_loop.append(name)
+        return call(path, *rest, **options)
+
+    await world.write({INO: MODEL})
+    with monkeypatch.context() as patch:
+        for name in ("open", "access", "stat", "lstat", "statvfs", "scandir", "listdir", "mkdir", "unlink", "utime"):
+            patch.setattr(os, name, partial(watched, name, getattr(os, name)))
+        mount = world.mount()
+        await mount.cache.start()
+        await mount.read(INO, *SCATTERED)
+        await mount.quiet()
+        for action in (CacheAction.FETCH, CacheAction.PIN, CacheAction.CHECK, CacheAction.EVICT):
+            await mount.warmer.act(action, INO, 0)
+            await mount.warmer.sweep()
+    assert on_loop == []
+
+
+@pytest.mark.parametrize("rest", [b"", b"fetch", b"fetch.1", b"fetch.-8388608", b"burn.0", b"fetch." + b"0" * 19])
+def test_a_malformed_request_is_no_attribute(rest: bytes) -> None:
+    with pytest.raises(FsError) as caught:
+        requests.parse(requests.PREFIX + rest)
+    assert caught.value.errno == errno.ENODATA
+
+
+# models
+
+
+def _zip(name: str) -> bytes:
+    with zipfile.ZipFile(made := io.BytesIO(), "w") as archive:
+        archive.writestr(name, b"x")
+    return made.getvalue()
+
+
+def test_models_are_known_by_their_first_bytes() -> None:
+    old_torch = b"\x80\x02\x8a\x0a" + 0x1950A86A20F9469CFC6C.to_bytes(10, "little") + b"."
+    assert all(map(is_model, (MODEL[:512], b"GGUF\3\0\0\0", _zip("model/data.pkl"), old_torch, b"\x89HDF\r\n\x1a\n")))
+    assert not any(map(is_model, (b"", bytes(512), _zip("photos/1.jpg"), b'{"json": 1}', b"SQLite format 3\0")))
+
+
+SCATTERED = (9 * BLOCK + 1, 4 * BLOCK + 1, 7 * BLOCK + 1)
+
+
+async def test_scattered_reads_of_a_model_load_all_of_it_once(world: World) -> None:
+    await world.write({INO: MODEL})
+    mount = world.mount()
+    await mount.read(INO, *SCATTERED)
+    await mount.quiet()
+    assert await mount.cached() == len(MODEL)
+    assert sorted(world.whole_gets()) == sorted(world.store.objects)
+
+
+@pytest.mark.parametrize(
+    ("contents", "offsets", "limit"),
+    [(bytes(len(MODEL)), SCATTERED, 100), (MODEL, SCATTERED[:2], 100), (MODEL, SCATTERED, 12)],
+    ids=["no model", "two blocks", "too large"],
+)
+async def test_other_reads_load_nothing(world: World, contents: bytes, offsets: tuple[int, ...], limit: int) -> None:
+    await world.write({INO: contents})
+    mount = world.mount(limit * BLOCK)
+    await mount.read(INO, *offsets)
+    await mount.quiet()
+    assert world.whole_gets() == []
+
+
+async def test_the_last_close_ends_the_prefetch(world: World) -> None:
+    await world.write({INO: MODEL})
+    mount = world.mount()
+    for offset in SCATTERED:
+        mount.learning.missed(mount.open(), offset, BlockRef(99, offset // BLOCK, BLOCK))
+    mount.open().close()
+    await mount.quiet()
+    assert world.store.gets == []
+
+
+# samples
+
+
+@pytest.mark.parametrize("reads", [MISSES_MIN - 1, MISSES_MIN + 1])
+async def test_many_misses_in_a_directory_load_the_files_that_follow(world: World, reads: int) -> None:
+    await world.write(dict.fromkeys(range(INO, INO + 40), bytes(1000)))
+    mount = world.mount()
+    for ino in range(INO, INO + reads):
+        await mount.read(ino, 0)
+    await mount.quiet()
+    assert len(set(world.whole_gets())) == (40 if reads > MISSES_MIN else reads)
+
+
+def _survey(count: int) -> DirectorySamples:
+    survey = DirectorySamples(done=bytearray(count))
+    survey.inodes.extend(range(count))
+    survey.sizes.extend([10_000] * count)
+    return survey
+
+
+def _misses(survey: DirectorySamples, order: list[int], *, any_order: bool) -> tuple[int, list[int]]:
+    misses, loaded = 0, []
+    for ino in order:
+        if not survey.done[ino]:
+            misses += 1
+            loaded += survey.window(ino, 1000, any_order=any_order)
+    return misses, loaded
+
+
+def test_a_random_reader_misses_few_files_and_none_is_loaded_twice() -> None:
+    misses, loaded = _misses(_survey(50_000), random.Random(0).sample(range(50_000), 50_000), any_order=True)
+    assert misses < 1000
+    assert len(loaded) == len(set(loaded))
+
+
+def test_beyond_the_cache_only_a_reader_in_order_is_served() -> None:
+    assert _misses(_survey(50_000), random.Random(0).sample(range(50_000), 5000), any_order=False) == (5000, [])
+    assert _misses(_survey(50_000), list(range(20_000, 50_000)), any_order=False)[0] < 40

@@ -1,0 +1,337 @@
+"""Loading a dump, step by step: what contradicts itself is refused as a whole, and what comes twice changes nothing."""
+
+from __future__ import annotations
+
+import errno
+import json
+import struct
+
+import pytest
+
+from keelfs.core import codec, invariants, keys, reads
+from keelfs.core import entry as e
+from keelfs.core.data import digests, extents
+from keelfs.core.inode.inode_flags import NOATIME, TRASH, TRASHED
+from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner, LoadOrigin
+from keelfs.core.model import (
+    CHUNK_BYTES,
+    FILE_SIZE_MAX,
+    ORIGIN_SHIFT,
+    ORIGINS_MAX,
+    SYMLINK_MAX,
+    XATTR_VALUE_MAX,
+    ZEROS,
+    Inode,
+    Limits,
+)
+from keelfs.core.ops import begin_load, load_nodes
+from keelfs.core.tree import trash
+from keelfs.metaserver.replica import log_format
+from keelfs.protos.dump_pb2 import Batch, Chunk, Inline, Node, Owner, Xattr
+from keelfs.protos.dump_pb2 import Limits as DumpLimits
+from tests.kit import acl_text
+from tests.kit.core.core_world import World
+from tests.unit.core.dump_and_load import check_reload
+
+ROOT = Node(mode=0o40755)
+DIR = Node(name=b"d", mode=0o40755)
+INLINE = 1 << 31
+ACL = acl_text.to_bytes("u::rw-,u:7:r--,g::r--,m::r--,o::r--")
+
+
+def extent(pos: int = 0, length: int = 5, number: int = 7, off: int = 0, size: int = 5) -> bytes:
+    return struct.pack(">IIQII", pos, length, number, off, size)
+
+
+def run(index: int, before: int) -> Chunk:
+    return Chunk(index=index, extents=extents.run(before)[1:])
+
+
+def file(name: bytes = b"f", size: int = 5, **fields: object) -> Node:
+    return Node(name=name, mode=0o100644, size=size, **fields)  # type: ignore[arg-type]
+
+
+def begun(nodes_max: int = 10) -> tuple[World, int]:
+    world = World()
+    made = world.serve(e.BeginLoad("new", "{}", "d1", nodes_max, (LoadOrigin(0, "old", False, 99, "f00d"),)))
+    assert not made.errno, made
+    return world, made.first
+
+
+def put(world: World, volume: int, batch: int, *nodes: Node, owners: tuple[Owner, ...] = ()) -> e.Result:
+    return world.serve(log_format.load_nodes(volume, batch, Batch(nodes=nodes, owners=owners).SerializeToString()))
+
+
+BAD = {
+    "a file as the root": [Node(mode=0o100644)],
+    "no type": [ROOT, Node(name=b"x", mode=0o644)],
+    "an unknown type": [ROOT, Node(name=b"x", mode=0o30644)],
+    "no name": [ROOT, Node(mode=0o100644)],
+    "a slash": [ROOT, file(b"a/b")],
+    "dots": [ROOT, file(b"..")],
+    "a long name": [ROOT, file(b"x" * 256)],
+    "the same name twice": [ROOT, file(), file()],
+    "a directory that comes later": [ROOT, file(parent=2), DIR],
+    "a file as a directory": [ROOT, file(), file(b"g", parent=1)],
+    "itself as its directory": [ROOT, Node(name=b"d", mode=0o40755, parent=1)],
+    "another name of what is not there": [ROOT, Node(name=b"x", link=5)],
+    "another name of a directory": [ROOT, DIR, Node(name=b"x", link=1)],
+    "more of a directory": [ROOT, DIR, Node(more=1)],
+    "too many nodes": [ROOT, *[file(b"%d" % number) for number in range(10)]],
+    "a link to nowhere": [ROOT, Node(name=b"l", mode=0o120777)],
+    "half an extent": [ROOT, file(chunks=[Chunk(extents=extent()[:-1])])],
+    "no extent": [ROOT, file(chunks=[Chunk()])],
+    "an empty extent": [ROOT, file(chunks=[Chunk(extents=extent(length=0))])],
+    "extents out of order": [ROOT, file(size=20, chunks=[Chunk(extents=extent(pos=9) + extent())])],
+    "an extent beyond the end": [ROOT, file(size=4, chunks=[Chunk(extents=extent())])],
+    "more than the slice has": [ROOT, file(chunks=[Chunk(extents=extent(off=1))])],
+    "slice 0": [ROOT, file(chunks=[Chunk(extents=extent(number=0))])],
+    "a slice from nowhere": [ROOT, file(chunks=[Chunk(extents=extent(number=3 << ORIGIN_SHIFT | 1))])],
+    "a chunk twice": [ROOT, file(chunks=[Chunk(extents=extent()), Chunk(extents=extent(number=8))])],
+    "a run from before the start": [ROOT, file(chunks=[run(1, 2)])],
+    "a run over another chunk": [ROOT, file(chunks=[Chunk(extents=extent()), run(2, 2)])],
+    "a run over an earlier chunk": [ROOT, file(chunks=[Chunk(extents=extent())]), Node(more=1, chunks=[run(2, 2)])],
+    "inline bytes that are missing": [ROOT, file(chunks=[Chunk(extents=extent(size=5 | INLINE))])],
+    "inline bytes of another size": [
+        ROOT,
+        file(chunks=[Chunk(extents=extent(size=5 | INLINE))], inline=[Inline(slice=7, data=b"1234")]),
+    ],
+    "bytes that nobody wants": [ROOT, file(inline=[Inline(slice=7, data=b"12345")])],
+    "an attribute twice": [ROOT, file(xattrs=[Xattr(name=b"user.a"), Xattr(name=b"user.a")])],
+    "an attribute without a namespace": [ROOT, file(xattrs=[Xattr(name=b"a")])],
+    "an ACL that is none": [ROOT, file(acl=b"x")],
+    "more of a FIFO": [ROOT, Node(name=b"p", mode=0o10644), Node(more=1)],
+    "more of a file after its second name": [ROOT, file(), Node(name=b"x", link=1), Node(more=1)],
+    "another name of the next node": [ROOT, Node(name=b"x", link=1)],
+    "a file that is too large": [ROOT, file(size=FILE_SIZE_MAX + 1)],
+    "an extent beyond the end of a later chunk": [ROOT, file(size=CHUNK_BYTES + 4, chunks=[Chunk(index=1, extents=extent())])],
+    "zeros with a size": [ROOT, file(chunks=[Chunk(extents=extent(number=ZEROS))])],
+    "zeros beyond their chunk": [ROOT, file(chunks=[Chunk(extents=extent(pos=CHUNK_BYTES - 1, number=ZEROS, size=0))])],
+    "a run that is no whole chunk": [ROOT, file(chunks=[Chunk(index=5, extents=extent(number=ZEROS, off=1, size=0))])],
+    "an ACL as an attribute": [ROOT, file(xattrs=[Xattr(name=acl_text.ACCESS.encode(), value=ACL)])],
+    "an ACL that contradicts the mode": [ROOT, Node(name=b"f", mode=0o100600, acl=ACL)],
+    "an ACL of a symbolic link": [ROOT, Node(name=b"l", mode=0o120644, target=b"f", acl=ACL)],
+    "a default ACL of a FIFO": [ROOT, Node(name=b"p", mode=0o10644, default_acl=ACL)],
+    "limits that cannot be": [ROOT, Node(name=b"d", mode=0o40755, limits=DumpLimits(bytes=1, soft_bytes=2))],
+}
+
+
+@pytest.mark.parametrize("what", BAD)
+def test_a_dump_is_refused_with(what: str) -> None:
+    world, volume = begun()
+    refused = put(world, volume, 0, *BAD[what])
+    assert refused.errno in errno.errorcode, refused
+    assert invariants.check(world.txn) == []
+    assert put(world, volume, 0, ROOT, file()).count == 1  # as if it had never come
+
+
+def test_owners_that_cannot_be_are_refused() -> None:
+    world, volume = begun()
+    assert (
+        put(world, volume, 0, ROOT, owners=(Owner(number=1, limits=DumpLimits(inodes=1, soft_inodes=2)),)).errno == errno.EINVAL
+    )
+
+
+def test_batches_come_in_order_and_count_once() -> None:
+    world, volume = begun()
+    assert put(world, volume, 1, ROOT).errno == errno.EINVAL
+    assert put(world, volume, 0, ROOT, file()).count == 1
+    assert put(world, volume, 0, ROOT, file()).count == 1
+    assert put(world, volume, 0, ROOT, file(b"other")).count == 1
+    assert [one.name for one in reads.readdir(world.txn, reads.volume_by_name(world.txn, "new").root, 0, 9).entries] == [b"f"]
+
+
+def test_a_volume_is_not_seen_before_it_is_complete() -> None:
+    world, volume = begun()
+    root = reads.volume_by_name(world.txn, "new").root
+    put(world, volume, 0, ROOT, file())
+    assert world.serve(e.OpenSession(volume, root, b"", "")).errno == errno.ENOENT
+    assert world.serve(e.FinishLoad(volume, 1, 3)).errno == errno.EINVAL
+    assert world.serve(e.FinishLoad(volume, 2, 2)).errno == errno.EINVAL
+    assert not world.serve(e.FinishLoad(volume, 1, 2)).errno
+    assert not world.serve(e.FinishLoad(volume, 1, 2)).errno
+    assert world.serve(e.OpenSession(volume, root, b"", "")).first
+    assert put(world, volume, 1, file(b"late")).errno == errno.ENOENT
+
+
+def test_the_same_dump_goes_on_and_another_is_refused() -> None:
+    world, volume = begun()
+    put(world, volume, 0, ROOT)
+    again = world.serve(e.BeginLoad("new", "{}", "d1", 10, ()))
+    assert (again.first, again.count) == (volume, 1)
+    assert world.serve(e.BeginLoad("new", "{}", "d2", 10, ())).errno == errno.EEXIST
+    assert world.serve(e.BeginLoad("vol", "{}", "d1", 10, ())).errno == errno.EEXIST
+
+
+def test_half_a_volume_can_be_destroyed() -> None:
+    world, volume = begun()
+    shared = Chunk(extents=extent(), again=[7])
+    nodes = (ROOT, DIR, file(parent=1, chunks=[Chunk(extents=extent())]), file(b"g", chunks=[shared]), Node(name=b"h", link=2))
+    assert put(world, volume, 0, *nodes).count == 1
+    while world.serve(e.DestroyVolume(volume, 2)).count:
+        assert invariants.check(world.txn) == []
+    assert invariants.check(world.txn) == []
+    assert [slice_.slice for slice_ in reads.pending_deletions(world.txn)] == [1 << ORIGIN_SHIFT | 7]
+    assert put(world, volume, 1, file(b"late")).errno == errno.ENOENT
+
+
+def test_limits_come_along_also_those_of_new_users() -> None:
+    world = World()
+    for kind, number, limits in (
+        (e.QUOTA_DIRECTORY, world.root, Limits(1 << 20, 9)),
+        (e.QUOTA_USER, 5, Limits(inodes=3)),
+        (e.QUOTA_GROUP, 2**32 - 1, Limits(inodes=4)),
+    ):
+        assert not world.serve(e.SetQuota(world.volume, kind, number, limits)).errno
+    world.do(e.Create(world.root, b"f", 0o644, 0, False, e.Cred(5, 6)))
+    check_reload(world.txn)
+
+
+def test_a_loaded_trash_may_not_say_where_things_were() -> None:
+    world, volume = begun()
+    kept = Node(name=b".trash", mode=0o40755, flags=1 << 31 | 0x10)
+    hour = Node(name=b"2026-12-18-05", mode=0o40755, parent=1, flags=1 << 31 | 0x10)
+    owner = Node(name=b"0", mode=0o40700, parent=2, flags=1 << 31)
+    assert put(world, volume, 0, ROOT, kept, hour, owner, file(b"4711-4712-f", parent=3)).count == 1
+    assert invariants.check(world.txn) == []
+    assert not world.serve(e.FinishLoad(volume, 1, 5)).errno
+    root = reads.volume_by_name(world.txn, "new").root
+    (found,) = reads.readdir(world.txn, reads.resolve(world.txn, root, b".trash/2026-12-18-05/0").ino, 0, 9).entries
+    assert trash.origin_of(found.name, None) == (trash.GONE | 4711, b"f")
+
+
+def test_an_attribute_that_cannot_be_set_cannot_be_loaded() -> None:
+    world, volume = begun()
+    assert put(world, volume, 0, ROOT, file(xattrs=[Xattr(name=b"system.a", value=b"1")])).errno == errno.EOPNOTSUPP
+
+
+def test_a_volume_that_is_being_loaded_knows_how_far() -> None:
+    world, volume = begun()
+    del world.txn.data[keys.load(volume)]
+    assert [one.number for one in invariants.check(world.txn)] == [20]
+    world, volume = begun()
+    world.txn.data[keys.NEXT_INO] = codec.encode_counter(5)
+    assert {one.number for one in invariants.check(world.txn)} == {15}
+
+
+def test_times_that_nanoseconds_cannot_hold_come_along() -> None:
+    world = World()
+    for name, far_ns in ((b"late", 2**62 * 10**9 + 7), (b"early", -(2**62) * 10**9)):
+        made = world.inode_of(e.Create(world.root, name, 0o644, 0, True, e.Cred(0, 0)))
+        both = e.SetAttrValid.ATIME | e.SetAttrValid.MTIME
+        changed = world.inode_of(e.SetAttr(made.ino, both, 0, 0, 0, 0, far_ns, -far_ns, 0, e.Cred(0, 0)))
+        assert (changed.atime_ns, changed.mtime_ns) == (far_ns, -far_ns)
+    check_reload(world.txn)
+
+
+def origins(*numbers: int) -> tuple[LoadOrigin, ...]:
+    return tuple([LoadOrigin(number, f"p{number}", False, 99, "f00d") for number in numbers])
+
+
+@pytest.mark.parametrize(
+    ("dump", "nodes_max", "numbers"),
+    [
+        ("", 1, ()),
+        ("d" * 65, 1, ()),
+        ("\xe9", 1, ()),
+        ("d", 0, ()),
+        ("d", begin_load.NODES_MAX + 1, ()),
+        ("d", 1, (3, 3)),
+        ("d", 1, (ORIGINS_MAX + 1,)),
+        ("d", 1, range(begin_load.VOLUME_ORIGINS_MAX + 1)),
+    ],
+)
+def test_a_load_does_not_begin_with_an_invalid_header(dump: str, nodes_max: int, numbers: tuple[int, ...]) -> None:
+    assert World().serve(e.BeginLoad("new", "{}", dump, nodes_max, origins(*numbers))).errno == errno.EINVAL
+
+
+def test_each_origin_of_a_dump_gets_a_number_of_its_own_while_there_are_any() -> None:
+    world = World()
+    volume = world.serve(e.BeginLoad("new", "{}", "d", 2, origins(0, 5))).first
+    stored = json.loads(reads.volume_by_name(world.txn, "new").settings_json)["origins"]
+    assert {number: one["prefix"] for number, one in stored.items()} == {"1": "p0", "2": "p5"}
+    put(world, volume, 0, ROOT, file(chunks=[Chunk(extents=extent(number=5 << ORIGIN_SHIFT | 1))]))
+    assert reads.read_slices(world.txn, loaded(world, b"f").ino, 0, 1).chunks[0][0].slice == 2 << ORIGIN_SHIFT | 1
+    world.txn.put(keys.NEXT_ORIGIN, codec.encode_counter(ORIGINS_MAX - 1))
+    assert world.serve(e.BeginLoad("last", "{}", "d", 1, origins(0, 1))).errno == errno.ENOSPC
+    assert world.serve(e.BeginLoad("last", "{}", "d", 1, origins(0))).errno == 0
+
+
+def loaded(world: World, path: bytes) -> Inode:
+    assert invariants.check(world.txn) == []
+    return reads.resolve(world.txn, reads.volume_by_name(world.txn, "new").root, path)
+
+
+def test_a_file_may_continue_in_the_next_batch() -> None:
+    world, volume = begun()
+    put(world, volume, 0, ROOT, file(size=2 * CHUNK_BYTES, chunks=[Chunk(extents=extent())]))
+    more = Node(more=1, chunks=[Chunk(index=1, extents=extent(length=9000, number=8, size=9000))])
+    assert put(world, volume, 1, more).count == 2
+    assert loaded(world, b"f").allocated == 9005
+    assert put(world, volume, 2, more).errno == errno.EINVAL
+
+
+def test_devices_owners_and_further_names_are_loaded() -> None:
+    world, volume = begun()
+    nodes = [Node(name=b"c", mode=0o20600, rdev=259, uid=7), Node(name=b"p", mode=0o10600, rdev=259, uid=8)]
+    nodes += [Node(name=name, mode=0o40755, uid=uid) for name, uid in ((b"d", 7), (b"e", 8))]
+    nodes += [Node(name=b"c", parent=parent, link=1) for parent in (3, 4)]
+    assert put(world, volume, 0, Node(mode=0o40755, uid=9), *nodes).count == 1
+    assert (loaded(world, b"e/c").rdev, loaded(world, b"p").rdev) == (259, 0)
+
+
+def test_the_digests_of_slices_are_loaded() -> None:
+    world, volume = begun()
+    chunk = LoadedChunk(0, extent(), (), ((7, bytes(32)),))
+    nodes = (LoadedNode(0, b"", 0o40755, *[0] * 7), LoadedNode(0, b"f", 0o100644, 0, 0, 5, 0, 0, 0, 0, (chunk,)))
+    assert world.serve(e.LoadNodes(volume, 0, b"", nodes)).count == 1
+    assert digests.of_slice(world.txn, 1 << ORIGIN_SHIFT | 7) == bytes(32)
+
+
+@pytest.mark.parametrize("first_batch", [0, 3])
+def test_the_depth_of_a_dump_is_bounded_across_batches(first_batch: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(load_nodes, "_DEPTH_MAX", 4)
+    world, volume = begun()
+    levels = [Node(name=b"d", mode=0o40755, parent=parent) for parent in range(5)]
+    assert put(world, volume, 0, ROOT, *levels[:first_batch]).count == 1
+    assert put(world, volume, 1, *levels[first_batch:]).errno == errno.ENAMETOOLONG
+    assert put(world, volume, 1, *levels[first_batch:4]).count == 2
+
+
+def test_a_loaded_directory_has_a_limit_of_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(load_nodes, "LINK_MAX", 3)
+    world, volume = begun()
+    assert put(world, volume, 0, ROOT, DIR, Node(name=b"e", mode=0o40755)).errno == errno.EMLINK
+    assert put(world, volume, 0, ROOT, DIR).count == 1
+
+
+@pytest.mark.parametrize(("name", "days"), [(b"f", 3), (b".trash", 0)])
+def test_a_loaded_volume_gets_a_trash_unless_the_name_is_taken(name: bytes, days: int) -> None:
+    world = World()
+    volume = world.serve(e.BeginLoad("new", '{"trash_days":3}', "d", 2, ())).first
+    put(world, volume, 0, ROOT, file(name))
+    assert world.serve(e.FinishLoad(volume, 1, 2)).inode == loaded(world, b"")
+    assert loaded(world, b".trash").is_dir == bool(days)
+    assert json.loads(reads.volume(world.txn, volume).settings_json)["trash_days"] == days
+
+
+def test_values_at_their_limits_are_loaded() -> None:
+    world, volume = begun()
+    whole = Chunk(extents=extent(length=CHUNK_BYTES, number=1, size=CHUNK_BYTES))
+    chunks = [whole, Chunk(index=1, extents=extent(length=1)), run(2, 0)]
+    nodes = [file(size=FILE_SIZE_MAX, chunks=chunks, xattrs=[Xattr(name=b"user.a", value=bytes(XATTR_VALUE_MAX))])]
+    nodes += [Node(name=b"%d" % size, mode=0o120777, target=b"x" * size) for size in (1, SYMLINK_MAX)]
+    assert put(world, volume, 0, ROOT, *nodes).count == 1
+    assert loaded(world, b"f").allocated == 2 * CHUNK_BYTES + 64  # the least that an extent is charged (I10)
+
+
+def test_a_dump_cannot_mark_its_root_as_the_trash_or_a_live_file_as_removed() -> None:
+    world, volume = begun()
+    assert put(world, volume, 0, Node(mode=0o40755, flags=TRASH), file(flags=TRASHED | NOATIME)).count == 1
+    assert (loaded(world, b"").flags, loaded(world, b"f").flags) == (0, NOATIME)
+
+
+@pytest.mark.parametrize(("kind", "number"), [(e.QUOTA_DIRECTORY, 1), (e.QUOTA_USER, 1 << 32)])
+def test_a_dump_has_limits_only_for_users_and_groups(kind: int, number: int) -> None:
+    world, volume = begun()
+    assert world.serve(e.LoadNodes(volume, 0, b"", (), (LoadedOwner(kind, number, None),))).errno == errno.EINVAL

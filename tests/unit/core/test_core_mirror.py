@@ -1,0 +1,159 @@
+"""At each source index, a mirror equals the source, even if records are reordered, duplicated or lost on the way."""
+
+from __future__ import annotations
+
+import errno
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from keelfs.core import codec, invariants, keys, numbers, reads
+from keelfs.core import entry as e
+from keelfs.core.cluster import forks, mirror
+from keelfs.core.entry import ROOT
+from tests.kit.state_in_memory import MemoryStore
+from tests.unit.core.mirrored_core import NUMBERS, Copy, Source, change
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    changes=st.lists(st.tuples(NUMBERS, NUMBERS, NUMBERS, st.integers(0, 1)), min_size=1, max_size=40),
+    begin=st.floats(0, 1),
+    deliveries=st.lists(st.tuples(st.integers(-3, 0), st.integers(1, 6)), max_size=30),
+)
+def test_the_state_is_the_sources_at_every_index(changes: Any, begin: float, deliveries: Any) -> None:
+    """Deliveries begin up to three records too early, as after a leader that proposed and died."""
+    source = Source()
+    for one in changes:
+        change(source, *one)
+    start = 1 + int(begin * (len(source.records) - 2))
+    copy = Copy(source, source.records[start])
+    position = start + 1
+    for back, count in [*deliveries, (0, len(source.records))]:
+        first = max(position + back, 0)
+        run = source.records[first : first + count]
+        results = copy.take(*run)
+        assert [result.errno for result in results] == [0] * len(run)
+        assert sum(result.count for result in results) == max(first + len(run) - position, 0)
+        position = max(position, first + len(run))
+        at = copy.at
+        assert (at.index, at.digest, at.halted) == (
+            source.records[position - 1].entry.index,
+            source.records[position - 1].digest,
+            "",
+        )
+        assert copy.state() == source.states[at.index]
+    assert copy.at.index == source.index
+
+
+def test_a_missing_record_is_not_jumped_over() -> None:
+    source = Source()
+    for number in range(4):
+        change(source, number, number, 0, 0)
+    copy = Copy(source, source.records[1])
+    before = copy.state()
+    assert copy.take(source.records[3])[0].errno == errno.EINVAL
+    assert copy.state() == before
+
+
+def test_a_difference_halts_the_mirror_and_says_where() -> None:
+    source = Source()
+    for number in range(4):
+        change(source, 0, number, 0, 0)
+    copy = Copy(source, source.records[1])
+    copy.store.put(keys.inode(2), source.states[source.index][keys.inode(2)])  # as a bad disk would
+    copy.store.mark_applied(copy.store.index_applied + 1)
+    copy.take(source.records[2])
+    assert f"source index {source.records[2].entry.index} " in copy.at.halted
+    assert copy.take(source.records[3])[0].errno == errno.EIO
+
+
+def test_a_promoted_mirror_is_a_sound_cluster_with_numbers_of_its_own() -> None:
+    source = Source()
+    change(source, 0, 0, 0, 0)
+    copy = Copy(source, source.records[1])
+    copy.take(source.records[2])
+    assert list(invariants.check(copy.store)) == []
+    assert copy.take(e.EndMirror(), now_ns=10**6)[0].count == 1
+    assert mirror.find(copy.store) is None
+    assert copy.take(source.records[2])[0].errno == errno.EINVAL
+    assert copy.take(e.EndMirror())[0].count == 0
+    made = copy.take(e.Create(2, b"own", 0o644, 0, False, ROOT))[0].inode  # type: ignore[arg-type]
+    assert made is not None
+    assert made.ino > forks.APART
+    assert list(invariants.check(copy.store)) == []
+
+
+@pytest.mark.parametrize(
+    ("whole", "only", "volumes", "covers"),
+    [
+        (False, (), (), ()),
+        (True, (), (), ("*",)),
+        (True, ("vol/5", "another"), (), ("another",)),
+        (True, (), (1, 9), ("vol",)),
+        (True, (), (9,), ()),
+        (True, ("vol/5", "another"), (1,), ()),
+    ],
+)
+def test_a_mirror_covers_the_volumes_whose_data_is_all_in_its_store(
+    whole: bool, only: tuple[str, ...], volumes: tuple[int, ...], covers: tuple[str, ...]
+) -> None:
+    source = Source()
+    at = Copy(source, source.records[1]).at._replace(
+        store=mirror.MirrorStoreRecord("file:///own", 1, 1, whole, only), volumes=volumes
+    )
+    assert mirror.holdings(source.store, at).covers == covers
+    assert not mirror.holdings(source.store, at._replace(store=None)).covers
+
+
+def test_a_store_of_its_own_is_in_its_own_key_and_the_volumes_move_there_at_the_end() -> None:
+    source = Source()
+    for number in range(4):
+        change(source, 0, number, 0, 0)
+    copy = Copy(source, source.records[1])
+    before = copy.state()
+    [told] = reads.volumes(copy.store)
+    assert mirror.needs(copy.store) == (copy.at.index, copy.at.now_ns)
+    assert mirror.settings_for_mount(copy.store, told) == told.settings_json
+    copy.take(e.MirrorStore("file:///own", only=("another",)))
+    assert mirror.settings_for_mount(copy.store, told) == told.settings_json
+    assert copy.take(e.MirrorStore("file:///own", only=("vol", "another")))[0].count == 1
+    begun = copy.at.index
+    assert '"near_store":"file:///own","store":"file:///x"' in mirror.settings_for_mount(copy.store, told)
+    copy.take(source.records[2], source.records[3])
+    assert mirror.needs(copy.store)[0] == copy.at.index > begun  # what was removed meanwhile is not copied at all
+    assert copy.take(e.MirrorStore("file:///other", copy.at.index, 7))[0].errno == errno.ESTALE
+    assert copy.take(e.MirrorStore("file:///own", copy.at.index + 1, 7))[0].errno == errno.ESTALE  # not heard of yet
+    assert copy.take(e.MirrorStore("file:///own", copy.at.index, 7))[0].count == 1
+    assert copy.take(e.MirrorStore("file:///own", copy.at.index - 1, 6))[0].count == 0  # it does not go back
+    assert mirror.needs(copy.store) == (copy.at.index, 7)
+    assert mirror.is_whole(copy.at)
+    assert copy.at.store is not None
+    assert copy.at.store.only == ("vol", "another")
+    assert copy.state() == {**source.states[copy.at.index]}
+    assert before.keys() <= copy.state().keys()
+    whole = copy.state()
+    copy.take(*source.records[4:5])
+    assert not mirror.is_whole(copy.at)
+    other = Copy(source, source.records[4])  # another mirror, which will follow this one, makes the same of it
+    end = mirror.moving_in(copy.at, e.EndMirror())
+    copy.take(end)
+    other.take(end)
+    assert list(reads.volumes(copy.store)) == list(reads.volumes(other.store))
+    [volume] = reads.volumes(copy.store)
+    since = numbers.counter(copy.store, keys.NEXT_SLICE)
+    assert volume.settings_json == f'{{"far_store":"file:///x","store":"file:///own","store_since":{since}}}'
+    assert whole.keys() <= copy.state().keys()
+    assert list(invariants.check(copy.store)) == []
+
+
+@pytest.mark.parametrize(
+    "value", [b"", b"\1", bytes(33), b"\1" + bytes(32) + b"{", b"\1" + bytes(32) + b"{}", codec.encode_counter(1)]
+)
+def test_an_unknown_key_is_no_mirror(value: bytes) -> None:
+    store = MemoryStore()
+    store.put(keys.MIRROR, value)
+    with pytest.raises(mirror.CorruptState):
+        mirror.find(store)

@@ -1,0 +1,481 @@
+"""Moves of volumes between Raft groups, in a simulation that fails at every step (moving_groups.py)."""
+
+from __future__ import annotations
+
+import copy
+import errno
+import itertools
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+import pytest
+
+from keelfs.core import codec, invariants, keys, machine, reads, volumes
+from keelfs.core import entry as e
+from keelfs.core.cluster import catalog, mirror, moves, succession
+from keelfs.core.cluster.moves import Phase
+from keelfs.core.entry import ROOT, Item
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import Limits
+from keelfs.core.ops import receive_volume, sweep
+from keelfs.core.ops.leave_volume import Leave
+from keelfs.core.ops.receive_volume import Receive
+from keelfs.core.repair.plan import plan
+from keelfs.core.repair.steps import steps
+from keelfs.core.tree import trash
+from keelfs.metaserver.groups import departure
+from keelfs.metaserver.groups.departure import Unanswered
+from tests.kit import acl_text
+from tests.kit.core.core_world import SECOND, DictTxn, World
+from tests.unit.core.moving_groups import Cluster, Crash, Group, crash, lose_answer
+
+DAY_NS = 86_400 * SECOND
+
+
+@pytest.fixture(autouse=True)
+def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Several batches for a small volume, and no decision that depends on the clock."""
+    for name, value in {"KEYS_MAX": 50, "_REMOVED_MAX": 50, "AGAIN_S": 0, "_SHORT_ROUND_S": 0, "PAUSE_S": 1000}.items():
+        monkeypatch.setattr(departure, name, value)
+    monkeypatch.setattr(receive_volume, "KEYS_MAX", 50)
+
+
+def is_step(op: e.Op, step: Leave | Receive) -> bool:
+    return isinstance(op, e.LeaveVolume if isinstance(step, Leave) else e.ReceiveVolume) and op.step == step
+
+
+def once_at(cluster: Cluster, step: Leave | Receive, action: Callable[[], object], *, after: bool = False) -> None:
+    def fault(count: int, is_after: bool, op: e.Op) -> None:
+        if is_step(op, step) and is_after == after:
+            cluster.fault = lambda count, is_after, op: None
+            action()
+
+    cluster.fault = fault
+
+
+def abort(cluster: Cluster) -> None:
+    for group in cluster.groups.values():
+        if group.departure is not None:
+            group.departure.abort("the test wants it")
+
+
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 5)]])
+@pytest.mark.parametrize("kind", ["source crashes", "target crashes", "abort"])
+async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, seed: int) -> None:
+    owners = set()
+    for at in itertools.count(2, 5 if seed == 1 else 1):  # the soak takes every step, before and after its effect
+        cluster, happened = Cluster(seed, steps=12 if seed == 1 else 30), list[e.Op]()
+
+        def fault(count: int, is_after: bool, op: e.Op, at: int = at, cluster: Cluster = cluster) -> None:
+            if 2 * count + is_after == at:
+                happened.append(op)  # noqa: B023
+                {"source crashes": crash, "target crashes": lose_answer, "abort": lambda op: abort(cluster)}[kind](op)
+
+        cluster.fault = fault
+        await cluster.move()
+        cluster.check_at_rest()
+        owners.add(cluster.owner.number)
+        if not happened:
+            break
+    assert at > 30
+    assert owners == ({1, 2} if kind == "abort" else {2})
+
+
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40)]])
+async def test_a_volume_moves_back_and_forth_through_many_faults(seed: int) -> None:
+    cluster = Cluster(seed)
+
+    def fault(count: int, is_after: bool, op: e.Op) -> None:
+        if cluster.random.random() < 0.03:
+            cluster.random.choice([crash, lose_answer, lose_answer, lambda op: abort(cluster)])(op)
+
+    cluster.fault, moved = fault, 0
+    while moved < 3:
+        cluster.count = 0
+        moved += await cluster.move() is not cluster.owner
+        cluster.check_at_rest()
+    assert cluster.move_in(cluster.owner).moves == moved
+
+
+async def test_the_target_drops_its_notes_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each step began at the first note, and passed over all deleted ones."""
+    cluster, starts, scan = Cluster(3), list[bytes](), DictTxn.scan
+
+    def recording(txn: DictTxn, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        if prefix == keys.received(cluster.volume):
+            starts.append(after)
+        return scan(txn, prefix, after)
+
+    once_at(cluster, Receive.RELEASE, lambda: monkeypatch.setattr(DictTxn, "scan", recording))
+    await cluster.move()
+    assert len(starts) > 3
+    assert starts[:-1] == sorted(set(starts)), "only the last step begins at the first note again"
+    cluster.check_at_rest()
+
+
+async def test_a_target_that_loses_its_copy_after_the_commit_gets_another() -> None:
+    cluster = Cluster(3)
+    target, cluster.busy = cluster.groups[2], False
+    before = copy.deepcopy(target.txn)
+
+    def restore() -> None:
+        target.txn, cluster.sent = before, []
+
+    once_at(cluster, Leave.COMMIT, restore, after=True)
+    await cluster.move()
+    assert cluster.owner is target
+    cluster.check_at_rest()
+
+
+async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
+    cluster = Cluster(3)
+    source, target = cluster.groups.values()
+    images: list[DictTxn] = []
+    once_at(cluster, Leave.PAUSE, lambda: images.append(copy.deepcopy(source.txn)), after=True)
+    await cluster.move()
+    cluster.load.step()
+    source.txn, kept, cluster.busy = images[0], target.keys_of(cluster.volume), False
+    cluster.check = lambda: None  # type: ignore[method-assign]  # until it hears from the catalog, it takes itself for the owner
+    await departure.Departure(cluster.source(source), cluster.volume).run()
+    assert "later move" in cluster.move_in(source).why
+    assert target.keys_of(cluster.volume) == kept
+    created_ns = reads.volume(source.txn, cluster.volume).created_ns
+    source.serve(e.SetPlace("vol", 2, 1, catalog.How.REGISTER, created_ns))
+    assert [catalog.is_outdated(group.txn, cluster.volume) for group in (source, target)] == [True, False]
+    assert moves.owner_id(source.txn, cluster.volume, "new") != moves.owner_id(target.txn, cluster.volume, "id2")
+
+
+def test_a_copy_is_removed_only_if_the_owner_and_the_catalog_name_a_later_move_of_it() -> None:
+    cluster = Cluster(3, steps=0)
+    group = cluster.groups[1]
+    created_ns = reads.volume(group.txn, cluster.volume).created_ns
+    for listed, told_ns, expected in (
+        (catalog.Place(0), created_ns, errno.EBUSY),
+        (catalog.Place(2, 0, created_ns), created_ns, errno.EBUSY),
+        (catalog.Place(3, 1, created_ns), created_ns, errno.EBUSY),
+        (catalog.Place(2, 1, created_ns + 1), created_ns + 1, errno.EBUSY),  # a restore can repeat a volume's number
+        (catalog.Place(2, 1, created_ns), created_ns + 1, errno.EBUSY),
+        (catalog.Place(2, 1, created_ns), created_ns, 0),
+    ):
+        group.serve(listed.op("vol", catalog.How.COPY))
+        assert group.serve(e.LeaveVolume(cluster.volume, Leave.OUTDATED, 2, created_ns=told_ns)).errno == expected, listed
+    assert not moves.may_delete(group.txn, cluster.volume)
+
+
+async def test_a_target_that_stays_silent_during_the_pause_ends_the_move(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(departure, "PAUSE_S", 0.01)
+    cluster = Cluster(4, steps=5)
+
+    def fault(count: int, is_after: bool, op: e.Op) -> None:
+        if cluster.move_in(cluster.groups[1]).phase is Phase.PAUSED and not isinstance(op, e.LeaveVolume):
+            raise Unanswered("down")
+
+    cluster.fault = fault
+    source = await cluster.move()
+    assert cluster.owner is source
+    assert "did not take the last changes" in cluster.move_in(source).why
+    cluster.check_at_rest()
+
+
+async def test_a_name_that_the_target_has_ends_the_move() -> None:
+    cluster = Cluster(4, steps=5)
+    cluster.groups[2].serve(e.SetPlace("vol", 2, 0, catalog.How.COPY))
+    cluster.groups[2].serve(e.CreateVolume("vol", "{}", 0, 0, 0o755))
+    cluster.check = lambda: None  # type: ignore[method-assign]
+    source = cluster.groups[1]
+    source.serve(e.LeaveVolume(cluster.volume, Leave.BEGIN, 2))
+    await departure.Departure(cluster.source(source), cluster.volume).run()
+    assert "another volume of that name" in cluster.move_in(source).why
+    assert all(group.has("vol") and not invariants.check(group.txn) for group in cluster.groups.values())
+
+
+@pytest.mark.parametrize("kind", ["volume", "acl"])
+@pytest.mark.parametrize("is_during", [False, True])
+async def test_a_number_that_a_restore_repeats_gives_no_volume_the_keys_of_another(kind: str, is_during: bool) -> None:
+    def set_acl(world: World, user: int) -> None:
+        value = acl_text.to_bytes(f"u::rwx,u:{user}:r--,g::r-x,m::rwx,o::r--")
+        assert not world.do(e.SetXattr(world.root, b"system.posix_acl_access", value, 0, ROOT)).errno
+
+    def repeat() -> None:
+        if kind == "acl":
+            set_acl(cluster.others[0].world, 8)
+        else:
+            assert not restored.serve(e.CreateVolume("new", "{}", 0, 0, 0o755)).errno
+
+    cluster = Cluster(4, steps=0)
+    (restored, owner), cluster.busy = cluster.groups.values(), False
+    set_acl(cluster.load.world, 7)
+    await cluster.move()
+    # As if the image were older than the volume or its ACL. A restore raises the counters of inodes and slices only.
+    restored.txn.delete(keys.move(cluster.volume))
+    restored.txn.delete(keys.NEXT_ACL if kind == "acl" else keys.NEXT_VOLUME)
+    cluster.sent, cluster.check, kept = [], lambda: None, owner.keys_of(cluster.volume)  # type: ignore[method-assign]
+    if is_during:
+        once_at(cluster, Leave.PAUSE, repeat)
+    else:
+        repeat()
+    await cluster.move()
+    assert cluster.owner is (restored if is_during else owner)
+    assert cluster.owner.keys_of(cluster.volume).keys() == kept.keys()
+    assert not [*invariants.check(restored.txn), *invariants.check(owner.txn)]
+
+
+async def test_a_change_without_a_volume_ends_the_move() -> None:
+    cluster = Cluster(4, steps=5)
+    source, world = cluster.groups[1], cluster.load.world
+    once_at(cluster, Leave.PAUSE, lambda: source.apply((Item(0, 0, 0, e.MkDir(world.root, b"new", 0o755, 0, ROOT)),), 0))
+    assert await cluster.move() is cluster.owner
+    cluster.check_at_rest()
+
+
+async def test_the_target_deletes_nothing_while_a_mirror_of_the_source_shows_the_volume() -> None:
+    cluster = Cluster(5, steps=5)
+    cluster.mirrored_ns, waits = 0, list[bool]()
+    source = cluster.source(cluster.groups[1])
+
+    def mirrored_ns() -> int:
+        waits.append(moves.may_delete(cluster.groups[2].txn, cluster.volume))
+        return cluster.groups[1].now_ns - (len(waits) < 3)
+
+    cluster.source = lambda group: replace(source, mirrored_ns=mirrored_ns)  # type: ignore[method-assign]
+    await cluster.move()
+    assert waits == [False] * 3
+    assert moves.may_delete(cluster.groups[2].txn, cluster.volume)
+
+
+async def arriving(cluster: Cluster) -> e.ReceiveVolume:
+    """Stop a move before its pause. Returns the next batch, without keys."""
+    source, cluster.busy = cluster.groups[1], False
+    once_at(cluster, Leave.PAUSE, lambda: crash(e.RaiseFormat(0)))
+    source.serve(e.LeaveVolume(cluster.volume, Leave.BEGIN, 2))
+    with pytest.raises(Crash):
+        await departure.Departure(cluster.source(source), cluster.volume).run()
+    move = cluster.move_in(cluster.groups[2])
+    return e.ReceiveVolume(cluster.volume, Receive.KEYS, "vol", 1, move.moves, move.attempt, move.batches)
+
+
+async def test_a_batch_changes_no_key_of_another_volume_or_of_the_group() -> None:
+    cluster = Cluster(6)
+    batch, target, other = await arriving(cluster), cluster.groups[2], cluster.others[1].world
+    ino, number = other.inode_of(e.TmpFile(other.root, 0o644, 0, ROOT)).ino, next(cluster.others[1].slices)
+    other.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, 4, 0, 4, b"data"),), 0, False))
+    own = cluster.groups[1].keys_of(cluster.volume)
+    foreign = {key: value for key, value in target.txn.data.items() if key not in own}
+    foreign[keys.dentry(other.root, b"planted")] = next(target.txn.scan(keys.DENTRY))[1]
+    foreign[keys.inode(1 << 40)] = b"no inode"
+    before = dict(target.txn.data)
+    assert {keys.INLINE, keys.SESSION, keys.VOLUME, keys.COUNTER, keys.MOVE} <= {key[:1] for key in foreign}
+    for key, value in foreign.items():
+        assert target.serve(replace(batch, keys=(key,), values=(value,))).errno == errno.EINVAL, key
+    assert target.txn.data == before
+    for key in foreign:
+        target.serve(replace(batch, batch=cluster.move_in(target).batches, deleted=(key,)))
+    assert target.txn.data.keys() == before.keys()
+
+
+async def test_a_volume_that_is_arriving_is_inert() -> None:
+    cluster = Cluster(6)
+    batch, target, world = await arriving(cluster), cluster.groups[2], cluster.load.world
+    before = target.keys_of(cluster.volume)
+    assert keys.session(world.session) in before
+    assert [one.name for one in reads.volumes(target.txn)] == ["other2"]
+    assert world.session not in [one.session for one in reads.sessions(target.txn)]
+    assert catalog.local_place(target.txn, "vol") is None
+    assert moves.incomplete(target.txn) == [cluster.volume]
+    assert target.serve(e.CreateVolume("vol", "{}", 0, 0, 0o755)).errno
+    assert target.serve(e.DestroyVolume(cluster.volume, 100)) is machine.FROZEN
+    assert cluster.groups[1].serve(e.DestroyVolume(cluster.volume, 100)).errno == errno.EBUSY
+    assert target.serve(replace(batch, step=Receive.ACTIVATE, batch=batch.batch - 1)).errno == errno.ESTALE
+    assert not target.serve(e.SkipNumbers(1 << 40, is_fork=True)).errno
+    assert target.keys_of(cluster.volume) == before
+
+
+async def test_a_volume_is_destroyed_beside_an_arriving_orphan_without_its_inode() -> None:
+    cluster = Cluster(6, steps=0)
+    world, target = cluster.load.world, cluster.groups[2]
+    ino = world.inode_of(e.TmpFile(world.root, 0o644, 0, ROOT)).ino
+    assert not target.serve(replace(await arriving(cluster), deleted=(keys.inode(ino),))).errno
+    assert target.txn.get(keys.orphan(ino)) is not None
+    while (result := target.serve(e.DestroyVolume(cluster.others[1].world.volume, 100))).count:
+        pass
+    assert (result.errno, target.has("other2")) == (0, False)
+
+
+@pytest.mark.parametrize(
+    ("op", "why"),
+    [
+        (e.SkipNumbers(1 << 40, is_fork=True), "restored"),
+        (e.EndMirror(), "promoted"),
+        (e.SetPlace("vol", 3, 1, catalog.How.COPY, 1 << 62), "outdated copy"),
+        (e.SetGroup(2, (), "", True), "drained"),
+    ],
+)
+async def test_a_copy_is_discarded_if_the_volume_may_be_in_a_third_group_or_the_target_is_drained(op: e.Op, why: str) -> None:
+    """Invariant V1: a restored source completed an old move, although the volume had gone elsewhere."""
+    cluster = Cluster(6, steps=0)
+    batch = await arriving(cluster)
+    (source, target), cluster.check = cluster.groups.values(), lambda: None  # type: ignore[method-assign]
+    lost = replace(batch, step=Receive.BEGIN, attempt=batch.attempt + 5)  # of a leader that the source has forgotten
+    while target.serve(lost).count:
+        pass
+    source.now_ns += SECOND
+    if isinstance(op, e.EndMirror):
+        source.txn.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 0, "source", "")))
+    assert not source.serve(op).errno
+    await departure.Departure(cluster.source(source), cluster.volume).run()
+    assert why in cluster.move_in(source).why
+    assert cluster.move_in(target).phase is Phase.GONE
+
+
+async def test_a_volume_between_two_groups_of_a_promoted_mirror_gets_the_mirrors_store() -> None:
+    """It kept only the source's store, which may be lost."""
+    cluster = Cluster(6, steps=0)
+    cluster.busy, cluster.check = False, lambda: None  # type: ignore[method-assign]
+    cluster.groups[2].now_ns += SECOND  # so that the simulation does not expect equal keys
+    cluster.load.world.serve(e.SetVolume(cluster.volume, '{"store":"file:///lost"}'))
+
+    def promote() -> None:
+        for group in cluster.groups.values():
+            group.txn.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 0, "source", "")))
+            assert not group.serve(e.EndMirror(store="file:///own", whole=True)).errno
+
+    once_at(cluster, Receive.ACTIVATE, promote)
+    await cluster.move()
+    settings = reads.volume_by_name(cluster.groups[2].txn, "vol").settings_json
+    assert '"far_store":"file:///lost"' in settings
+    assert '"store":"file:///own"' in settings
+
+
+@pytest.mark.parametrize("ahead_ns", [30 * DAY_NS, -30 * DAY_NS])
+async def test_what_expires_keeps_its_age_in_a_group_with_another_steady_time(ahead_ns: int) -> None:
+    cluster = Cluster(1, steps=0)
+    source, target = cluster.groups.values()
+    source.now_ns, target.now_ns, cluster.busy, world = 100 * DAY_NS, 100 * DAY_NS + ahead_ns, False, cluster.load.world
+    world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, world.root, Limits(0, 0, 0, 1, 3600)))
+    for name in (b"removed", b"truncated", b"third"):
+        ino = world.inode_of(e.Create(world.root, name, 0o644, 0, True, ROOT)).ino
+        assert not world.do(e.CommitSlices(ino, (e.NewSlice(0, 0, next(cluster.load.slices), 20, 0, 20),), 0, False)).errno
+    world.do(e.SetAttr(world.resolve("truncated"), e.SetAttrValid.SIZE, 0, 0, 0, 0, 0, 0, 0, ROOT))
+    world.do(e.Unlink(world.root, b"removed", ROOT))
+    await cluster.move()
+    assert not trash.due(target.txn, world.volume, target.now_ns + DAY_NS - 1, 1)
+    assert trash.due(target.txn, world.volume, target.now_ns + 2 * DAY_NS, 1)
+    assert [one.queued_ns for one in reads.pending_deletions(target.txn)] == [target.now_ns]
+    assert codec.decode_account(target.txn.data[keys.tree(world.root)]).since_ns == target.now_ns
+
+
+async def test_two_volumes_may_have_snapshots_with_the_same_number() -> None:
+    cluster = Cluster(2, steps=0)
+    cluster.busy, worlds, numbers = False, [cluster.load.world, cluster.others[1].world], set()
+    for world in worlds:
+        world.group.index = 100
+        file = world.inode_of(e.Create(world.root, b"file", 0o644, 0, True, ROOT)).ino
+        numbers.add(world.serve(e.CreateSnapshot(world.root, b"then", ROOT)).first)
+        world.do(e.SetXattr(file, b"user.a", b"new", 0, ROOT))
+    [number] = numbers
+    await cluster.move()
+    target, (moved, other) = cluster.owner, worlds
+    kept = target.keys_of(other.volume)
+    assert not moved.serve(e.DeleteSnapshot(moved.volume, number, ROOT)).errno
+    while sweep.has_work(target.txn, moved.volume, target.now_ns):
+        moved.serve(e.Sweep(moved.volume, 100, (), 0))
+    assert target.keys_of(other.volume) == kept
+    assert invariants.check(target.txn) == []
+
+
+async def test_versions_and_numbers_still_grow_after_a_move() -> None:
+    cluster = Cluster(2, steps=3)
+    cluster.groups[1].index, cluster.busy, world = 1_000_000, False, cluster.load.world
+    for name in (b"one", b"two", b"three"):
+        old, allocated = world.inode_of(e.MkDir(world.root, name, 0o755, 0, ROOT)), world.do(e.AllocateIds(e.SLICE_IDS, 1))
+        await cluster.move()
+        new = world.inode_of(e.MkDir(old.ino, name, 0o755, 0, ROOT))
+        assert (new.version > old.version, new.ino > old.ino) == (True, True)
+        assert world.do(e.AllocateIds(e.SLICE_IDS, 1)).first > allocated.first
+    assert succession.versions_ahead(cluster.groups[2].txn) < 1_001_000
+
+
+@pytest.mark.parametrize("name", ["vol", "other2"])
+async def test_a_mirror_of_one_volume_gets_the_same_bytes_across_moves(name: str) -> None:
+    """It skips the entries of other volumes, and gets the counters from its source."""
+    cluster = Cluster(7, steps=10)
+    cluster.groups[1].index, target = 1_000_000, cluster.groups[2]
+    await cluster.move()
+    volume = reads.volume_by_name(target.txn, name).id
+    whole, part = Group(2), Group(2)
+    whole.txn, part.txn, begun = copy.deepcopy(target.txn), copy.deepcopy(target.txn), len(target.entries)
+    list(volumes.keep_only(part.txn, [volume]))
+    for _ in range(2):
+        cluster.groups[1].index += 1_000_000
+        await cluster.move()
+    for entry in target.entries[begun:]:
+        if entry.volume in (volumes.CLUSTER, volume):
+            volumes.set_counters(part.txn, volumes.counters(whole.txn))
+            assert machine.apply(part.txn, entry) == machine.apply(whole.txn, entry)
+        else:
+            machine.apply(whole.txn, entry)
+    assert part.keys_of(volume) == target.keys_of(volume)
+
+
+async def test_a_damaged_record_freezes_the_volume_until_it_is_repaired() -> None:
+    cluster = Cluster(2, steps=0)
+    await cluster.move()
+    target, world, key = cluster.owner, cluster.load.world, keys.move(cluster.volume)
+    target.txn.data[key] = b"damage"
+    assert world.send(e.MkDir(world.root, b"new", 0o755, 0, ROOT)) is machine.FROZEN
+    for op in steps(plan(target.txn).changes):
+        assert not target.serve(op).errno
+    assert not world.send(e.MkDir(world.root, b"new", 0o755, 0, ROOT)).errno
+
+
+def test_a_record_with_a_key_that_is_too_long_is_damaged() -> None:
+    longest = moves.Move(dropped="00" * moves.KEY_BYTES_MAX)
+    assert moves.decode(moves.encode(longest)) == longest
+    with pytest.raises(CorruptState, match="too long"):
+        moves.decode(moves.encode(replace(longest, dropped=longest.dropped + "00")))
+
+
+async def test_a_move_ends_although_the_name_was_reserved_at_the_source_again() -> None:
+    """The volume was destroyed at the target before the source saw its place there."""
+    cluster = Cluster(3, steps=0)
+    source, cluster.busy, polls = cluster.groups[1], False, itertools.count(cluster.groups[1].now_ns - 2)
+    real, cluster.check = cluster.source(source), lambda: None  # type: ignore[method-assign]
+
+    def reserve(count: int, is_after: bool, op: e.Op) -> None:
+        if is_step(op, Receive.RELEASE):
+            source.serve(e.SetPlace("vol", 1, 0, catalog.How.COPY))
+
+    cluster.fault, cluster.source = reserve, lambda group: replace(real, catalog_ns=polls.__next__)  # type: ignore[method-assign]
+    await cluster.move()
+    assert next(polls) == source.now_ns + 2, "it must wait for a catalog from after the release, and no longer"
+    assert source.txn.get(keys.volume_name("vol")) is None
+
+
+async def test_a_time_at_the_end_of_its_range_does_not_stop_the_source() -> None:
+    cluster = Cluster(2, steps=0)
+    source, target = cluster.groups.values()
+    key, last = (
+        keys.pending_deletion(next(cluster.load.slices)),
+        codec.encode_pending_deletion(1, cluster.volume, (1 << 63) - 1),
+    )
+    source.txn.put(key, last)
+    target.now_ns, cluster.busy = source.now_ns + SECOND, False
+    await cluster.move()
+    assert target.txn.get(key) == last
+
+
+@pytest.mark.parametrize(
+    ("damaged", "op"),
+    [
+        (keys.place("vol"), e.SetPlace("vol", 2, 1, catalog.How.REGISTER)),
+        (keys.volume_name("vol"), e.SetPlace("vol", 2, 0, catalog.How.RELEASE)),
+        (keys.NEXT_ACL, e.RaiseNumbers((9,) * len(keys.FIRST_NUMBER), 0)),
+    ],
+)
+def test_a_request_of_another_group_that_meets_damage_is_refused(damaged: bytes, op: e.Op) -> None:
+    """Its entry has no volume that could go into quarantine, so an exception would stop every node."""
+    group = Group(1)
+    group.txn.put(damaged, b"?")
+    before = dict(group.txn.data)
+    assert group.serve(op).errno == errno.EIO
+    assert group.txn.data == before

@@ -1,0 +1,222 @@
+"""Limits under random operations: no user ever exceeds one, and every account equals a recount.
+
+After each step every invariant is checked, I27 to I29 among them. An account may be above a limit only when it was already: the
+limit came later, or space was taken away. Several ops share an entry, as they do in a busy server.
+"""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+from hypothesis import HealthCheck, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+
+from keelfs.core import codec, invariants, keys, reads
+from keelfs.core import entry as e
+from keelfs.core.entry import ROOT, Cred, Item
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import FILE_SIZE_MAX, Limits
+from tests.kit.core.core_world import World
+from tests.unit.core.dump_and_load import check_reload
+
+UNIT = 4096
+OWNERS = st.sampled_from([1000, 1001])
+NAMES = st.sampled_from([b"a", b"b", b"c"])
+PATHS = st.lists(NAMES, max_size=2).map(b"/".join)
+FEW = st.integers(0, 4)
+SIZES = st.integers(0, 6).map(lambda n: n * UNIT)
+SOFT = st.sampled_from([0, 1])
+LIMITS = st.one_of(st.none(), st.builds(Limits, SIZES, st.integers(0, 7), SOFT, SOFT, st.integers(0, 20)))
+
+
+class Quotas(RuleBasedStateMachine):
+    @initialize()
+    def start(self) -> None:
+        self.world = World('{"capacity_bytes":65536,"capacity_inodes":14}')
+        self.sessions = [self.world.session, *[self.world.open_session() for _ in range(3)]]
+        self.next_slice = self.world.do(e.AllocateIds(e.SLICE_IDS, 10_000)).first
+        self.pending: list[e.Op] = []
+        self.above = self.excess()
+
+    def place(self, path: bytes) -> int:
+        try:
+            return reads.resolve(self.world.txn, self.world.root, path).ino
+        except FsError:
+            return self.world.root
+
+    def later(self, op: e.Op) -> None:
+        self.pending.append(op)
+
+    @rule(path=PATHS, name=NAMES, owner=OWNERS, kind=st.integers(0, 2))
+    def make(self, path: bytes, name: bytes, owner: int, kind: int) -> None:
+        parent, cred = self.place(path), Cred(owner, owner)
+        made = (
+            e.MkDir(parent, name, 0o755, 0, cred),
+            e.Create(parent, name, 0o644, 0, False, cred),
+            e.SymLink(parent, name, b"x", cred),
+        )
+        self.later(made[kind])
+
+    @rule(path=PATHS, at=FEW, units=st.integers(1, 4))
+    def write(self, path: bytes, at: int, units: int) -> None:
+        number, self.next_slice = self.next_slice, self.next_slice + 1
+        new = e.NewSlice(0, at * UNIT, number, units * UNIT, 0, units * UNIT)
+        self.later(e.CommitSlices(self.place(path), (new,), 0, False))
+
+    @rule(path=PATHS, units=FEW)
+    def truncate(self, path: bytes, units: int) -> None:
+        self.later(e.SetAttr(self.place(path), e.SetAttrValid.SIZE, 0, 0, 0, units * UNIT, 0, 0, 0, ROOT))
+
+    @rule(path=PATHS, owner=OWNERS, group=OWNERS)
+    def chown(self, path: bytes, owner: int, group: int) -> None:
+        valid = e.SetAttrValid.UID | e.SetAttrValid.GID
+        self.later(e.SetAttr(self.place(path), valid, 0, owner, group, 0, 0, 0, 0, ROOT))
+
+    @rule(path=PATHS, name=NAMES, path2=PATHS, name2=NAMES, flags=st.sampled_from([0, 0, e.RENAME_EXCHANGE]))
+    def rename(self, path: bytes, name: bytes, path2: bytes, name2: bytes, flags: int) -> None:
+        self.later(e.Rename(self.place(path), name, self.place(path2), name2, flags, ROOT))
+
+    @rule(path=PATHS, path2=PATHS, name=NAMES)
+    def link(self, path: bytes, path2: bytes, name: bytes) -> None:
+        self.later(e.Link(self.place(path), self.place(path2), name, ROOT))
+
+    @rule(path=PATHS, name=NAMES, directory=st.booleans())
+    def remove(self, path: bytes, name: bytes, directory: bool) -> None:
+        parent = self.place(path)
+        self.later(e.RmDir(parent, name, ROOT) if directory else e.Unlink(parent, name, ROOT))
+
+    @rule(path=PATHS, name=st.sampled_from([b"user.a", b"user.b"]), length=st.sampled_from([0, 100, 500, 600, 5000, 9000]))
+    def set_attribute(self, path: bytes, name: bytes, length: int) -> None:
+        place = self.place(path)
+        self.later(e.SetXattr(place, name, bytes(length), 0, ROOT) if length else e.RemoveXattr(place, name, ROOT))
+
+    @rule()
+    def reap(self) -> None:
+        self.flush()
+        self.world.serve(e.Reap(tuple(reads.orphans(self.world.txn)), 10))
+
+    @rule(path=PATHS, limits=LIMITS)
+    def limit_directory(self, path: bytes, limits: Limits | None) -> None:
+        self.limit(e.QUOTA_DIRECTORY, self.place(path), limits)
+
+    @rule(owner=OWNERS, kind=st.sampled_from([e.QUOTA_USER, e.QUOTA_GROUP]), limits=LIMITS)
+    def limit_owner(self, owner: int, kind: int, limits: Limits | None) -> None:
+        self.limit(kind, owner, limits)
+
+    def limit(self, kind: int, number: int, limits: Limits | None) -> None:
+        self.flush()
+        self.world.serve(e.SetQuota(self.world.volume, kind, number, limits))
+        self.above = self.excess()
+
+    @rule()
+    def flush(self) -> None:
+        """The pending ops of all clients as one entry."""
+        items = [Item(self.sessions[at % 4], 0, 0, op) for at, op in enumerate(self.pending)]
+        self.pending = []
+        self.world.apply(*items)
+
+    def excess(self) -> dict[bytes, tuple[int, int]]:
+        """By how much each account is above its limits."""
+        found = {}
+        for prefix in (keys.TREE, keys.OWNER):
+            for key, value in self.world.txn.scan(prefix):
+                held = codec.decode_account(value)
+                limits = held.limits or Limits()
+                size = held.bytes - limits.bytes if limits.bytes else 0
+                inodes = held.files + held.dirs - limits.inodes if limits.inodes else 0
+                found[key] = (max(size, 0), max(inodes, 0))
+        return found
+
+    @invariant()
+    def no_limit_is_passed(self) -> None:
+        if not hasattr(self, "world"):
+            return
+        now = self.excess()
+        for key, (size, inodes) in now.items():
+            before = self.above.get(key, (0, 0))
+            assert size <= before[0], (key, before, size)
+            assert inodes <= before[1], (key, before, inodes)
+        self.above = now
+        held = reads.statfs(self.world.txn, self.world.volume)
+        assert held.usage.bytes <= held.settings.capacity_bytes
+        assert held.usage.inodes <= held.settings.capacity_inodes
+
+    def teardown(self) -> None:
+        """A dump has the limits, too."""
+        if hasattr(self, "world"):
+            self.flush()
+            check_reload(self.world.txn)
+        assert invariants.check(self.world.txn) == []
+
+
+TestQuotas = Quotas.TestCase
+TestQuotas.settings = settings(max_examples=30, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck))
+
+
+def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> None:
+    """The entry's boundaries are an accident of timing: what is held does not depend on them."""
+
+    def ops(root: int) -> list[e.Op]:
+        return [
+            e.MkDir(root, b"d", 0o755, 0, ROOT),
+            e.Create(3, b"f", 0o644, 0, True, Cred(1000, 1000)),
+            e.AllocateIds(e.SLICE_IDS, 10),
+            e.CommitSlices(4, (e.NewSlice(0, 0, 1, 5000, 0, 5000),), 0, False),
+            e.Link(4, root, b"g", ROOT),
+            e.Rename(root, b"d", root, b"e", 0, ROOT),
+            e.Unlink(3, b"f", ROOT),
+            e.RmDir(root, b"e", ROOT),
+        ]
+
+    together, apart = World(), World()
+    results = together.apply(*[Item(together.session, 0, 0, op) for op in ops(together.root)])
+    assert [one.errno for one in results] == [apart.do(op).errno for op in ops(apart.root)] == [0] * 8
+    for prefix in (keys.TREE, keys.OWNER, keys.LEDGER):
+        assert list(together.txn.scan(prefix)) == list(apart.txn.scan(prefix))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("tenth", range(10))
+def test_quotas_for_long(tenth: int) -> None:
+    """50,000 steps in all."""
+    run_state_machine_as_test(Quotas, settings=settings(TestQuotas.settings, max_examples=100, print_blob=True))
+
+
+def test_a_directory_that_is_its_own_ancestor_is_damage_and_no_endless_way_up() -> None:
+    world = World()
+    made = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
+    account = codec.decode_account(world.txn.data[keys.tree(made.ino)])
+    world.txn.data[keys.tree(made.ino)] = codec.encode_account(account._replace(parent=made.ino))
+    with pytest.raises(CorruptState, match="its own ancestor"):
+        world.do(e.Create(made.ino, b"f", 0o644, 0, False, ROOT))
+
+
+def test_no_account_is_asked_to_hold_more_than_it_can_count() -> None:
+    """The largest files cost nothing to allocate. Their sum did not fit into an account, which made the volume read-only."""
+    world = World()
+    refused = None
+    for number in range(130):
+        made = world.inode_of(e.Create(world.root, b"f%d" % number, 0o644, 0, True, ROOT))
+        refused = world.do(e.Fallocate(made.ino, 0, 0, FILE_SIZE_MAX)).errno
+        if refused:
+            break
+    assert refused == errno.ENOSPC
+    assert invariants.check(world.txn) == []
+
+
+def test_nor_by_the_directories_that_one_file_is_in() -> None:
+    world = World()
+    made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, ROOT))
+    assert world.do(e.Fallocate(made.ino, 0, 0, FILE_SIZE_MAX // 2)).errno == 0
+    refused = None
+    for number in range(300):
+        parent = world.inode_of(e.MkDir(world.root, b"d%d" % number, 0o755, 0, ROOT))
+        refused = world.do(e.Link(made.ino, parent.ino, b"f", ROOT)).errno
+        if refused:
+            break
+    assert refused == errno.ENOSPC
+    assert world.do(e.Fallocate(made.ino, 0, 0, FILE_SIZE_MAX)).errno == errno.ENOSPC  # it would count in every directory
+    assert invariants.check(world.txn) == []
+    assert world.do(e.Unlink(world.root, b"f", ROOT)).errno == 0

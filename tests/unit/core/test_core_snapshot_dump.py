@@ -1,0 +1,47 @@
+"""The dump of a snapshot moves on to newer states as it goes, and its contents do not show that."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keelfs.core import entry as e
+from keelfs.core import paging, reads
+from keelfs.core.snapshots.catalog import Scope
+from keelfs.metaserver.replica import dumper, tree_dump
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from tests.unit.core.snapshot_run import Run
+
+
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30)]])
+def test_a_dump_is_the_same_whatever_happens_meanwhile(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run, store, written = Run(seed), LmdbStore.open(tmp_path / "state"), dict[bytes, bytes]()
+    world = run.world
+    monkeypatch.setattr(tree_dump, "BATCH_NODES", 1)
+    monkeypatch.setattr(paging, "_PAGE", 2)
+
+    def checkpoint(steps: int) -> None:
+        for _ in range(steps):
+            run.step()
+        store.write(dict.fromkeys(written) | world.txn.data, world.index, store.digest)
+        written.update(world.txn.data)
+
+    checkpoint(100)
+    number = world.serve(e.CreateSnapshot(world.root, b"task", e.ROOT, scope=Scope.TASK)).first
+    checkpoint(0)
+    store.renew()
+    arguments = store, reads.volume(world.txn, world.volume).name, b"", "cluster"
+    _, *expected, _ = dumper.dump(*arguments)
+    pieces = dumper.dump(*arguments, number)
+    next(pieces)
+    first = store.index
+    for count, piece in enumerate(expected, 1):
+        if count == len(expected) - 2:  # as the next leader would
+            assert not world.serve(e.DeleteSnapshot(world.volume, number, e.ROOT)).errno
+            run.sweep()
+            last = store.index
+        checkpoint(5)
+        assert next(pieces)[9:] == piece[9:]  # a frame's checksum includes the header
+    assert first < store.index == last
+    store.close()

@@ -1,0 +1,182 @@
+"""Random operations between the creation and deletion of snapshots of nested directories. Each snapshot must equal a full copy
+of its moment, keep nothing else, and leave nothing behind."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Generator
+
+import pytest
+
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, machine, reads
+from keelfs.core.entry import ROOT, Result
+from keelfs.core.inode import ancestors, inode_flags
+from keelfs.core.model import Ino
+from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots.catalog import Scope
+from keelfs.core.snapshots.view import SnapshotView
+from keelfs.core.tree import clone_walk
+from keelfs.metaserver.replica import log_format
+from tests.unit.core.dump_and_load import Loader, dumped
+from tests.unit.core.snapshot_run import Run, walk
+
+OF_SNAPSHOTS = b"awnjiyvx"
+#: These change no key of a volume. A mirror's record only wraps other operations.
+OF_CLUSTER = {
+    *(e.MirrorRecord, e.EndMirror, e.TurnMirror, e.NoteMirror, e.ForgetMirror, e.MirrorStore, e.MirrorSource),
+    *(e.Fence, e.AddGrant, e.RevokeGrant, e.SkipNumbers, e.RaiseFormat, e.SetGroup, e.SetPlace, e.JoinCatalog),
+    *(e.SetBackups, e.NoteRehearsal),
+    *(e.LeaveVolume, e.ReceiveVolume, e.RaiseNumbers),  # they carry snapshots as they are (test_core_moves.py)
+}
+#: Operations that build on each other. It gets the result of each, and other operations come in between.
+Job = Generator[e.Op, Result, None]
+
+
+def clone(run: Run) -> Job:
+    """Copies from a snapshot, as the leader does, and sometimes gives up."""
+    world, draw = run.world, run.random
+    number = (yield e.CreateSnapshot(world.root, b"clone%d" % world.index, ROOT, scope=Scope.TASK)).first
+    if (yield e.HoldSnapshot(world.volume, number, "clone", False, ROOT)).errno:
+        return
+    view = SnapshotView(world.txn, catalog.known(world.txn, world.volume, number))
+    tops = [one for _, one in walk(view, reads.getattr(view, world.root), inode_flags.TRASH)]
+    top = draw.choice([one for one in tops if one.allocated or one.nlink > 1])
+    pieces, used = list(clone_walk.pieces(view, top, ROOT))[:12], 0
+    world.seq += 1
+    for at in range(0, len(pieces), 3):
+        grown = yield e.GrowClone(world.session, world.seq, world.volume, len(pieces), used, tuple(pieces[at : at + 3]))
+        if grown.errno:  # random operations reach the copy too
+            break
+        used = grown.count
+    if draw.random() < 0.8:
+        yield e.Clone(top.ino, *run.place(), ROOT)
+    yield e.DropClone(world.session, world.seq)
+    yield e.HoldSnapshot(world.volume, number, "clone", True, ROOT)
+    yield e.DeleteSnapshot(world.volume, number, ROOT)
+
+
+def mount(run: Run) -> Job:
+    world = run.world
+    known = [catalog.known(world.txn, world.volume, number) for number in run.copies]
+    opened = yield e.OpenSession(world.volume, run.random.choice([*map(namespace.root_of, known), world.root]), b"", "")
+    yield e.CloseSession(opened.first, False)
+
+
+def unnamed_file(run: Run) -> Job:
+    if (inode := (yield e.TmpFile(run.place()[0], 0o644, 0, ROOT)).inode) is not None:
+        yield e.CommitSlices(inode.ino, (e.NewSlice(0, 0, next(run.slices), 20, 0, 20),), 0, False)
+        yield e.Link(inode.ino, *run.place(), ROOT)
+
+
+def finished_files(run: Run) -> Job:
+    first, pack = (yield e.AllocateIds(e.INODE_IDS, 2)).first, next(run.slices)
+    pieces = [e.NewSlice(0, 0, pack, 40, 20 * at, 20, joins=at > 0, digests=bytes(32)) for at in range(2)]
+    places = [(Ino(first + at), data, *run.place()) for at, data in enumerate(pieces)]
+    files = [
+        e.CreateFile(parent, name, 0o644, 0, ROOT, ino, 0, 0, 0, data, 1, None, 0o600) for ino, data, parent, name in places
+    ]
+    parent, name = files[0].parent, files[0].name
+    more = [
+        e.MkDir(*run.place(), 0o755, 0, ROOT),
+        e.Rename(parent, name, parent, run.place()[1], 0, ROOT),
+        e.Unlink(*run.place(), ROOT),
+    ]
+    steps = (*files, *run.random.sample(more, run.random.randrange(3)))
+    if not (yield e.Run(steps, (0,) * len(steps))).errno or not (yield files[0]).errno:
+        run.written.add(pack)
+
+
+def other_volume(run: Run) -> Job:
+    """An empty one, or one that is loaded from a dump."""
+    if run.random.random() < 0.5:
+        volume = (yield e.CreateVolume("other", "{}", 0, 0, 0o755)).first
+    else:
+        dump = Loader(run.world.txn, dumped(run.world.txn), "other")
+        volume = (yield dump.first_op()).first
+        for number, frame in enumerate(dump.batches):
+            yield log_format.load_nodes(volume, number, frame.message)
+        assert not (yield e.FinishLoad(volume, dump.end.batches, dump.end.nodes)).errno
+    while (yield e.DestroyVolume(volume, 30)).count:
+        pass
+
+
+class Jobs:
+    """Runs at most one job of each kind."""
+
+    def __init__(self, run: Run) -> None:
+        self.run = run
+        self.running: dict[Callable[[Run], Job], tuple[Job, e.Op]] = {}
+
+    def step(self, *, may_start: bool = True) -> None:
+        for kind, share in ((clone, 0.1), (mount, 0.03), (unnamed_file, 0.05), (finished_files, 0.05), (other_volume, 0.015)):
+            if may_start and kind not in self.running and self.run.random.random() < share:
+                job = kind(self.run)
+                self.running[kind] = job, next(job)
+        due = [(kind, *self.running.pop(kind)) for kind in [*self.running] if self.run.random.random() < 0.6]
+        for (kind, job, _), result in zip(due, self.run.step(*[op for _, _, op in due]), strict=True):
+            with contextlib.suppress(StopIteration):
+                self.running[kind] = job, job.send(result)
+
+
+def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[type]:
+    print("seed", seed)
+    one = Run(seed)
+    jobs, world = Jobs(one), one.world
+    for count in range(1, steps + 1):
+        jobs.step()
+        if count % 10 == 0:
+            one.compare()
+        if count % (50 if steps <= 200 else 5) == 0:
+            assert invariants.check(world.txn) == []
+            one.require_each_slice_used_or_queued()
+    while jobs.running:
+        jobs.step(may_start=False)
+    one.sweep()
+    one.compare()
+    one.require_diff_finds_changes()
+    one.require_repair_keeps_all()
+    if is_exact:
+        one.require_nothing_else_kept()
+    if seed % 4:  # otherwise they end with the volume
+        for number in one.random.sample(sorted(one.copies), len(one.copies)):
+            assert not one.apply(e.DeleteSnapshot(world.volume, number, ROOT))[0].errno
+            one.sweep()
+            one.compare()
+        assert not [key for key in world.txn.data if key[0] in OF_SNAPSHOTS]
+        assert invariants.check(world.txn) == []
+        one.require_each_slice_used_or_queued()
+    while one.apply(e.DestroyVolume(world.volume, 20))[0].count:
+        pass
+    assert {key[:1] for key in world.txn.data} <= {keys.COUNTER, keys.META, keys.DELETE_QUEUE}
+    one.require_each_slice_used_or_queued()
+    return one.done
+
+
+def test_each_snapshot_equals_a_copy_of_its_moment_whatever_the_operation() -> None:
+    done = sum([run(seed, 200) for seed in range(4)], Counter[type]())
+    assert machine.OPS.keys() - done.keys() == OF_CLUSTER, "these never succeeded; add new operations to Run.change or to Jobs"
+
+
+@pytest.mark.parametrize(
+    "limit", ["history.SPANS_MAX", "preserving._REACH", "preserving._PARENTS_MAX", "preserving._NOTES_MAX"]
+)
+def test_an_inode_in_too_many_places_is_kept_for_all_snapshots(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"keelfs.core.snapshots.{limit}", 1)
+    run(5, 200, is_exact=False)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(10))
+def test_charging_a_file_to_its_directories_in_steps_changes_no_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a file with names in thousands of directories gives Recharge any work. Here two are enough."""
+    climb = ancestors.climb
+    monkeypatch.setattr(ancestors, "climb", lambda starts, parent_of, *reach: climb(starts, parent_of, *reach or [1]))
+    run(seed, 500)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(10, 310))
+def test_each_snapshot_equals_a_copy_of_its_moment_for_long(seed: int) -> None:
+    run(seed, 500)

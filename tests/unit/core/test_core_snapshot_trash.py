@@ -1,0 +1,42 @@
+"""A backup's snapshot has the trash of its moment, which may differ from the volume's."""
+
+from __future__ import annotations
+
+from keelfs.core import entry as e
+from keelfs.core import reads
+from keelfs.core.entry import ROOT
+from keelfs.core.inode.inode_flags import NODUMP
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.view import SnapshotView
+from keelfs.metaserver.replica.tree_dump import TreeWalk
+from tests.kit.core.core_world import World
+
+TRASH_ON = '{"trash_days": 1}'
+
+
+def backed_up(world: World) -> catalog.Snapshot:
+    world.do(e.MkDir(world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino, b".trash", 0o755, 0, ROOT))
+    made = world.serve(e.CreateSnapshot(world.root, b"backup", ROOT, b"/", catalog.Scope.BACKUP))
+    return catalog.known(world.txn, world.volume, made.first)
+
+
+def test_it_can_be_dumped_after_the_trash_was_switched_on() -> None:
+    world = World()
+    view = SnapshotView(world.txn, backed_up(world))
+    assert not world.serve(e.SetVolume(world.volume, TRASH_ON)).errno
+    (batch,) = TreeWalk(view, reads.getattr(view, world.root)).batches()
+    assert [node.name for node in batch.nodes] == [b"", b"d", b".trash"]
+
+
+def test_a_file_from_a_directory_that_is_left_out_is_backed_up_where_it_was_moved_but_not_in_the_trash() -> None:
+    world = World(TRASH_ON)
+    folder = world.inode_of(e.MkDir(world.root, b"checkpoints", 0o755, 0, ROOT)).ino
+    world.do(e.SetFlags(folder, NODUMP, ROOT))
+    for name in (b"kept", b"final", b"removed"):
+        world.do(e.Create(folder, name, 0o644, 0, True, ROOT))
+    world.do(e.Rename(folder, b"final", world.root, b"model", 0, ROOT))
+    removed = world.inode_of(e.Unlink(folder, b"removed", ROOT))
+    view = SnapshotView(world.txn, backed_up(world))
+    world.do(e.Unlink(world.root, b"model", ROOT))
+    assert [one.name for one in reads.readdir(view, world.root, 0, 9).entries] == [b"model", b"d"]
+    assert reads.readdir(view, removed.parent, 0, 9).entries == []

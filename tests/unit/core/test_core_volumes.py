@@ -1,0 +1,280 @@
+"""Volumes share nothing: a mirror that has some of them is, in these, what the source was at each of its entries.
+
+The digests that come with the source's entries are the sharpest check here: what an entry writes has to be the same, byte for
+byte, where the other volumes are missing.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys, machine, reads, volumes
+from keelfs.core.cluster import mirror
+from keelfs.core.data import extents
+from keelfs.core.entry import ROOT, Cred, Entry, Item, MirrorRecord
+from keelfs.core.errors import FsError
+from keelfs.core.model import CopiedRange, Ino, KeyChange, Limits, Volume
+from keelfs.core.ops import compact_chunk
+from tests.kit import acl_text
+from tests.kit.core.core_world import World
+from tests.kit.state_in_memory import MemoryStore
+
+NAMES = (b"a", b"b", b"c")
+LISTS = ("u::rwx,u:7:r--,g::r-x,m::rwx,o::r--", "u::rwx,g:8:rwx,g::r-x,m::r-x,o::---")
+State = dict[bytes, bytes]
+
+
+class Source:
+    """A cluster of several volumes, each with a client, whose every entry is remembered with the state after it."""
+
+    def __init__(self, count: int) -> None:
+        self.store = MemoryStore()
+        self.records: list[MirrorRecord] = []
+        self.states: list[State] = []
+        self.last_volume = -1
+        self.seq = 0
+        self.sessions: dict[int, int] = {}
+        self.slices: dict[int, int] = {}
+        for number in range(1, count + 1):
+            self.serve(e.CreateVolume(f"v{number}", '{"trash_days":1}', 0, 0, 0o777))
+            self.open_session(number)
+
+    def volume(self, number: int) -> Volume:
+        return reads.volume(self.store, number)
+
+    def open_session(self, number: int) -> None:
+        opened = self.serve(e.OpenSession(number, self.volume(number).root, b"secret", "c"))
+        self.sessions[number] = opened.first
+        self.slices[number] = self.send(number, e.AllocateIds(e.SLICE_IDS, 1000)).first
+
+    def serve(self, op: Any) -> e.Result:
+        """An operation of the service itself, in the volume that it is said to be about."""
+        return self._apply(machine.volume_of(self.store, op), Item(0, 0, 0, op))[0]
+
+    def send(self, number: int, *ops: Any) -> e.Result:
+        """Operations of a volume's client, as one entry; the result of the last."""
+        items = []
+        for op in ops:
+            self.seq += 1
+            items.append(Item(self.sessions[number], self.seq, max(self.seq - 4, 0), op))
+        return self._apply(number, *items)[-1]
+
+    def _apply(self, volume: int, *items: Item) -> list[e.Result]:
+        index, switched = self.store.index_applied + 1, volume != self.last_volume
+        self.last_volume = volume
+        counters = volumes.counters(self.store) if switched else ()
+        entry = Entry(index, index * 10, items, volume, switched)
+        results = machine.apply(self.store, entry)
+        self.store.mark_applied(index)
+        self.records.append(MirrorRecord(index - 1, self.store.digest, b"logged", entry, counters))
+        self.states.append(dict(self.store.full_scan()))
+        return results
+
+    def place(self, number: int, path: int) -> Ino:
+        """One of a few directories and files, or the root."""
+        root = self.volume(number).root
+        names = [NAMES[path % 3], NAMES[path // 3 % 3]][: path % 4]
+        try:
+            return reads.resolve(self.store, root, b"/".join(names)).ino
+        except FsError:
+            return root
+
+
+def change(source: Source, number: int, kind: int, one: int, other: int) -> None:
+    """Something in a volume, which often is refused: refusals are entries, too."""
+    at, to, name = source.place(number, one), source.place(number, other), NAMES[other % 3]
+    source.slices[number] += 1
+    new = e.NewSlice(0, 4096 * (one % 3), source.slices[number], 4096, 0, 4096)
+    small = e.NewSlice(0, 0, source.slices[number], 3, 0, 3, b"abc")
+    access = acl_text.to_bytes(LISTS[one % 2])
+    orphans = tuple(ino for ino in reads.orphans(source.store) if reads.getattr(source.store, ino).volume == number)
+    clients: tuple[Any, ...] = (
+        e.Create(at, name, 0o644, 0, False, Cred(other, 8)),
+        e.MkDir(at, name, 0o755, 0, Cred(other, 8)),
+        e.SymLink(at, name, b"x", ROOT),
+        e.CommitSlices(at, (new,), 0, False),
+        e.CommitSlices(at, (small,), 0, False),
+        e.CopyRange(at, 0, to, 0, 8192),
+        e.Rename(at, NAMES[one % 3], to, name, 0, ROOT),
+        e.Unlink(at, name, ROOT),
+        e.RmDir(at, name, ROOT),
+        e.Link(at, to, name, ROOT),
+        e.SetXattr(at, b"system.posix_acl_default", access, 0, ROOT),
+        e.SetXattr(at, b"system.posix_acl_access", access, 0, ROOT),
+        e.SetXattr(at, b"user.x", b"y", 0, ROOT),
+        e.SetLock(at, 5, e.LOCK_RECORD, 1, 0, 9, 1),
+        e.TmpFile(at, 0o600, 0, ROOT),
+    )
+    service: tuple[Any, ...] = (
+        e.Reap(orphans, 8),
+        e.RemoveTree(at, name, bool(one % 2), ROOT),
+        e.Sweep(number, 5, (), source.store.index_applied * 10),
+        e.SetQuota(number, e.QUOTA_DIRECTORY, at, Limits(1 << 20, 5 + one)),
+        e.SetVolume(number, f'{{"trash_days":{one % 3}}}'),
+        e.NoteMirror(f"m{one % 2}", "host:1", one, one),
+        e.CloseSession(source.sessions[number], True),
+    )
+    kind %= len(clients) + len(service)
+    if kind < len(clients):
+        source.send(number, clients[kind])
+    else:
+        source.serve(service[kind - len(clients)])
+    if reads.session(source.store, source.sessions[number]) is None:
+        source.open_session(number)
+
+
+class Copy:
+    """A mirror that has some of the volumes."""
+
+    def __init__(self, source: Source, at: int, chosen: tuple[int, ...]) -> None:
+        self.store = MemoryStore()
+        for key, value in source.states[at].items():
+            self.store.put(key, value)
+        for _ in volumes.keep_only(self.store, chosen):
+            pass
+        last = source.records[at]
+        begin = mirror.Mirror(last.entry.index, last.digest, last.entry.now_ns, "id", "host:1", volumes=chosen)
+        self.store.put(keys.MIRROR, mirror.encode(begin))
+        self.store.mark_applied(1000)
+
+    @property
+    def at(self) -> mirror.Mirror:
+        found = mirror.find(self.store)
+        assert found is not None
+        return found
+
+    def take(self, *records: MirrorRecord) -> list[e.Result]:
+        index = self.store.index_applied + 1
+        items = tuple(Item(0, 0, 0, mirror.mine(self.at, record)) for record in records)
+        results = machine.apply(self.store, Entry(index, 0, items))
+        self.store.mark_applied(index)
+        return results
+
+    def state(self) -> State:
+        return {key: value for key, value in self.store.full_scan() if key != keys.MIRROR}
+
+
+def part(state: State, chosen: tuple[int, ...]) -> State:
+    """What of a whole state is of these volumes, or of none."""
+    store = MemoryStore()
+    for key, value in state.items():
+        store.put(key, value)
+    for _ in volumes.keep_only(store, chosen):
+        pass
+    return dict(store.full_scan())
+
+
+def without_counters(state: State) -> State:
+    return {key: value for key, value in state.items() if key[:1] != keys.COUNTER}
+
+
+NUMBERS = st.integers(0, 40)
+
+
+@settings(max_examples=150, deadline=None)
+@given(
+    changes=st.lists(st.tuples(st.integers(1, 3), NUMBERS, NUMBERS, NUMBERS), min_size=1, max_size=50),
+    begin=st.floats(0, 1),
+    chosen=st.sampled_from([(1,), (2,), (3, 1)]),
+    runs=st.lists(st.integers(1, 5), max_size=20),
+)
+def test_a_part_is_what_it_was_at_the_source(changes: Any, begin: float, chosen: tuple[int, ...], runs: list[int]) -> None:
+    source = Source(3)
+    ready = len(source.records) - 1
+    for one in changes:
+        change(source, *one)
+    at = ready + int(begin * len(changes))
+    copy = Copy(source, at, chosen)
+    for run in [*runs, len(source.records)]:
+        taken = source.records[at + 1 : at + 1 + run]
+        assert [result.errno for result in copy.take(*taken)] == [0] * len(taken)
+        at += len(taken)
+        last = source.records[at]
+        assert (copy.at.index, copy.at.digest, copy.at.halted) == (last.entry.index, last.digest, "")
+        wanted = part(source.states[at], chosen)
+        assert without_counters(copy.state()) == without_counters(wanted)
+        if taken and last.entry.volume in chosen:
+            assert copy.state() == wanted
+    assert list(invariants.check(copy.store)) == []
+    assert sorted(one.id for one in reads.volumes(copy.store)) == sorted(chosen)
+    inodes = sum(reads.statfs(source.store, number).usage.inodes for number in chosen)
+    assert len(list(copy.store.scan(keys.INODE))) == inodes
+
+
+def test_an_entry_of_the_mirrors_own_volume_is_not_passed_over() -> None:
+    source = Source(2)
+    copy = Copy(source, len(source.records) - 1, (1,))
+    for number in (2, 1, 1, 2):
+        change(source, number, 0, 0, number)
+    first, second, third, fourth = source.records[-4:]
+    assert copy.take(first)[0].count == 1
+    assert copy.take(third)[0].errno == errno.EINVAL  # without the one before
+    assert [one.count for one in copy.take(first, second, third, fourth)] == [0, 1, 1, 1]
+    assert copy.at.index == fourth.entry.index
+
+
+def test_whose_an_operation_is() -> None:
+    source = Source(2)
+    told = {
+        e.CreateVolume("v2", "{}", 0, 0, 0o755): 2,
+        e.CreateVolume("v9", "{}", 0, 0, 0o755): volumes.NEW,
+        e.FinishLoad(1 << 40, 0, 0): volumes.CLUSTER,  # whoever asks may say anything
+        e.FinishLoad(2, 0, 0): 2,
+        e.RemoveTree(source.volume(1).root, b"a", True, ROOT): 1,
+        e.CloseSession(source.sessions[2], False): 2,
+        e.CloseSession(99, False): volumes.CLUSTER,
+        e.NoteMirror("m", "h:1", 1, 1): volumes.CLUSTER,
+        e.Repair((KeyChange(keys.inode(source.volume(2).root), b"", b""),)): 2,
+        e.Repair(tuple(KeyChange(keys.ledger(number), b"", b"") for number in (1, 2))): volumes.CLUSTER,
+    }
+    assert {op: machine.volume_of(source.store, op) for op in told} == told
+
+
+def test_a_mirror_without_counters_would_be_found_out() -> None:
+    """What another volume takes of the counters counts here as well."""
+    source = Source(2)
+    copy = Copy(source, len(source.records) - 1, (1,))
+    change(source, 2, 0, 0, 0)
+    change(source, 1, 0, 0, 0)
+    other, own = source.records[-2:]
+    copy.take(other, MirrorRecord(own.previous, own.digest, own.payload, own.entry))
+    assert f"source index {own.entry.index} " in copy.at.halted
+
+
+def test_only_a_change_of_a_store_moves_data() -> None:
+    assert not e.SetVolume(1, json.dumps({"store_lost": "another cluster has the store"})).moves_data
+    assert e.SetVolume(1, '{"far_store":""}').moves_data
+    assert e.SetVolume(1, '{"st\\u006fre":"file:///a"}').moves_data
+
+
+@pytest.mark.parametrize("kind", ["commit", "create", "compact", "repack"])
+def test_the_end_of_a_move_refuses_objects_that_may_be_only_in_the_old_store(kind: str) -> None:
+    def commit(number: int, pos: int = 0, data: bytes = b"") -> e.Op:
+        return e.CommitSlices(ino, (e.NewSlice(0, pos, number, 3, 0, 3, data),), 0, False)
+
+    def adding(number: int) -> e.Op:
+        if kind == "create":
+            new, data = world.do(e.AllocateIds(e.INODE_IDS, 1)).first, e.NewSlice(0, 0, number, 3, 0, 3)
+            return e.CreateFile(world.root, b"g", 0o644, 0, ROOT, new, 0, 0, 0, data)
+        digest = compact_chunk.digest(extents.decode(world.txn.data[keys.chunk(ino, 0)]))
+        repack = e.Repack(number, 3, (CopiedRange(old, 0, 3, 0),), ((ino, 0),))
+        return {"commit": commit(number), "compact": e.CompactChunk(ino, 0, number, ((0, 3),), digest), "repack": repack}[kind]
+
+    world = World()
+    ino = world.inode_of(e.MkNod(world.root, b"f", 0o100644, 0, 0, e.ROOT)).ino
+    old = world.do(e.AllocateIds(e.SLICE_IDS, 3)).first
+    world.serve(e.SetVolume(world.volume, '{"store":"file:///new","far_store":"file:///old"}'))
+    assert not world.do(commit(old)).errno
+    since = json.loads(reads.volume(world.txn, world.volume).settings_json)["store_since"]
+    world.serve(e.SetVolume(world.volume, json.dumps({"slices_min": since})))
+    assert world.do(adding(old + 1)).errno == errno.EIO
+    assert not world.do(adding(world.do(e.AllocateIds(e.SLICE_IDS, 1)).first)).errno
+    assert not world.do(commit(old + 2, 3, b"abc")).errno  # inline data is in no store
+    assert not invariants.check(world.txn)

@@ -1,0 +1,64 @@
+"""The checks of the claims' health. tests/kubernetes has them with a real API server."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from keelfs.csi.api import ApiError, Json, ResourceKind, ResourceList
+from keelfs.csi.controller import health
+from keelfs.csi.names import PROBLEM
+from keelfs.protos import admin_pb2
+from tests.kit.csi.objects import bound
+
+SECRET = "volume.kubernetes.io/provisioner-deletion-secret-"
+
+
+def api_with(*teams: str, path: str = "", **status: Any) -> AsyncMock:
+    """Each team has a claim, and its own Secret."""
+    objects: list[Json] = []
+    for team in teams:
+        claim, volume = bound("data", team, path=path or f"claims/{team}/data")
+        claim["metadata"]["resourceVersion"], claim["status"] = "7", claim["status"] | status
+        volume["metadata"]["annotations"] = {f"{SECRET}name": "own", f"{SECRET}namespace": team}
+        objects += (claim, volume)
+
+    async def pages(kind: ResourceKind) -> AsyncIterator[ResourceList]:
+        yield ResourceList([one for one in objects if one["kind"] == kind.name], "")
+
+    return AsyncMock(pages=pages)
+
+
+def warned(api: AsyncMock) -> list[tuple[str, str]]:
+    return [(call.args[0]["metadata"]["namespace"], call.args[1]) for call in api.event.mock_calls]
+
+
+async def test_an_unexpected_failure_with_one_secret_hides_no_other_claim(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "_quotas", AsyncMock(side_effect=[ValueError(), {}]))
+    await health.check(api := api_with("first", "next"))
+    assert warned(api) == [("next", "VolumeMissing")]
+
+
+async def test_a_claim_that_another_replica_has_changed_gets_no_second_event(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "_quotas", AsyncMock(return_value={}))
+    api = api_with("first", "next")
+    api.patch.side_effect = [ApiError("the object has been modified", 409), {}]
+    await health.check(api)
+    assert api.patch.call_args.args[3]["metadata"] == {"resourceVersion": "7"}
+    assert warned(api) == [("next", "VolumeMissing")]
+
+
+async def test_a_claim_in_a_snapshot_is_not_missing_for_lack_of_a_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "_quotas", AsyncMock(return_value={}))
+    await health.check(api := api_with("team", path="claims/source/.snapshots/s"))
+    assert not warned(api)
+
+
+async def test_the_condition_of_a_claim_that_is_healthy_again_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "_quotas", AsyncMock(return_value={"/claims/team/data": admin_pb2.Quota()}))
+    await health.check(api := api_with("team", conditions=[{"type": PROBLEM, "reason": "VolumeNearlyFull"}]))
+    assert api.patch.call_args.args[3]["status"] == {"conditions": [{"type": PROBLEM, "$patch": "delete"}]}
+    assert not warned(api)

@@ -1,0 +1,145 @@
+"""Rare states of the CSI node plugin, without mounts and processes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from keelfs.base import mount_table
+from keelfs.csi import api
+from keelfs.csi.node import mount as node_mount
+from keelfs.csi.node.cluster import Cluster
+from keelfs.csi.node.host import Host, Times
+from keelfs.csi.node.mount_pod import Cause
+from keelfs.csi.node.pod_reconciler import PodReconciler
+from keelfs.csi.node.record import NodeMountRecord
+from keelfs.csi.node.settings import PluginSettings
+from keelfs.csi.node.state_dir import StateDir
+from keelfs.fuseclient.takeover import descriptors
+from keelfs.fuseclient.takeover.status import HolderState, HolderStatus, write_status
+from tests.kit.waiting import until
+
+
+class FakeCluster:
+    """Holds the mount pods by name, in the order of their creation."""
+
+    namespace = "keelfs"
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, api.Json] = {"first": {"metadata": {"name": "first", "namespace": self.namespace}}}
+
+    async def delete_pod(self, name: str) -> None:
+        self.by_name.pop(name, None)
+
+
+@pytest.fixture
+def cluster() -> FakeCluster:
+    return FakeCluster()
+
+
+@pytest.fixture
+def host(tmp_path: Path, cluster: FakeCluster) -> Host:
+    settings = PluginSettings(parameters={"mountImage": "keelfs:1"})
+    paths = tmp_path, tmp_path / "keys", tmp_path / "none"
+    return Host("node1", *paths, cast("Cluster", cluster), Times(report_s=0), settings, {})
+
+
+@pytest.fixture
+def fetch(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Each step of a mount asks the holder for its descriptor, and gets none."""
+    monkeypatch.setattr(descriptors, "fetch", made := Mock(return_value=None))
+    return made
+
+
+@pytest.fixture
+def mount(host: Host, fetch: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> node_mount.NodeMount:
+    """It has served, and has lost its last volume. Then the driver has restarted."""
+    monkeypatch.setattr(mount_table, "mounted_at", lambda path: mount_table.MountedAt("0:1", path, "fuse.keelfs"))
+    monkeypatch.setattr(node_mount, "ChildCall", lambda *_, **__: AsyncMock())
+    (tmp_path / "id/state").mkdir(parents=True)
+    write_status(tmp_path / "id/state", HolderStatus(HolderState.SERVING, holder="first"))
+    record = NodeMountRecord(
+        key="0", owner="0", volume="main", path="", handle="", settings={}, options=[], served=True, pod="first"
+    )
+    return node_mount.NodeMount(host, tmp_path / "id", record)
+
+
+async def test_a_pod_that_still_stores_data_is_not_deleted_for_lack_of_a_spare(
+    mount: node_mount.NodeMount, cluster: FakeCluster, fetch: Mock
+) -> None:
+    with descriptors.listen(mount.home / "state" / descriptors.HOLDER_SOCKET):
+        running = asyncio.create_task(mount.run())
+        await until(lambda: fetch.call_count > 1 or running.done())
+        assert list(cluster.by_name) == ["first"]
+    await running
+    assert not cluster.by_name
+
+
+async def test_a_mount_without_users_waits_for_room_only_while_its_token_lasts(
+    mount: node_mount.NodeMount, host: Host, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = time.monotonic() + host.times.token_s - 600
+    monkeypatch.setattr(node_mount, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(StateDir, "has_spare", True)
+    monkeypatch.setattr(mount, "_keep_pod", keep_pod := AsyncMock())
+    monkeypatch.setattr(PodReconciler, "suffers", lambda _, cause: cause is Cause.NO_CAPACITY)
+    running = asyncio.create_task(mount.run())
+    await until(lambda: keep_pod.called or running.done())
+    assert list(cluster.by_name) == ["first"]
+    now_s += 601
+    await until(running.done)
+    assert not cluster.by_name
+
+
+async def test_a_mount_outlives_a_failure_to_report_its_problem(
+    mount: node_mount.NodeMount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mount, "warn", warn := AsyncMock(side_effect=RuntimeError))
+    with descriptors.listen(mount.home / "state" / descriptors.HOLDER_SOCKET):
+        running = asyncio.create_task(mount.run())
+        await until(lambda: warn.called or running.done())
+    await running
+    assert warn.called
+    assert not mount.home.exists()
+
+
+async def test_a_new_pod_belongs_to_the_node_that_has_registered_again() -> None:
+    client = AsyncMock(api.Api, namespace="keelfs")
+    client.get.side_effect = [{"metadata": {"uid": uid}} for uid in ("old", "new")]
+    client.create.return_value = {"metadata": {"uid": "1"}}
+    cluster = Cluster(client, "node1", "")
+    for _ in range(2):
+        await cluster.create_pod({"metadata": {"name": "a"}})
+    assert [call.args[1]["metadata"]["ownerReferences"][0]["uid"] for call in client.create.call_args_list] == ["old", "new"]
+
+
+async def test_an_application_pod_costs_one_request_to_the_kubelet_and_none_to_the_api_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pod, client = {"metadata": {"uid": "1"}}, AsyncMock(api.Api, namespace="keelfs")
+    assert await Cluster(client, "node1", "").pod("1") is None
+    cluster = Cluster(client, "node1", "https://kubelet")
+    monkeypatch.setattr(cluster, "_from_kubelet", kubelet := AsyncMock(return_value=[pod]))
+    assert list(await asyncio.gather(cluster.pod("1"), cluster.pod("1"))) == [pod, pod]
+    assert (kubelet.call_count, client.mock_calls) == (1, [])
+
+
+async def test_a_node_plugin_without_descriptors_pauses_before_it_offers_the_spare_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tries_s: list[float] = []
+    monkeypatch.setattr(descriptors, "give", lambda *_: tries_s.append(time.monotonic()))
+    monkeypatch.setattr(os, "chown", Mock())
+    state = StateDir(tmp_path, 1)
+    state.keep_spare(os.open(os.devnull, os.O_RDONLY))
+    with descriptors.connect(tmp_path / descriptors.SPARE_SOCKET, 60):
+        await until(lambda: len(tries_s) > 2)
+    state.drop_spare()
+    assert tries_s[2] - tries_s[0] >= descriptors.ACCEPT_PAUSE_S

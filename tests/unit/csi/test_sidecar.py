@@ -1,0 +1,426 @@
+"""The webhook, the renewer of tokens and the mounter, without a kubelet. tests/kubernetes/test_sidecars.py has real pods."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import ssl
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx2
+import pytest
+
+from keelfs.base.mount_table import mount_lines
+from keelfs.csi.api import SECRET, Api
+from keelfs.csi.pod_options import ContainerOptions
+from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
+from keelfs.csi.sidecar import admission, certificate, layout, mounter, webhook
+from keelfs.csi.sidecar.injection import Template
+from keelfs.csi.sidecar.tokens import Renewer, User
+from keelfs.metaserver.access import tokens
+from keelfs.tls.certificates import make_missing
+from tests.conftest import WHY_NOT
+from tests.kit.csi.objects import bound, claim, made, pod, storage_class
+from tests.kit.csi.stored_api import stored_api
+from tests.kit.waiting import wait_for
+
+TEMPLATE = Template("keelfs:1", "IfNotPresent", {"mountImage": "default:3"})
+ASKS = {"labels": {layout.WANTED: "true"}}
+TTL_S = 3600
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    monkeypatch.setattr(admission, "_CLAIM_WAITS_S", (0,))
+    make_missing(tmp_path, "csi", (), ())
+    files = {"ca.crt": ("ca.crt", "ca.key"), "tls.crt": ("csi.crt",), "tls.key": ("csi.key",)}
+    data = {key: "".join((tmp_path / name).read_text() for name in names) for key, names in files.items()}
+    data |= {"servers": "meta", "AWS_SECRET_ACCESS_KEY": "bucket-key"}
+    with stored_api(tmp_path) as running:
+        running.put(storage_class(), *bound("data"), made("Secret", "keelfs-csi", "keelfs", stringData=data))
+        yield running
+
+
+@pytest.fixture
+async def api(server):
+    connected = Api.connect("webhook", server.kubeconfig)
+    yield connected
+    await connected.close()
+
+
+async def review(api, given, uid="0123456789abcdef"):
+    request = {"uid": uid, "operation": "CREATE", "kind": {"kind": "Pod"}, "namespace": "team", "object": given}
+    return await admission.review(api, request, TEMPLATE)
+
+
+async def admitted(api, given, **options):
+    response, result = await review(api, given, **options), json.loads(json.dumps(given))
+    for change in json.loads(base64.b64decode(response["patch"])):
+        _, part, key = change["path"].split("/")
+        result[part][key] = change["value"]
+    return result
+
+
+def containers(found):
+    return {one["name"]: one for one in (*found["spec"]["initContainers"], *found["spec"]["containers"])}
+
+
+def secrets_of(found):
+    return [one["secret"] for one in found["spec"]["volumes"] if "secret" in one]
+
+
+# --- admission
+
+
+async def test_the_charts_variables_and_volumes_reach_only_the_container_that_uses_the_store(api, monkeypatch):
+    variable, volume = {"name": "HTTPS_PROXY", "value": "http://proxy"}, {"name": "ca", "configMap": {"name": "ca"}}
+    additions = ContainerOptions(env=[variable], volumes=[volume], volumeMounts=[{"name": "ca", "mountPath": "/ca"}])
+    monkeypatch.setitem(globals(), "TEMPLATE", Template("keelfs:1", "Never", {}, additions))
+    once = await admitted(api, pod("app", "data"))
+    assert [name for name, one in containers(once).items() if variable in one.get("env", ())] == ["keelfs-fs-data"]
+    assert {"name": "ca", "mountPath": "/ca"} in containers(once)["keelfs-fs-data"]["volumeMounts"]
+    assert once["spec"]["volumes"].count(volume) == 1
+
+
+async def test_a_pod_reaches_the_api_server_without_the_proxy_of_the_store(server, monkeypatch):
+    for name, value in {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "no_proxy": "", "NO_PROXY": ""}.items():
+        monkeypatch.setenv(name, value)
+    for name in ("http_proxy", "https_proxy"):
+        monkeypatch.setenv(name, "http://127.0.0.1:1")
+    direct = Api.connect("webhook", server.kubeconfig)
+    try:
+        assert await direct.get(SECRET, "keelfs-csi", "keelfs")
+    finally:
+        await direct.close()
+
+
+async def test_only_claims_of_keelfs_are_replaced_and_only_the_mounter_is_privileged(server, api):
+    server.put(*bound("disk", driver="ebs"), claim("new"), *bound("unused"))
+    given, changes = pod("app", "data", "disk", "new", "unused"), len(server.changes)
+    del given["spec"]["containers"][0]["volumeMounts"][-1]
+    given["spec"]["initContainers"] = [{"name": "first", "volumeMounts": [{"name": "data", "subPathExpr": "$(POD)"}]}]
+    found = containers(result := await admitted(api, given))
+    assert list(found) == ["keelfs-prepare", "keelfs-fs-data", "keelfs-fs-new", "keelfs-mounter", "first", "main"]
+    assert [name for name, one in found.items() if one.get("securityContext", {}).get("privileged")] == ["keelfs-mounter"]
+    mounts = [(one["name"], one.get("subPath")) for one in found["main"]["volumeMounts"]]
+    assert mounts == [("keelfs-data-data", "mnt"), ("disk", None), ("keelfs-data-new", "mnt")]
+    assert found["first"]["volumeMounts"][0]["subPathExpr"] == "mnt/$(POD)"
+    assert result["spec"]["volumes"][:4] == given["spec"]["volumes"], "the claims stay, and protect themselves from deletion"
+    assert len(server.changes) == changes
+
+
+async def test_a_second_call_keeps_the_changes_of_other_webhooks_and_covers_their_containers(api):
+    once = await admitted(api, pod("app", "data"))
+    once["spec"]["initContainers"][1]["image"] = "mirror/keelfs:1"
+    assert await admitted(api, once) == once
+    once["spec"]["initContainers"].insert(0, {"name": "mesh", "volumeMounts": [{"name": "data"}]})
+    twice = containers(await admitted(api, once))
+    assert list(twice)[-2:] == ["mesh", "main"]
+    assert [twice[name]["volumeMounts"][0]["subPath"] for name in ("mesh", "main")] == ["mnt", "mnt"]
+
+
+async def test_read_only_claims_get_a_read_only_token_and_read_only_mounts_no_writable_replacement(server, api):
+    server.put(*bound("logs"))
+    given = pod("app", "data", "logs")
+    given["spec"]["volumes"][0]["persistentVolumeClaim"]["readOnly"] = True
+    given["spec"]["containers"][0]["volumeMounts"][1]["readOnly"] = True
+    found = containers(result := await admitted(api, given))
+    assert [one["items"][-1]["key"] for one in secrets_of(result)] == ["read-only-token", "token"]
+    assert found["keelfs-mounter"]["command"][-2:] == ["data:ro", "logs"]
+    assert "mountPropagation" not in found["main"]["volumeMounts"][1]
+
+
+async def test_the_class_chooses_the_image_and_resources_but_not_those_of_the_mounter(server, api):
+    assert containers(await admitted(api, pod("app", "data")))["keelfs-fs-data"]["image"] == "default:3"
+    server.put(*bound("data", mountImage="other:2", mountCpuLimit="2", mountMemoryRequest="4Gi"))
+    found = containers(await admitted(api, pod("app", "data")))
+    assert [found[name]["image"] for name in ("keelfs-fs-data", "keelfs-mounter")] == ["other:2", "keelfs:1"]
+    assert found["keelfs-fs-data"]["resources"]["limits"] == {"cpu": "2", "memory": "4Gi"}
+
+
+def sized(**resources):
+    given = pod("app", "data")
+    given["spec"]["containers"][0]["resources"] = resources
+    return given
+
+
+def amounts(found, name):
+    """The request and the limit of the claim's sidecar, and of the mounter."""
+    sidecars = found["spec"]["initContainers"]
+    assert sidecars[0]["resources"] == sidecars[2]["resources"]
+    return [one["resources"][side].get(name) for one in sidecars[1:3] for side in ("requests", "limits")]
+
+
+@pytest.mark.parametrize(
+    ("requests", "limits", "cpu", "memory"),
+    [
+        ({}, {}, ["100m", None, "50m", "500m"], ["256Mi", "1Gi", "64Mi", "128Mi"]),
+        ({"cpu": "2"}, {}, ["500m", None, "50m", "500m"], ["256Mi", "1Gi", "64Mi", "128Mi"]),
+        ({"cpu": "1"}, {"cpu": "8", "memory": "1Gi"}, ["250m", "2", "50m", "500m"], ["256Mi", "1Gi", "64Mi", "128Mi"]),
+        ({"cpu": "1000m"}, {"cpu": "1", "memory": "1Gi"}, ["500m", "500m", "200m", "200m"], ["1Gi", "1Gi", "128Mi", "128Mi"]),
+        ({}, {"cpu": "64", "memory": "1Ti"}, ["900m", "900m", "200m", "200m"], ["1Gi", "1Gi", "128Mi", "128Mi"]),
+    ],
+    ids=["nothing", "a busy application", "a quota on limits", "Guaranteed", "many cores"],
+)
+async def test_sidecars_follow_the_resources_of_the_application(api, requests, limits, cpu, memory):
+    found = await admitted(api, given := sized(requests=requests, limits=limits))
+    assert (amounts(found, "cpu"), amounts(found, "memory")) == (cpu, memory)
+    assert found["spec"]["containers"][0]["resources"] == given["spec"]["containers"][0]["resources"]
+
+
+async def test_sidecars_fit_all_limit_ranges_for_containers(server, api):
+    first = {"type": "Container", "min": {"cpu": "300m"}, "max": {"cpu": "1"}, "maxLimitRequestRatio": {"memory": "1500m"}}
+    second = [{"type": "Container", "max": {"cpu": "4", "memory": "768Mi"}}, {"type": "Pod", "min": {"memory": "2Gi"}}]
+    server.put(
+        made("LimitRange", "a", "team", spec={"limits": [first]}), made("LimitRange", "b", "team", spec={"limits": second})
+    )
+    found = await admitted(api, sized(requests={"cpu": "300m"}, limits={"cpu": "3", "memory": "700Mi"}))
+    assert amounts(found, "cpu") == ["300m", "1", "300m", "500m"]
+    assert amounts(found, "memory") == ["512Mi", "768Mi", "89478486", "128Mi"]
+    found = await admitted(api, sized(limits={"cpu": "1", "memory": "700Mi"}))
+    assert (amounts(found, "cpu"), amounts(found, "memory")) == (["500m"] * 2 + ["300m"] * 2, ["768Mi"] * 2 + ["128Mi"] * 2)
+
+
+async def test_limit_ranges_that_cannot_be_read_cost_only_a_warning(api, monkeypatch):
+    monkeypatch.setattr(admission, "_LIMIT_RANGES_S", 0)
+    response = await review(api, pod("app", "data", **ASKS))
+    assert ("patch" in response, "LimitRanges" in response["warnings"][0]) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("own", "requests", "limits", "main"),
+    [
+        (
+            {"limits": {"cpu": "2", "memory": "1Gi"}},
+            {"cpu": "3", "memory": "2176Mi"},
+            {"cpu": "3", "memory": "2176Mi"},
+            ["2", "2"],
+        ),
+        ({"requests": {"cpu": "1"}, "limits": {"cpu": "4"}}, {"cpu": "1300m"}, {"cpu": "6500m"}, ["1", "4"]),
+        ({"requests": {"memory": "1Gi"}}, {"memory": "1344Mi"}, None, [None, None]),
+    ],
+    ids=["Guaranteed", "Burstable", "no limit"],
+)
+async def test_pod_level_resources_grow_once_and_the_application_cannot_take_the_addition(api, own, requests, limits, main):
+    given = pod("app", "data")
+    given["spec"]["resources"] = own
+    spec = (found := await admitted(api, given))["spec"]
+    assert (spec["resources"]["requests"], spec["resources"].get("limits")) == (requests, limits)
+    assert [spec["containers"][0].get("resources", {}).get(side, {}).get("cpu") for side in ("requests", "limits")] == main
+    assert await admitted(api, found) == found
+
+
+async def test_the_cache_does_not_count_against_the_applications_limit_of_ephemeral_storage(api):
+    assert amounts(await admitted(api, sized(limits={"ephemeral-storage": "1Gi"})), "ephemeral-storage")[:2] == ["1152Mi"] * 2
+    assert amounts(await admitted(api, sized()), "ephemeral-storage") == [None] * 4
+
+
+async def test_pods_without_names_get_different_secrets_for_their_ephemeral_volumes(server, api):
+    default = {"storageclass.kubernetes.io/is-default-class": "true"}
+    server.put(storage_class() | {"metadata": storage_class()["metadata"] | {"annotations": default}})
+    given = pod("", name := "s" * 63)
+    given["spec"]["volumes"] = [{"name": name, "ephemeral": {"volumeClaimTemplate": {"spec": {}}}}]
+    first, second = [await admitted(api, given, uid=uid) for uid in "ab"]
+    assert secrets_of(first) != secrets_of(second)
+    assert await admitted(api, first, uid="c") == first
+    assert max(len(one["name"]) for one in (*first["spec"]["volumes"], *first["spec"]["initContainers"])) == 63
+
+
+@pytest.mark.parametrize(("name", "refusal"), [("missing", 0), ("static", 0), ("data", 500)])
+async def test_a_claim_that_cannot_be_judged_stops_only_a_pod_that_asks_for_sidecars(server, api, name, refusal):
+    server.put(claim("static", storage_class=""))
+    server.refusal = refusal
+    response = await review(api, pod("app", name))
+    assert (response["allowed"], len(response["warnings"]), "patch" in response) == (True, 1, False)
+    assert not (await review(api, pod("app", name, **ASKS)))["allowed"]
+    assert (await review(api, pod("app", name, labels={layout.WANTED: "false"}))).keys() == {"uid", "allowed"}
+
+
+async def test_claims_beyond_the_limit_are_not_skipped_silently(server, api, monkeypatch):
+    monkeypatch.setattr(admission, "MIRRORS_MAX", 1)
+    assert "only the first 1 claims" in (await review(api, pod("app", "data", "more")))["warnings"][0]
+
+
+@pytest.mark.parametrize(
+    ("change", "why"), [({"hostUsers": False}, "user namespace"), ({"initContainers": [{"name": "keelfs-mounter"}]}, "rename")]
+)
+async def test_a_pod_that_cannot_have_sidecars_is_refused_with_the_reason(api, change, why):
+    given = pod("app", "data")
+    assert why in (await review(api, given | {"spec": given["spec"] | change}))["status"]["message"]
+
+
+@pytest.mark.parametrize("body", [b"", b"[]", b'{"request": {"uid": 1, "object": 1}}', b"[" * 10**5, b" " * (5 << 20)], ids=len)
+async def test_a_malformed_review_costs_one_request(api, body):
+    async with httpx2.AsyncClient(transport=httpx2.ASGITransport(webhook.application(api, TEMPLATE))) as client:
+        assert (await client.post("http://webhook/mutate", content=body)).status_code == 400
+
+
+# --- tokens
+
+
+class Renewal:
+    def __init__(self, server, api):
+        self.server, self.now_s = server, time.time()
+        self.renewer = Renewer(api, TTL_S, lambda: self.now_s)
+
+    async def round(self, *pods, after_s=0):
+        """The data of the Secret for `data`, if there is one."""
+        self.now_s += after_s
+        self.renewer.follow({one["metadata"]["uid"]: user for one in pods if (user := User.of(one))})
+        await self.renewer.write_due()
+        return values(self.server.objects.get(("secrets", "team", "keelfs-token-data"), {}))
+
+
+@pytest.fixture
+def renewal(server, api):
+    return Renewal(server, api)
+
+
+@pytest.fixture
+async def app(api):
+    return await admitted(api, pod("app", "data"))
+
+
+async def test_a_token_covers_only_the_claim_and_no_key_leaves_the_driver(server, renewal, app):
+    data = await renewal.round(app)
+    limits = [tokens.parse(data[key]).limit for key in ("token", "read-only-token")]
+    assert [(one.volume, one.path, one.mode) for one in limits] == [
+        ("main", b"claims/team/data", mode) for mode in ("read-write", "read-only")
+    ]
+    assert not [text for text in data.values() if "PRIVATE KEY" in text or "bucket-key" in text]
+    assert data["ca.crt"].count("BEGIN CERTIFICATE") == 1
+    assert server.all("secrets")[-1]["metadata"]["ownerReferences"][0]["uid"] == claim("data")["metadata"]["uid"]
+
+
+async def test_the_key_of_a_volume_reaches_only_the_namespaces_that_its_secret_names(server, renewal, app):
+    def change(**more):
+        old = values(server.objects["secrets", "keelfs", "keelfs-csi"])
+        server.put(made("Secret", "keelfs-csi", "keelfs", stringData=old | more))
+
+    first, second = "1" * 64 + "\n", "2" * 64 + "\n"
+    change(**{VOLUME_KEY: first, KEY_NAMESPACES: "other,teams"})
+    assert not await renewal.round(app)
+    assert KEY_NAMESPACES in server.all("events")[0]["message"]
+    change(**{KEY_NAMESPACES: "other, team"})
+    data = await renewal.round(app, after_s=1)
+    assert [name for name, text in data.items() if first.strip() in text] == [VOLUME_KEY]
+    assert data["arguments"].endswith(" --key-command=cat</keelfs/key/volume.key")
+    readers = [name for name, one in containers(app).items() if "keelfs-key-data" in str(one["volumeMounts"])]
+    assert readers == ["keelfs-fs-data"]
+    change(**{VOLUME_KEY: second + first})
+    assert (await renewal.round(app, after_s=TTL_S / 2))[VOLUME_KEY] == second + first
+
+
+async def test_a_token_is_renewed_early_with_the_same_label_and_only_while_a_pod_uses_it(renewal, app):
+    first = await renewal.round(app)
+    assert await renewal.round(app, after_s=TTL_S / 4) == first
+    second = await renewal.round(app, after_s=TTL_S / 4)
+    old, new = (tokens.parse(one["token"]) for one in (first, second))
+    assert (new.label, new.expires_s - old.expires_s) == (old.label, TTL_S / 2)
+    assert await renewal.round(after_s=TTL_S) == second
+
+
+async def test_a_new_pod_brings_a_deleted_secret_back(server, api, renewal, app):
+    await renewal.round(app)
+    server.put(server.all("secrets")[-1], change="DELETED")
+    assert await renewal.round(app, await admitted(api, pod("next", "data")), after_s=10)
+
+
+async def test_the_tokens_cover_the_attached_volumes_of_a_static_volume(server, renewal, app):
+    server.all("persistentvolumes")[0]["spec"]["csi"]["volumeAttributes"]["attachedVolumes"] = "models, corpus"
+    data = await renewal.round(app)
+    assert {tokens.parse(data[key]).attached for key in ("token", "read-only-token")} == {("corpus", "models")}
+
+
+async def test_a_read_only_volume_gives_no_writable_token(server, renewal, app):
+    server.all("persistentvolumes")[0]["spec"]["csi"]["readOnly"] = True
+    data = await renewal.round(app)
+    assert (tokens.parse(data["token"]).limit.mode, data["options"]) == ("read-only", "ro")
+
+
+async def test_a_claim_that_names_the_volume_of_another_tenant_gets_no_token(server, renewal, app):
+    own, _ = bound("data")
+    own["spec"]["volumeName"] = "pv-victim-data"
+    server.put(own, *bound("data", "victim"))
+    assert not await renewal.round(app)
+    assert "not bound" in server.all("events")[0]["message"]
+    server.put(*bound("data"))
+    assert await renewal.round(app, after_s=1)
+
+
+async def test_a_pod_that_only_pretends_to_have_sidecars_gets_no_token(renewal, app):
+    containers(app)["keelfs-mounter"]["securityContext"] = {}
+    assert not await renewal.round(app)
+
+
+async def test_another_secret_of_the_same_name_is_not_replaced(server, renewal, app):
+    server.put(made("Secret", "keelfs-token-data", "team", type="Opaque", stringData={"password": "theirs"}))
+    assert await renewal.round(app) == {"password": "theirs"}
+
+
+# --- the certificate
+
+
+def is_trusted(server, context):
+    """Whether the API server would accept what this replica shows."""
+    bundle = server.all("mutatingwebhookconfigurations")[0]["webhooks"][0]["clientConfig"]["caBundle"]
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    trust = ssl.create_default_context(cadata=base64.b64decode(bundle).decode())
+    client = trust.wrap_bio(back, there, server_hostname="keelfs-webhook.keelfs.svc")
+    for side in (client, context.wrap_bio(there, back, server_side=True)):
+        with pytest.raises(ssl.SSLWantReadError):
+            side.do_handshake()
+    client.do_handshake()
+    return client.getpeercert()["serialNumber"]
+
+
+async def test_replicas_share_a_certificate_and_renew_it_without_a_gap(server, api):
+    hooks = [{"name": "pods", "clientConfig": {}}]
+    server.put(
+        made("Secret", certificate.NAME, "keelfs"), made("MutatingWebhookConfiguration", certificate.NAME, webhooks=hooks)
+    )
+    contexts = [ssl.create_default_context(ssl.Purpose.CLIENT_AUTH) for _ in range(2)]
+    replicas = [certificate.WebhookCertificate(api, context) for context in contexts]
+    for replica in replicas:
+        await replica.refresh(time.time() - 0.6 * certificate.LIFETIME_S)
+    (old,) = {is_trusted(server, context) for context in contexts}
+    await replicas[0].refresh(time.time())
+    assert {is_trusted(server, context) for context in contexts} == {old}
+    changes = len(server.changes)
+    for replica in replicas:
+        await replica.refresh(time.time())
+    (new,) = {is_trusted(server, context) for context in contexts}
+    assert (new != old, len(server.changes)) == (True, changes)
+
+
+# --- the mounter
+
+
+@pytest.mark.skipif(bool(WHY_NOT), reason=f"a real mount {WHY_NOT}")
+def test_a_mount_that_no_container_serves_is_replaced_and_in_the_end_removed(home):
+    places, stop, now_s = layout.Places.of("data", home), threading.Event(), [0.0]
+    for folder in (places.data / layout.MOUNTPOINT, places.state, places.secret):
+        os.makedirs(folder)
+    (places.secret / layout.OPTIONS).write_text("noexec")
+
+    def mounts():
+        return [line for line in mount_lines() if f" {places.data}/" in line]
+
+    def is_replaced():
+        now_s[0] += mounter.ABANDONED_S
+        return any("noatime" in line for line in mounts())
+
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(mounter.ClaimMount("data:ro", home, lambda: now_s[0]).run, stop)
+        try:
+            wait_for(mounts)
+            assert " ro,nosuid,nodev,noexec," in mounts()[0]
+            (places.secret / layout.OPTIONS).write_text("noatime")
+            wait_for(is_replaced)
+            assert len(mounts()) <= 1
+        finally:
+            stop.set()
+    assert (running.result(), mounts()) == (True, [])

@@ -1,0 +1,343 @@
+"""What the dashboard makes of Kubernetes objects: one case for each rule, and its load on the API server."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from keelfs.base.errors import ClientError
+from keelfs.csi.api import Api, timestamp
+from keelfs.csi.node.mount_pod import OUT_OF_MEMORY
+from keelfs.csi.view import observer, records
+from keelfs.csi.view.rules import RECENT_S, RULES
+from keelfs.csi.view.survey import ClusterRecords, Survey
+from keelfs.dashboard import kubernetes
+from keelfs.dashboard.kubernetes import Known, limit_of
+from keelfs.metaserver.activity.claims import KubernetesMark
+from keelfs.metaserver.activity.mount_reports import Moment, TallySummary
+from keelfs.metaserver.admin import hints
+from keelfs.metaserver.background.limit_survey import Fullest
+from keelfs.protos.activity_pb2 import Directory, Limit
+from tests.kit.csi.objects import LONG_AGO, RUNNING, WAITING, bound, claim, event, mount_pod, node, pod, storage_class
+from tests.kit.csi.stored_api import stored_api
+from tests.kit.waiting import until
+
+NOW_S = 2e9
+NOW = timestamp(NOW_S)
+READERS = {
+    "Pod": records.Pod.of,
+    "PersistentVolumeClaim": records.Claim.of,
+    "PersistentVolume": records.PersistentVolume.of,
+    "StorageClass": records.StorageClass.of,
+    "Node": records.Node.of,
+    "CSINode": records.node_with_driver,
+    "Event": records.WarningEvent.of,
+}
+HANDLE = "pv-team-data"
+
+
+def survey(*objects, limits=()):
+    """Of a healthy pod `app`, in which these objects replace those of the same name."""
+    usual = [storage_class(), *node("n0"), *bound("data"), pod("app", "data"), mount_pod("m", HANDLE)]
+    every = {one["metadata"]["uid"]: one for one in (*usual, *objects)}.values()
+    found = ([record for one in every if one["kind"] == kind and (record := read(one))] for kind, read in READERS.items())
+    return Survey(ClusterRecords(*found), limits, "keelfs", NOW_S)
+
+
+def problem(made):
+    (row,) = made.select("pods", "team", "app", "")
+    return row.problem and row.problem.rule.key
+
+
+def failed_mount(message, volume=HANDLE, when=LONG_AGO):
+    found = event(pod("app"), "FailedMount", f'MountVolume.MountDevice failed for volume "{volume}" : {message}', when)
+    return changed(found, uid=message)
+
+
+def starting(message, volume=HANDLE):
+    return [pod("app", "data", status=WAITING), failed_mount(message, volume)]
+
+
+def unscheduled(why):
+    return WAITING | {"conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": why}]}
+
+
+def waiting_mount_pod(name, **metadata):
+    here = {"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n0"]}]}]}
+    spec = {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": here}}}
+    return changed(mount_pod(name, HANDLE), **metadata) | {"spec": spec, "status": unscheduled("1 Too many pods")}
+
+
+def resize_failed(*conditions):
+    own = bound("data")[0]
+    own["status"]["conditions"] = [{"type": kind, "status": "True", "message": "90% is used"} for kind in conditions]
+    return [own, event(own, "VolumeResizeFailed", "csi has no grant", NOW)]
+
+
+def reported(reason):
+    own = bound("data")[0]
+    own["status"]["conditions"] = [{"type": "keelfs.io/Problem", "status": "True", "reason": reason}]
+    return own
+
+
+def limit(path="claims/team/data", mark=HANDLE, *, is_reached=True):
+    return records.Limit("main", path, mark, "bytes", is_reached)
+
+
+def unbound(message="", **options):
+    pending = claim("data", **options)
+    return [
+        pending,
+        pod("app", "data", node="", status=WAITING),
+        *[event(pending, "ProvisioningFailed", message)] * bool(message),
+    ]
+
+
+def told(reason, when=NOW, message="details"):
+    return [event(pod("app"), reason, message, when)]
+
+
+def with_sidecar(**container):
+    status = WAITING | {"initContainerStatuses": [{"name": "keelfs-fs-data", "restartCount": 0, **container}]}
+    return pod("app", "data", status=status, labels={"keelfs.io/injected": "true"})
+
+
+def ended(reason, message="", when=NOW):
+    return {"terminated": {"reason": reason, "exitCode": 1, "message": message, "finishedAt": when}}
+
+
+def changed(one, **metadata):
+    return one | {"metadata": one["metadata"] | metadata}
+
+
+BACKING_OFF = {"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 10s restarting failed container"}}
+HAS_VOLUMES = WAITING | {"conditions": [{"type": "PodReadyToStartContainers", "status": "True"}]}
+NO_SIDECAR_YET = with_sidecar(state={"waiting": {"reason": "PodInitializing"}})
+STATIC = bound("data")[0] | {"status": {"phase": "Pending"}}
+LIMITS = {"full": [limit(None)], "outer-full": [limit("claims", "")], "nearly-full": [limit(None, is_reached=False)]}
+QUEUED = "rpc error: code = Aborted desc = 48 similar operations are in progress; wait for the next attempt"
+NO_TOKEN = event(pod("app"), "FailedMount", 'MountVolume.SetUp failed for volume "x" : secret "keelfs-token-data" not found')
+CASES = {
+    "node-down": node("n0", ready=False),
+    "pod-stuck": [pod("app", "data", deletionTimestamp=LONG_AGO)],
+    "no-driver": [*node("n0", driver=False), pod("app", "data", status=WAITING)],
+    "image": [mount_pod("m", HANDLE, state={"waiting": {"reason": "ImagePullBackOff"}}), *starting("not ready")],
+    "no-token": [NO_SIDECAR_YET, NO_TOKEN],
+    "secret": starting('failed to find the secret x in the namespace keelfs with error: secrets "x" not found'),
+    "grant": unbound("csi has no grant for main/claims; an administrator can add one with `keelfs grant add`"),
+    "certificate": starting("the certificate of meta was not signed by the CA in --tls-ca"),
+    "store": [with_sidecar(state=BACKING_OFF, lastState=ended("Error", "log\nthe volume's object store does not work\n"))],
+    "no-volume": unbound("there is no volume 'mian'"),
+    "servers": unbound("no server answers on the admin address meta:7421"),
+    "parameters": unbound("colour: there is no such setting (see docs/reference/kubernetes.md)"),
+    "no-memory": [*starting("the mount pod is starting"), *told("MountRestarted", message=OUT_OF_MEMORY.message)],
+    "no-capacity": [waiting_mount_pod("m"), pod("app", "data", status=WAITING)],
+    "user-namespace": [pod("app", "data", status=WAITING), *told("UserNamespaceUnsupported", LONG_AGO)],
+    "memory": [mount_pod("m", HANDLE, lastState=ended("OOMKilled"))],
+    "evicted": [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "Evicted"}}],
+    "crash": [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=ended("Error", "a defect"))],
+    "token": told("TokenFailed"),
+    "not-mounted": starting("something new"),
+    "taken": [pod("app", "data", node="", status=unscheduled("a PersistentVolumeClaim with ReadWriteOncePod is in use"))],
+    "recreated": told("MountRecreated"),
+    "unavailable": told("MountUnavailable"),
+    "restarted": told("MountRestarted"),
+    "upgrade": told("MountUpgradeFailed"),
+    "expiring": told("CertificateExpiring"),
+    "lost": [claim("data", phase="Lost")],
+    "missing": [reported("VolumeMissing")],
+    "in-use": [changed(bound("data")[0], deletionTimestamp=NOW)],
+    "no-class": unbound(storage_class="keelsf"),
+    "not-bound": [*unbound(), STATIC],
+    "slow": unbound(QUEUED),
+    "not-provisioned": unbound("something new"),
+    "not-expanded": resize_failed("Resizing"),
+    "pending": unbound(),
+    **{key: [] for key in LIMITS},
+}
+#: Each was once explained by another rule.
+MISTAKEN = {
+    "killed while it starts": ("no-memory", [*CASES["memory"], *starting("the mount pod is starting")]),
+    "a cause behind a long list of servers": ("grant", starting(f"Cannot attach to {'meta:7420,' * 90}: csi has no grant")),
+    "killed in a loop": ("no-memory", [mount_pod("m", HANDLE, state=BACKING_OFF, lastState=ended("OOMKilled"))]),
+    "killed, and replaced": ("memory", told("MountRestarted", message=OUT_OF_MEMORY.message)),
+    "refused by the kubelet": (
+        "no-capacity",
+        [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "OutOfpods"}}],
+    ),
+    "ended with its node": ("restarted", [mount_pod("m", HANDLE) | {"status": {"phase": "Failed", "reason": "Terminated"}}]),
+    "a successor without room": ("upgrade", [waiting_mount_pod("next", labels={"keelfs.io/mount": "m"})]),
+    "a corrected Secret": ("grant", [*starting('secrets "x" not found'), failed_mount("csi has no grant", when=NOW)]),
+    "a timeout after the cause": ("grant", [*starting("csi has no grant"), failed_mount("code = DeadlineExceeded", when=NOW)]),
+    "a refused repetition after the cause": ("grant", [*starting("csi has no grant"), failed_mount(QUEUED, when=NOW)]),
+    "a long clone": ("slow", unbound("rpc error: code = DeadlineExceeded desc = context deadline exceeded")),
+    "a hanging mount": ("not-mounted", starting("the mount did not answer within 2 s")),
+    "too many sessions": ("not-mounted", starting("Cannot attach to keel://m/main: too many sessions.")),
+    "a class with this name": ("not-provisioned", unbound('with StorageClass "certificates": something new')),
+    "the controller's advice": ("certificate", unbound("its certificate has expired; check the grant of the Secret's")),
+    "a token that fails": ("not-mounted", [NO_SIDECAR_YET, NO_TOKEN, *told("TokenFailed")]),
+}
+HEALTHY = {
+    "running": [],
+    "an event of the start": [*starting("has no grant")[1:], pod("app", "data", status=RUNNING)],
+    "the pod's own Secret": starting('secret "password" not found', "keelfs-password"),
+    "another driver's volume": starting("rpc error: the certificate has expired", "pv-of-ebs"),
+    "its own image is pulled": [*starting("has no grant"), pod("app", "data", status=HAS_VOLUMES)],
+    "a queue for GPUs": [pod("app", "data", node="", status=unscheduled("Insufficient nvidia.com/gpu"))],
+    "a claim that waits for that queue": [*unbound(), storage_class() | {"volumeBindingMode": "WaitForFirstConsumer"}],
+    "a resize that worked later": resize_failed(),
+    "a condition that the servers no longer confirm": [reported("VolumeNearlyFull")],
+    "a new sidecar": [changed(NO_SIDECAR_YET, creationTimestamp=NOW), NO_TOKEN],
+    "a mount pod that is being scheduled": [waiting_mount_pod("m", creationTimestamp=NOW)],
+    "a pod that has ended": [*CASES["crash"], pod("app", "data", status={"phase": "Failed"})],
+    "an old event": told("MountRecreated", timestamp(NOW_S - RECENT_S)),
+    "an old kill": [mount_pod("m", HANDLE, lastState=ended("OOMKilled", when=LONG_AGO))],
+    "a normal deletion": [pod("app", "data", deletionTimestamp=NOW)],
+    "a new claim": [*unbound(), changed(claim("data"), creationTimestamp=NOW)],
+    "a sidecar needs no driver": [*node("n0", driver=False), with_sidecar(state={"running": {}}), NO_TOKEN],
+    "another claim's mount": [mount_pod("other", "pv-other", lastState=ended("OOMKilled"))],
+    "another node's mount": [mount_pod("other", HANDLE, "n1")],
+    "a tenant's false mount pod": [changed(mount_pod("m", HANDLE, state=BACKING_OFF), namespace="evil", uid="evil")],
+    "a tenant's false event": [changed(told("MountRecreated")[0], namespace="evil")],
+}
+
+
+@pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.key)
+def test_each_rule_explains_the_pod_that_suffers(rule):
+    made = survey(*CASES[rule.key], limits=LIMITS.get(rule.key, ()))
+    assert problem(made) == rule.key
+    assert made.findings("")[0].example.problem.rule is rule
+    assert "{" not in rule.remedy.format(namespace="a", name="b", node="c", driver="d")
+
+
+@pytest.mark.parametrize("case", HEALTHY)
+def test_no_false_alarm(case):
+    assert problem(survey(*HEALTHY[case])) is None
+
+
+@pytest.mark.parametrize("case", MISTAKEN)
+def test_no_false_cause(case):
+    key, objects = MISTAKEN[case]
+    assert problem(survey(*objects)) == key
+
+
+def test_the_limits_of_others_are_no_problem_and_neither_is_a_placeholder():
+    others = [limit("claims/team/dat", "pv-other"), limit(None, ""), limit("", "", is_reached=False)]
+    placeholder = pod("keelfs-placeholder-x", namespace="keelfs", node="", status=unscheduled("1 Too many pods"))
+    assert not survey(placeholder, limits=others).findings("")
+
+
+def test_other_pages_name_claims_and_repeat_no_finding():
+    shared = [*bound("data", mountSharing="class"), *bound("more", prefix="main:", mountSharing="class")]
+    known = Known(survey(*shared, mount_pod("m", "", sharing="class"), pod("second", "more")))
+    assert known.mount("m") == "team/data and 1 more on n0"
+    assert [bool(known.sized_claim("main", b"/claims/team/" + name)) for name in (b"data", b"more")] == [False, True]
+    rule, seen = (
+        hints.MOUNT_RULES[1],
+        hints.Seen(SimpleNamespace(id=1, volume=1), Moment(host="m", mountpoint="/mnt"), TallySummary(), 0, "", 0),
+    )
+    given = [
+        *hints.about_mounts([hints.RuleMatch(rule, 3, one) for one in (seen, seen._replace(claim="team/data"))], str),
+        *hints.about_hot([Directory(volume="main", ino=7, mounts=3, changes_per_s=9, persistent_volume="pv-team-more")]),
+        hints.about_quota("main", Fullest(0.9, 0, 7), b"", KubernetesMark("pv-team-more")),
+        hints.about_quota("copy", Fullest(0.9, 0, 8), b"", KubernetesMark("pv-team-more")),
+    ]
+    assert [one.text for one in known.hints(given)] == [
+        *["The mount of team/data and 1 more on n0 returns I/O errors to programs (3 in the last 0 s)."] * 2,
+        "The directory with inode 7 in claim team/more is changed by 3 mounts.",
+        "The PersistentVolume pv-team-more is 90% full.",
+    ]
+    assert Known().hints(given) == given
+
+
+@pytest.mark.parametrize(
+    ("figures", "expected"),
+    [
+        ({"bytes": 90 << 20, "bytes_max": 100 << 20}, ("bytes", False)),
+        ({"bytes": (100 << 20) - 4096, "bytes_max": 100 << 20}, ("bytes", True)),
+        ({"bytes": 995 << 30, "bytes_max": 1000 << 30}, ("bytes", False)),
+        ({"bytes": 95 << 20, "bytes_max": 100 << 20, "inodes": 10, "inodes_max": 10}, ("inodes", True)),
+        ({"inodes": 999, "inodes_max": 1000}, ("inodes", False)),
+    ],
+)
+def test_a_limit_is_reached_only_when_writes_fail(figures, expected):
+    assert limit_of(Limit(**figures))[-2:] == expected
+
+
+def test_a_remedy_names_the_object_that_has_the_problem():
+    (finding,) = survey(*CASES["crash"]).findings("")
+    assert (finding.example.name, finding.counts) == ("m", {"pods": 1, "mounts": 1})
+    assert survey(*CASES["crash"]).findings("team")[0].example.name == "m"
+    assert finding.summary == "The mount keeps failing (mount team/data on n0)."
+
+
+def test_other_storage_is_left_out():
+    others = [*bound("disk", driver="ebs"), pod("db", "disk"), storage_class("ebs", "ebs"), claim("new", storage_class="ebs")]
+    made = survey(*others, event(others[2], "FailedMount", "x"))
+    assert [[row.name for row in made.tables[name]] for name in ("pods", "claims", "events")] == [["app"], ["data"], []]
+
+
+def test_a_shared_mount_pod_serves_the_claims_below_its_path():
+    shared = [mount_pod(f"m-{at}", "", path=path, sharing="class") for at, path in enumerate(("claims", "claims/te"))]
+    made = survey(*bound("data", mountSharing="class"), mount_pod("m", "pv-other"), *shared)
+    assert [row.name for row in made.tables["pods"][0].mounts] == ["m-0"]
+
+
+async def test_visitors_share_one_list_which_follows_changes_and_ends_when_they_leave(tmp_path):
+    now_s = [NOW_S]
+
+    async def pods():
+        now_s[0] += observer.FRESH_S
+        await made.wake()
+        return len(made.survey(frozenset()).tables["pods"])
+
+    async def has(count):
+        return await pods() == count
+
+    async def leave():
+        now_s[0] += observer.IDLE_S
+        await until(lambda: asyncio.all_tasks() == before)
+
+    with stored_api(tmp_path) as server:
+        odd = pod("odd", "data", creationTimestamp="never")
+        server.put(*bound("data"), *(pod(f"p{number}", "data") for number in range(1200)), odd)
+        api = Api.connect("dashboard", server.kubeconfig)
+        made = observer.KubernetesObserver(api, "keelfs", lambda: now_s[0])
+        before = asyncio.all_tasks()
+        assert await asyncio.gather(*(pods() for _ in range(5))) == [1200] * 5
+        server.put(pod("p0", "data"), change="DELETED")
+        await until(lambda: has(1199))
+        assert list(server.lists.values()) == [1] * 7
+        server.refusal = 403
+        await until(lambda: "refused" in made.trouble)
+        assert await has(1199)
+        await leave()
+        with pytest.raises(ClientError, match="refused"):
+            await pods()
+        await leave()
+        await api.close()
+
+
+async def test_a_kubernetes_that_hangs_holds_up_no_other_page(monkeypatch):
+    async def pages(*_, **__):
+        yield await asyncio.Future()
+
+    monkeypatch.setattr(kubernetes, "_PATIENCE_S", 0)
+    before = asyncio.all_tasks()
+    visit = SimpleNamespace(kubernetes=observer.KubernetesObserver(SimpleNamespace(pages=pages), "keelfs"), has=bool)
+    try:
+        async with asyncio.timeout(5):  # the page about Kubernetes waits for 10 s
+            assert await kubernetes.known(visit) == Known(None, {"Kubernetes": "the lists of Kubernetes are still loading"})
+    finally:
+        for task in (left := asyncio.all_tasks() - before):
+            task.cancel()
+        await asyncio.wait(left)
+
+
+def test_a_claim_in_a_snapshot_is_never_full_and_has_its_own_mount():
+    reader = bound("data", path="claims/source/.snapshots/s", mountSharing="class")
+    made = survey(*reader, mount_pod("shared", "", sharing="class"), limits=[limit("claims/source", "")])
+    assert problem(made) is None
+    assert [one.name for one in made.tables["pods"][0].mounts] == ["m"]

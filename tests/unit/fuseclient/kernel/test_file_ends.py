@@ -1,0 +1,69 @@
+"""The order in which the driver answers the READs of several programs, after another mount has shortened their file."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from keelfs.fuseclient.kernel import file_ends
+from keelfs.fuseclient.kernel.file_ends import FileEnds
+from tests.kit.waiting import until
+
+NODE, PAGE = 7, 4096
+LOW, HIGH, LATE = 10 * PAGE, 20 * PAGE, 5 * PAGE  # all beyond the real end. Each is also the pid of its reader
+
+
+async def test_the_kernel_learns_the_lowest_end_before_any_other_read_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel ignored the lower end if it got the higher one first, and that reader saw zeros."""
+    busy, pages = {LOW, HIGH}, Mock()
+    monkeypatch.setattr(file_ends, "is_busy", busy.__contains__)
+    monkeypatch.setattr(file_ends, "DEFER_S", 3600)
+    ends = FileEnds(pages)
+    ends.changed(NODE, 100 * PAGE)
+
+    async def verdict(offset: int) -> bool:
+        while not isinstance(found := ends.may_answer(NODE, offset, PAGE, 0, offset), bool):
+            await found
+        return found
+
+    assert [await verdict(HIGH), await verdict(LOW)] == [False, False]  # the read-aheads
+    high = asyncio.create_task(verdict(HIGH))
+    await asyncio.sleep(0)
+    assert await verdict(LOW)
+    late = asyncio.create_task(verdict(LATE))
+    for _ in range(3):
+        await ends.may_answer(NODE, HIGH, PAGE, 0, HIGH)
+    assert (high.done(), late.done(), pages.resume.called) == (False, False, False)
+    busy.clear()
+    assert await high
+    assert not await late, "the first answer may have overtaken it, so it needs another round"
+    assert await verdict(LATE)
+    await until(lambda: not ends.is_deferred(NODE))
+    assert pages.resume.call_count == 2
+
+
+async def test_a_round_lasts_while_a_repetition_waits_for_its_next_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The round ended because the reader was asleep. Its last page was then refused, and the program got EINTR."""
+    monkeypatch.setattr(file_ends, "is_busy", lambda pid: False)
+    monkeypatch.setattr(file_ends, "DEFER_S", 3600)
+    ends, pid = FileEnds(Mock()), 42
+    ends.changed(NODE, 100 * PAGE)
+    assert ends.may_answer(NODE, 0, 4 * PAGE, PAGE + 1, pid) is False  # the read-ahead
+    assert ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True
+    ends.begin_wait(NODE, pid)
+    for _ in range(3):
+        await ends._rounds[NODE].looked  # noqa: SLF001
+    assert ends.may_answer(NODE, PAGE, PAGE, 1, pid) is True
+    await until(lambda: not ends.is_deferred(NODE))
+
+
+async def test_a_reader_that_repeats_one_page_does_not_prolong_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For that time, other programs read old pages, and the change of the other mount waited."""
+    monkeypatch.setattr(file_ends, "is_busy", lambda pid: True)
+    monkeypatch.setattr(file_ends, "DEFER_S", 0.05)
+    ends, pid = FileEnds(Mock()), 42
+    ends.changed(NODE, 100 * PAGE)
+    assert ends.may_answer(NODE, 0, 4 * PAGE, PAGE + 1, pid) is False
+    await until(lambda: ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True and not ends.is_deferred(NODE))

@@ -1,0 +1,71 @@
+"""A worker dies while it wakes an expired session. The next one finds the session open, and must still know of the expiry."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.client.files.locks import Key
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.fuseclient.takeover.client import WorkerSession
+from keelfs.fuseclient.takeover.records import VolumeRecords, open_records
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import VERSION_SHIFT
+from tests.kit.servers.stream_peer import serving
+from tests.kit.waiting import until
+
+INO, SEEN = 7, 2
+
+
+@pytest.mark.parametrize("has_answer", [False, True])
+async def test_the_next_holder_knows_that_locks_are_lost_and_writes_are_late(tmp_path: Path, has_answer: bool) -> None:
+    @contextlib.asynccontextmanager
+    async def worker(*, continues: bool) -> AsyncIterator[tuple[VolumeRecords, WorkerSession]]:
+        records = open_records(tmp_path, continues=continues)
+        url = VolumeUrl.parse(f"keel://{harness.listen}/vol")
+        made = WorkerSession(records.top, url, "mount", is_on_trial=continues)
+        with contextlib.closing(records.slots), pytest.MonkeyPatch.context() as killed:
+            yield records.top, made
+            killed.setattr(made.session, "end", lambda error, go_on: None)
+            await asyncio.sleep(0)  # its stream starts
+            killed.setattr(made.meta.receiver, "connected", False)  # so it does not detach
+            await made.meta.close()
+
+    async with serving(tmp_path / "server") as harness:
+        sessions = harness.server.leader_state.sessions
+        async with worker(continues=False) as (records, first):
+            await first.attach()
+            await first.meta.read(pb.Request(getattr=pb.GetAttr(ino=first.meta.root)))
+            records.opened(INO, 0x102, 0)
+            records.locking(Key(INO, 0, 1), 0x102)
+            records.writes.version_of = lambda ino: SEEN << VERSION_SHIFT
+            records.writes.file(INO).wrote(0, memoryview(b"unsaved"), 0, append=False, kill_priv=False)
+        await sessions.close(sessions.get(first.session.id), expired=True)
+
+        async with worker(continues=True) as (_, second):
+            if has_answer:
+                await second.attach()
+            else:
+                search, found = second.meta.dialer.search, []
+
+                async def unanswered(**options: Any) -> None:
+                    found.append(await search(**options))
+                    await asyncio.Event().wait()
+
+                second.meta.dialer.search = unanswered
+                attaching = asyncio.create_task(second.attach())
+                await until(lambda: found, "the session to wake")
+                attaching.cancel()
+                found[0].stream.abort()
+
+        async with worker(continues=True) as (records, third):
+            await third.attach()
+            assert (third.session.id, records.locks, records.handles) == (first.session.id, {}, {})
+            commit = pb.Request(commit_slices=pb.CommitSlices(ino=INO))
+            await asyncio.gather(third.meta.change(commit), return_exceptions=True)
+            assert commit.seen == SEEN

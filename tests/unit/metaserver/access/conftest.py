@@ -1,0 +1,22 @@
+"""The server with two tenants that the tests of hostile neighbours use."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.kit.servers.granted import secured
+from tests.unit.metaserver.access.intruder import intrude
+from tests.unit.metaserver.access.neighbourhood import LEASES, Street
+
+
+@pytest.fixture
+async def street(tmp_path: Path) -> AsyncIterator[Street]:
+    async with secured(tmp_path) as site:
+        one = Street()
+        await one.build(site)
+        await site.grant("bob", path=b"homework")
+        async with one.eve(**LEASES) as one.hostile, intrude(site, "bob", subdir=b"homework", **LEASES) as one.bob:
+            yield one

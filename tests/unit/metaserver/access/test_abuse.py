@@ -1,0 +1,81 @@
+"""Clients that stay within their grants, and try to harm the server, the audit or other mirrors."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.core import invariants
+from keelfs.core.access.grant import Mode, Role
+from keelfs.core.cluster import positions
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.granted import secured
+from tests.kit.servers.samples import other_requests, requests_about, sample
+from tests.unit.metaserver.access.neighbourhood import AS_USER, Scene
+from tests.unit.metaserver.admin_calls import changes, line
+
+NUMBERS = [0, 1, 2, 3, 4, 8, 16, 32, 255, 4096, -1, *(2**power - less for power in (26, 31, 32, 57, 63, 64) for less in (0, 1))]
+NAMES = [b"", b".", b"..", b"file", b"dir", b"x" * 600, b"\xff" * 255, b"\0", b"system.posix_acl_access", b"keel.rsize"]
+
+
+def mutate(rng: random.Random, message: Any, inodes: list[int]) -> None:
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.message_type:
+            for one in value if field.is_repeated else [value]:
+                mutate(rng, one, inodes)
+        elif rng.random() < 0.25:
+            choices = {
+                field.TYPE_FIXED64: inodes,
+                field.TYPE_BYTES: NAMES,
+                field.TYPE_STRING: [name.decode(errors="replace") for name in NAMES],
+                field.TYPE_BOOL: [True, False],
+            }
+            new = rng.choice(choices.get(field.type, NUMBERS))
+            with contextlib.suppress(ValueError):  # out of the field's range
+                value.append(new) if field.is_repeated else setattr(message, field.name, new)
+
+
+@pytest.mark.parametrize("seed", [0, 3, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 200))])
+async def test_mutated_requests_neither_stop_the_server_nor_damage_the_state(tmp_path: Path, seed: int) -> None:
+    rng = random.Random(seed)
+    async with secured(tmp_path) as site:
+        scene = await Scene().build(site, trash_days=seed & 1)
+        await site.grant("eve", path=b"home", **AS_USER if seed & 2 else {})
+        one, other = [await sample(scene.admin, name, scene.own.top) for name in (b"one", b"other")]
+        async with scene.eve() as eve:
+            first = (await eve.ask(pb.AllocateIds(kind=2, count=10))).first
+            for number in range(first, first + 10):
+                for message in rng.sample(list((requests_about(one, other, number) | other_requests(one)).values()), 50):
+                    mutate(rng, message, [*one, *other, *scene.other, 0, 2**64 - 1])
+                    assert (await eve.ask(message)).errno != errno.EIO, message
+        assert not invariants.check(site.server.store)
+
+
+async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path: Path) -> None:
+    async with secured(tmp_path) as site, line(site.admin) as admin:
+        scene = await Scene().build(site)
+        after = site.server.store.index_applied
+        await scene.admin.create(b"evil", scene.own.dir)
+        await admin.ok("Admin.RemoveTree", volume="vol", path=b"home/dir")
+        assert b"/home/dir/evil" in [one.path for one in await changes(admin, volume="vol", path=b"home", after=after)]
+
+
+async def test_a_read_only_mirror_takes_neither_a_position_nor_the_limits_of_an_administrator(tmp_path: Path) -> None:
+    async with secured(tmp_path, sessions_max=4) as site, line(site.client("good")) as good, line(site.client("bad")) as bad:
+        scene = await Scene().build(site)
+        await site.grant("good", Role.MIRROR)
+        await site.grant("bad", Role.MIRROR, mode=Mode.READ_ONLY)
+        await good.ok("Mirror.Report", cluster="c1", source="127.0.0.1:1", index=1, now_ns=1)
+        await bad("Mirror.Report", cluster="c1", source="127.0.0.1:2", index=1 << 60, now_ns=1 << 62)
+        assert [one.node for one in positions.all_positions(site.server.store)] == ["good"]
+        admin = pb.OnBehalf(identity="admin", grant_json=scene.admin.attached.grant_json)
+        await site.client("bad").peer(relayed=True, on_behalf=admin)
+        with pytest.raises(Disconnected, match="limit of 2 sessions"):
+            await site.client("bad").peer(relayed=True, on_behalf=admin)

@@ -1,0 +1,71 @@
+"""A source and a mirror with TLS."""
+
+from __future__ import annotations
+
+import errno
+from contextlib import asynccontextmanager
+
+import pytest
+
+from keelfs.core.access import grant_table
+from keelfs.core.access.grant import Mode, Role
+from keelfs.core.cluster import succession
+from keelfs.metaserver.mirror import promotion
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.certificates import make_node
+from keelfs.tls.contexts import TlsFiles
+from tests.kit.servers.granted import Site, secured
+from tests.kit.servers.mirrored import copied, equal
+from tests.kit.servers.stream_peer import serving
+from tests.kit.waiting import until
+from tests.unit.metaserver.admin_calls import Failure, line
+
+
+@asynccontextmanager
+async def mirrored(directory, mode=Mode.READ_WRITE):
+    async with secured(directory) as source:
+        await source.admin.make_volume()
+        await source.grant("node:m1", Role.MIRROR, mode=mode)
+        make_node(source.certs, "m1", ["127.0.0.1"])
+        copied(source.admin, directory / "mirror")
+        async with serving(directory / "mirror", volume=False, tls=TlsFiles.of(source.certs, "m1")) as served:
+            copy = Site(served, source.certs)
+            await until(lambda: grant_table.of_name(copy.server.store, "node:server"), "the grant of the source's node")
+            try:
+                yield source, copy
+            finally:
+                await copy.close()
+
+
+async def test_a_mount_through_a_mirror_stays_in_its_directory_and_ends_with_its_grant(tmp_path):
+    async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source, line(copy.admin) as at_mirror:
+        root = await source.admin.peer()
+        await root.change(mkdir=pb.MkDir(parent=root.root, name=b"own", mode=0o755))
+        await source.grant("bob", path=b"own")
+        await equal(source, copy)
+        bob = await copy.client("bob").peer(subdir=b"own")
+        assert not (await bob.create(b"inside")).errno
+        assert (await bob.create(b"outside", root.root)).errno == errno.ENOENT
+        assert (await bob.lookup(b"own", root.root)).errno == errno.ENOENT
+        assert len((await at_source.ok("Admin.ListGrants", name="bob")).sessions) == 1
+        assert source.admin.admin in (await at_mirror("Admin.RevokeGrant", name="bob")).text
+        await at_source.ok("Admin.RevokeGrant", name="bob")
+        await bob.ending()
+        await until(lambda: all(one.identity != "bob" for one in source.server.leader_state.sessions))
+        await equal(source, copy)
+        with pytest.raises(Exception, match="bob has no grant"):
+            await copy.client("bob").peer(subdir=b"own")
+        assert (await at_mirror.ok("Mirror.Promote")).complete
+
+
+async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):
+    async with mirrored(tmp_path, Mode.READ_ONLY) as (source, copy), line(copy.admin) as at_mirror:
+        refused = await at_mirror("Mirror.Promote")
+        assert isinstance(refused, Failure)
+        assert "read-only" in refused.text
+        await at_mirror.ok("Mirror.Promote", force=True)
+        resources = source.server.resources
+        await promotion.fence_if_replaced(resources)  # as after a restart
+        assert succession.fence(source.server.store) is None
+        await source.grant("node:m1", Role.MIRROR)
+        await until(lambda: promotion.successor(resources))

@@ -1,0 +1,125 @@
+"""Roles and modes x all operations of the client port, on a real server (invariants A1, A3)."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+
+import pytest
+
+from keelfs.client.session.terms import Terms
+from keelfs.core.access.grant import Mode, Role
+from keelfs.metaserver.access.guard import RULES
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.granted import Site, secured
+from tests.kit.servers.samples import MISSING, mkdir, other_requests, requests_about, sample, state, write
+from tests.kit.servers.stream_peer import Peer, ino_of
+from tests.unit.metaserver.access.intruder import KINDS, Intruder, intrude
+
+EVERY = requests_about(MISSING, MISSING, 0) | other_requests(MISSING)
+APPENDS = {
+    *(
+        "reserve quota",
+        "open to append",
+        "create",
+        "create an existing name",
+        "mkdir",
+        "mknod",
+        "symlink",
+        "O_TMPFILE",
+        "touch",
+    ),
+    *("link from there", "link to there", "clone a file from there", "clone a tree from there", "clone to there"),
+    *("append", "write at the end", "allocate numbers", "note reads", "get URLs to upload", "report the store's owner"),
+    "check a copy",
+}
+OVERWRITES = {
+    *("open to overwrite", "overwrite", "commit a hole", "unlink", "rmdir", "rename from there", "rename to there", "exchange"),
+    *("chmod", "truncate", "chattr", "set an xattr", "remove an xattr", "punch a hole", "compact", "repack"),
+    *("copy_file_range from there", "copy_file_range to there", "take deletes", "finish deletes"),
+    *("create a snapshot", "schedule snapshots", "delete a snapshot", "hold a snapshot", "run"),
+    "create a finished file",
+}
+REFUSED = {Mode.READ_ONLY: APPENDS | OVERWRITES, Mode.APPEND_ONLY: OVERWRITES, Mode.READ_WRITE: set()}
+
+
+def test_the_tables_have_every_operation_of_the_protocol() -> None:
+    assert RULES.keys() == set(KINDS.values()) == {KINDS[one.DESCRIPTOR.name] for one in EVERY.values()}
+    assert EVERY.keys() >= APPENDS | OVERWRITES
+
+
+async def outcomes(site: Site, admin: Peer, client: Intruder, home: int) -> dict[str, tuple[int, bool]]:
+    """The errno of each request on unchanged samples, and whether it has changed the state."""
+    found, changed = {}, True
+    for what in EVERY:
+        if changed:
+            there, own = [await sample(admin, b"%d" % admin.seq, home) for _ in range(2)]
+            number = (await client.ask(pb.AllocateIds(kind=2, count=1))).first
+            requests, before = requests_about(there, own, number) | other_requests(there), state(site)
+        answer = await client.ask(requests[what])
+        changed = state(site) != before
+        found[what] = answer.errno, changed
+    return found
+
+
+async def test_each_mode_gets_the_answers_of_an_administrator_or_a_refusal_that_changes_nothing(tmp_path: Path) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume(trash_days=1)  # so nothing is reaped in the background
+        admin = await site.admin.peer()
+        home = await mkdir(admin, b"home")
+        async with intrude(site, "admin") as client:
+            usual = await outcomes(site, admin, client, home)
+        assert not {errno.EROFS, errno.EPERM, errno.EOPNOTSUPP} & {code for code, _ in usual.values()}
+        for mode in Mode:
+            await site.grant(mode.value, path=b"home", mode=mode, snapshots=True)
+            refusals = (errno.EROFS,) if mode is Mode.READ_ONLY else (errno.EPERM, errno.EOPNOTSUPP)
+            async with intrude(site, mode.value, subdir=b"home") as client:
+                found = await outcomes(site, admin, client, home)
+            for what, outcome in found.items():
+                assert outcome in ([(code, False) for code in refusals] if what in REFUSED[mode] else [usual[what]]), (
+                    mode,
+                    what,
+                )
+
+
+@pytest.mark.parametrize("role", [None, Role.OPERATOR, Role.MIRROR])
+async def test_other_roles_get_no_session_and_so_no_operation(tmp_path: Path, role: Role | None) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        if role is not None:
+            await site.grant("eve", role)
+        before = state(site)
+        async with intrude(site, "eve") as client:
+            assert (await client.ended()).code == pb.End.PERMISSION_DENIED
+        assert state(site) == before
+
+
+async def test_two_writes_at_the_same_end_do_not_overwrite_each_other(tmp_path: Path) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        client = await site.mounted("eve", mode=Mode.APPEND_ONLY)
+        file, number = (
+            ino_of(await client.create(b"f")),
+            (await client.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first,
+        )
+        both = await client.ask([pb.Request(seq=10 + at, commit_slices=write(file, number + at, b"abc")) for at in range(2)])
+        assert [one.errno for one in both] == [0, errno.EPERM]
+
+
+@pytest.mark.parametrize("uid", [0, 1000])
+async def test_a_mount_maps_users_as_the_server_does(tmp_path: Path, uid: int) -> None:
+    """Otherwise a change under a lease could get another result at the server, which would fence the session."""
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        client = await site.mounted("eve", users=(uid,), groups=(100, 101), squash=True, snapshots=True)
+        there = await sample(client, b"own", await mkdir(await site.admin.peer(), b"home"))
+        guard = site.server.leader_state.sessions.get(client.attached.session).stream.guard
+        terms = Terms.parse(client.attached.grant_json)
+        for message in (*requests_about(there, there, 1).values(), *(pb.SetAttr(ino=there.file, valid=n) for n in range(4096))):
+            if (kind := KINDS[message.DESCRIPTOR.name]) in wire.CHANGES:
+                at_mount, at_server = pb.Request(**{kind: message}), pb.Request(**{kind: message})
+                for single in at_mount.run.steps or [at_mount]:  # a mount maps each change before it joins a run
+                    terms.map_user(single, change=True)
+                guard.check(at_server, kind)
+                assert at_mount == at_server

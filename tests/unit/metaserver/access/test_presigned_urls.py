@@ -1,0 +1,404 @@
+"""Presigned URLs with a server in this process: hostile clients, the data path, and deletion by the service.
+
+KEELFS_TEST_S3_PORT names a real S3 server on 127.0.0.1 with the keys of object_servers.py, for the tests that inject no faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import http.client
+import json
+import os
+import random
+import time
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qsl, quote, urlsplit
+
+import grpc
+import pytest
+
+from keelfs.admin.node.bucket_keys import BucketKeys
+from keelfs.base.errors import FsError
+from keelfs.client.attr import Attr
+from keelfs.client.blocks.settings import DataSettings
+from keelfs.client.blocks.url_source import UrlSource
+from keelfs.client.data import compaction
+from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.keyring import unlocked_keyring
+from keelfs.client.data.volume_store import VolumeStore
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core import reads
+from keelfs.core.access.grant import Mode
+from keelfs.core.entry import SetAttrValid
+from keelfs.core.snapshots import catalog, namespace
+from keelfs.metaserver.admin.dumps import beginning
+from keelfs.metaserver.data import object_requests
+from keelfs.objects import block, ownership
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.store import CloudStore
+from keelfs.objects.encryption import Encryption
+from keelfs.objects.key_source import KeySource
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.protos import admin_pb2, dump_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.url_limits import BLOCKS_MAX, REQUESTS_MAX, URL_LIFE_S
+from tests.kit.client.manual_threads import contents
+from tests.kit.servers.granted import Site, secured
+from tests.kit.servers.samples import mkdir
+from tests.kit.servers.stream_peer import Peer, ino_of
+from tests.kit.stores.object_servers import CREDENTIALS
+from tests.kit.stores.strict_s3 import StrictS3, is_signed
+from tests.kit.waiting import until
+
+BLOCK = 64 << 10
+REAL_PORT = os.environ.get("KEELFS_TEST_S3_PORT")
+with_faults = pytest.mark.skipif(bool(REAL_PORT), reason="a real server injects no faults")
+
+put_headers = BucketUrl.of("s3://any").put_headers
+
+
+def send(method: str, url: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> tuple[int, bytes]:
+    parts = urlsplit(url)
+    with closing(http.client.HTTPConnection(parts.netloc, timeout=60)) as connection:
+        connection.request(method, f"{parts.path}?{parts.query}", body, headers or {})
+        answer = connection.getresponse()
+        return answer.status, answer.read()
+
+
+async def new_slice(peer: Peer) -> int:
+    return (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first
+
+
+class Scene:
+    """eve has a grant for /home, as user 1000."""
+
+    async def build(self, site: Site, url: str, stack: AsyncExitStack, **more: object) -> Scene:
+        self.site, self.stack, self.now_s = site, stack, 0.0
+        self.store = stack.enter_context(closing(CloudStore(BucketUrl.of(url))))
+        self.store.make()
+        volume = await site.admin.make_volume(store=url, data_access="presigned", block_bytes=BLOCK, inline_bytes=0, **more)
+        self.uuid = json.loads(volume.settings_json)["uuid"]
+        self.admin = await site.admin.peer()
+        self.home = await mkdir(self.admin, b"home")
+        self.eve = await site.mounted("eve", path=b"home", users=(1000,), groups=(100,), squash=True)
+        return self
+
+    async def file(self, parent: int, mode: int = 0o666) -> int:
+        return ino_of(await self.admin.change(mknod=pb.MkNod(parent=parent, name=b"%d" % self.admin.seq, mode=0o100000 | mode)))
+
+    async def pack(self, files: dict[int, bytes]) -> int:
+        number, payload, off = await new_slice(self.admin), b"".join(files.values()), 0
+        [urls] = (await self.admin.read(slice_urls=pb.SliceUrls(slice=number, size=len(payload)))).urls
+        body = bytes(block.encode(payload, block.BlockId(self.uuid, number, 0, len(payload))))
+        assert send("PUT", urls.put[0], body, put_headers(len(body)))[0] == 200
+        for ino, data in files.items():
+            part = pb.NewSlice(slice=number, size=len(payload), off=off, len=len(data), joins=off > 0)
+            ino_of(await self.admin.change(commit_slices=pb.CommitSlices(ino=ino, slices=[part])))
+            off += len(data)
+        return number
+
+    async def truncate(self, ino: int, size: int) -> None:
+        ino_of(await self.admin.change(setattr=pb.SetAttr(ino=ino, valid=SetAttrValid.SIZE, size=size)))
+
+    async def opened(self, ino: int, keys: KeySource | None = None) -> Any:
+        """The file in a new data path of eve's."""
+        certs = self.site.certs
+        access = ConnectionSecurity(ClientTlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
+        meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{self.site.admin.listen}/vol/home"), "eve", access=access)
+        self.stack.push_async_callback(meta.close)
+        store = self.stack.enter_context(closing(VolumeStore(meta.settings, UrlSource(meta, lambda: self.now_s))))
+        settings = DataSettings("vol", BLOCK, 0, uuid=self.uuid, codec=(await unlocked_keyring(meta, keys)).codec)
+        self.path, self.urls = StoreDataPath(store, MetaSliceService(meta), settings, urls=store.urls), store.urls
+        self.stack.push_async_callback(self.path.close)
+        return self.path.file(Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr))
+
+
+@pytest.fixture
+def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictS3]:
+    for name, value in CREDENTIALS.items():
+        monkeypatch.setenv(name, value)
+    with StrictS3().running() as bucket:
+        yield bucket
+
+
+@pytest.fixture
+async def scene(tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    monkeypatch.setattr("keelfs.metaserver.data.deleter.INTERVAL_S", 0.02)
+    monkeypatch.setattr("keelfs.metaserver.session.delete_assignments.ASSIGNMENT_S", 0.0)
+    async with secured(tmp_path, buckets=BucketKeys(), delete_delay_s=0.0) as site, AsyncExitStack() as stack:
+        yield await Scene().build(site, f"s3://{uuid.uuid4().hex}/a+b?endpoint=http://127.0.0.1:{REAL_PORT or s3.port}", stack)
+
+
+@pytest.mark.parametrize("options", ["", "&endpoint=https://s3.example:443/base"])
+def test_botocore_signs_the_same(s3: StrictS3, monkeypatch: pytest.MonkeyPatch, options: str) -> None:
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "a/b+c=")
+    with closing(CloudStore(BucketUrl.of(f"s3://bucket/ä b?region=eu-west-1{options}"))) as store:
+        url = store.signer().url("PUT", "vol/1_0_5", put_headers(5), time.time())
+    assert urlsplit(url).path == ("/base/bucket" if options else "") + "/%C3%A4%20b/vol/1_0_5"
+    assert dict(parse_qsl(urlsplit(url).query))["X-Amz-Security-Token"] == "a/b+c="
+    assert is_signed("PUT", url, put_headers(5), "eu-west-1")
+
+
+async def test_a_client_gets_no_url_for_what_is_not_its_own(scene: Scene) -> None:
+    own, outside, private = (
+        await scene.file(scene.home),
+        await scene.file(scene.admin.root),
+        await scene.file(scene.home, 0o600),
+    )
+    mine, theirs, hidden = [await scene.pack({ino: b"data"}) for ino in (own, outside, private)]
+    unused, allocated = await new_slice(scene.admin), await new_slice(scene.eve)
+    await scene.site.admin.make_volume("other", store=scene.store.url, data_access="presigned")
+    stranger, reader = await scene.site.admin.peer(volume="other"), await scene.site.mounted("bob", mode=Mode.READ_ONLY)
+    for peer, fields, code in (
+        (scene.eve, {"ino": own, "slice": mine}, 0),
+        (reader, {"ino": own, "slice": mine}, 0),
+        (stranger, {"ino": own, "slice": mine}, errno.ENOENT),
+        (scene.eve, {"ino": outside, "slice": theirs}, errno.ENOENT),
+        (scene.eve, {"ino": private, "slice": hidden}, errno.EACCES),
+        (scene.eve, {"ino": own, "slice": theirs}, errno.ESTALE),
+        (scene.eve, {"ino": scene.home, "slice": mine}, errno.ESTALE),
+        (scene.eve, {"ino": own, "slice": mine, "block": 2**32 - 1}, errno.ESTALE),
+        (scene.eve, {"ino": own, "slice": mine, "offset": 2**64 - 1}, errno.ESTALE),
+    ):
+        assert (await peer.read(file_urls=pb.FileUrls(**fields))).errno == code, fields
+        assert (await peer.read(read_block=pb.ReadBlock(**fields, length=1))).errno == code, fields
+    for peer, fields, code in (
+        (scene.eve, {"slice": unused}, errno.ESTALE),
+        (scene.eve, {"slice": 2**64 - 1}, errno.ESTALE),
+        (stranger, {"slice": allocated}, errno.ESTALE),
+        (reader, {"slice": allocated}, errno.EROFS),
+        (scene.eve, {"slice": allocated, "size": BLOCK + 1}, errno.EINVAL),
+        (scene.eve, {"slice": allocated, "stored_bytes": block.object_bytes_max(4) + 1}, errno.EINVAL),
+        (scene.eve, {"slice": allocated, "block": 1024}, errno.EINVAL),
+    ):
+        assert (await peer.read(slice_urls=pb.SliceUrls(**{"size": 4} | fields))).errno == code, fields
+    assert not (await scene.admin.read(slice_urls=pb.SliceUrls(slice=mine, size=4))).urls[0].put  # it is committed
+    flood = await scene.eve.ask(
+        [pb.Request(slice_urls=pb.SliceUrls(slice=allocated, size=BLOCK)) for _ in range(2 * REQUESTS_MAX)]
+    )
+    assert {(one.errno, len(one.urls)) for one in flood} == {(0, BLOCKS_MAX), (errno.EAGAIN, 0)}
+
+
+async def test_a_url_allows_one_request_and_no_other(scene: Scene) -> None:
+    await scene.pack({await scene.file(scene.admin.root): b"secret"})
+    [secret] = [one.key for one in scene.store.list("vol/")]
+    [urls] = (await scene.eve.read(slice_urls=pb.SliceUrls(slice=await new_slice(scene.eve), size=6))).urls
+    get, put, body = urls.get[0], urls.put[0], bytes(block.object_bytes(6))
+    headers = put_headers(len(body))
+    source = quote(f"/{scene.store.bucket.bucket}/{scene.store.bucket.prefix}{secret}")
+    assert send("PUT", put, body, headers | {"x-amz-copy-source": source})[0] in (400, 403, 412)
+    assert send("PUT", put, body + b"x", put_headers(len(body) + 1))[0] == 403
+    assert send("PUT", put, body, headers)[0] == 200
+    other = b"x" * len(body)
+    ways: dict[str, Any] = {
+        "overwrite": ("PUT", put, other, headers),
+        "without the condition": ("PUT", put, other, {k: v for k, v in headers.items() if k != "if-none-match"}),
+        "write another key": ("PUT", put.replace(urls.key, "vol/new"), other, headers),
+        "write with a URL for reading": ("PUT", get, other),
+        "read another key": ("GET", get.replace(urls.key, secret)),
+        "guess a name": ("GET", get.replace(urls.key, secret).partition("?")[0]),
+        "delete": ("DELETE", get),
+        "list": ("GET", get.replace(f"a%2Bb/{urls.key}", "")),
+        "extend its life": ("GET", get.replace(f"Expires={URL_LIFE_S}", "Expires=9999")),
+        "expired": ("GET", scene.store.signer().url("GET", urls.key, {}, time.time() - URL_LIFE_S - 2)),
+    }
+    for way, request in ways.items():
+        assert send(*request)[0] in (400, 403, 412), way
+    assert send("GET", get) == (200, body)
+
+
+async def test_an_object_with_hidden_bytes_has_no_url(scene: Scene) -> None:
+    for case in ("all readable", "outside", "private", "cut off", "copied"):
+        first, own = await scene.file(scene.home), await scene.file(scene.home)
+        other = await scene.file(
+            scene.admin.root if case in ("outside", "copied") else scene.home, 0o600 if case == "private" else 0o644
+        )
+        if case == "copied":
+            number = await scene.pack({other: b"1ownsecret"})
+            ino_of(await scene.admin.change(copy_range=pb.CopyRange(ino=other, offset=1, ino2=own, length=3)))
+        else:
+            number = await scene.pack({first: b"1", own: b"own", other: b"secret"})
+        if case == "cut off":
+            await scene.truncate(other, 5)
+        wanted = pb.FileUrls(ino=own, slice=number)
+        assert (await scene.admin.read(file_urls=wanted)).urls
+        assert bool((await scene.eve.read(file_urls=wanted)).urls) == (case == "all readable"), case
+        for start, length in ((0, 2), (1, 4), (4, 1)):
+            beyond = pb.ReadBlock(ino=own, slice=number, start=start, length=length)
+            assert (await scene.eve.read(read_block=beyond)).errno == errno.ESTALE
+        assert await contents(await scene.opened(own)) == b"own"
+
+
+async def test_a_tenant_reads_what_only_its_snapshot_keeps_and_nothing_else(scene: Scene) -> None:
+    admin, eve = scene.admin, scene.eve
+    first, second, own, private = [await scene.file(scene.home, mode) for mode in (0o644, 0o644, 0o644, 0o600)]
+    outside = await scene.file(admin.root)
+    whole = await scene.pack({first: b"first", second: b"second"})
+    mixed = await scene.pack({own: b"own", outside: b"secret"})
+    hidden = await scene.pack({private: b"private"})
+    made = [await admin.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=b"v1")) for ino in (scene.home, admin.root)]
+    mine, above = [catalog.slot_of(one.first) for one in made]
+    for ino in (first, second, own, private, outside):
+        await scene.truncate(ino, 0)
+    ino_of(await admin.change(setattr=pb.SetAttr(ino=private, valid=SetAttrValid.MODE, mode=0o644)))
+    ino_of(await admin.change(link=pb.Link(ino=outside, parent=scene.home, name=b"shared later")))
+    for slot, ino, number, code, urls in (
+        (mine, first, whole, 0, 1),
+        (mine, own, mixed, 0, 0),
+        (mine, private, hidden, errno.EACCES, 0),
+        (mine, outside, mixed, errno.ENOENT, 0),
+        (above, outside, mixed, errno.ENOENT, 0),
+        (above, first, whole, errno.ENOENT, 0),
+        (0, first, whole, errno.ESTALE, 0),
+    ):
+        fields = {"ino": namespace.number_in(slot, ino), "slice": number}
+        answer = await eve.read(file_urls=pb.FileUrls(**fields))
+        assert (answer.errno, len(answer.urls)) == (code, urls), (slot, ino)
+        if not code:  # a cache group asks this before it gives a block to another member
+            assert (await eve.read(file_urls=pb.FileUrls(**fields, check=True))).count == urls
+        assert (await eve.read(read_block=pb.ReadBlock(**fields, start=3, length=1))).errno == (
+            errno.ESTALE if ino == own else code
+        )
+    for ino, data in ((second, b"second"), (own, b"own")):
+        assert await contents(await scene.opened(namespace.number_in(mine, ino))) == data
+    assert not (await admin.change(delete_snapshot=pb.DeleteSnapshot(number=made[0].first))).errno
+    assert (await eve.read(file_urls=pb.FileUrls(ino=namespace.number_in(mine, first), slice=whole))).errno == errno.ENOENT
+
+
+async def test_a_confined_mount_reads_what_is_overwritten_and_compacted(scene: Scene) -> None:
+    ino, chance = ino_of(await scene.eve.create(b"f")), random.Random(1)
+    file, data = await scene.opened(ino), bytearray(chance.randbytes(20 * BLOCK + 5))
+    file.write(0, memoryview(data), False)
+    await until(lambda: scene.path.stats()["uploaded_bytes"] >= 20 * BLOCK)
+    scene.now_s += URL_LIFE_S
+    assert await contents(file) == data  # not committed, and its first URLs have expired
+    await file.flush()
+    outdated = await scene.opened(ino)
+    await outdated.locate(0, 1)
+    for at in range(0, 3 * BLOCK, 5000):
+        data[at : at + 9] = b"overwrite"
+        file.write(at, memoryview(b"overwrite"), False)
+    await file.flush()
+    assert await contents(outdated) == data
+    assert (await scene.path.compactor().compact(ino, 0, compaction.ASKED)).pieces
+    assert await contents(await scene.opened(ino)) == data
+
+
+@with_faults
+async def test_lost_answers_and_refused_urls_are_retried(scene: Scene, s3: StrictS3) -> None:
+    ino = await scene.file(scene.home)
+    file = await scene.opened(ino)
+    s3.failures = [503, 403]
+    file.write(0, memoryview(b"data"), False)
+    await file.flush()
+    assert s3.presigned[-4:] == ["PUT", "PUT", "PUT", "GET"]
+    s3.failures = [403, 503]
+    assert await contents(await scene.opened(ino)) == b"data"
+    s3.failures = [403] * 99
+    with pytest.raises(FsError, match="keys and the clock") as refused:
+        await contents(await scene.opened(ino))
+    assert "X-Amz" not in str(refused.value)
+
+
+@with_faults
+@pytest.mark.parametrize("server_has_key", [True, False])
+async def test_compressed_and_encrypted_blocks(tmp_path: Path, s3: StrictS3, server_has_key: bool) -> None:
+    keys, url = KeySource(text=b"1" * 64), f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}"
+    data = b"".join(random.randbytes(count * 5000).ljust(BLOCK) for count in range(8))  # blocks of different lengths
+    async with secured(tmp_path, buckets=BucketKeys(keys if server_has_key else None)) as site, AsyncExitStack() as stack:
+        scene = await Scene().build(site, url, stack, compression="zstd", encryption=Encryption.new(*keys.read()).describe())
+        ino = await scene.file(scene.home)
+        file = await scene.opened(ino, keys)
+        if not server_has_key:
+            with pytest.raises(ObjectStoreError, match="needs KEELFS_KEY_FILE"):
+                await scene.urls.for_probe(writing=False)
+            return
+        await scene.urls.for_probe(writing=False)
+        file.write(0, memoryview(b"data"), False)
+        s3.failures = [405]  # the object is stored, and the next flush encrypts it with another object key
+        with pytest.raises(FsError):
+            await file.flush()
+        await file.flush()
+        assert s3.presigned[-5:] == ["PUT", "PUT", "GET", "PUT", "GET"]
+        file.write(0, memoryview(data), False)
+        await file.flush()
+        await scene.truncate(ino, len(data) - 9)  # the server reads the last block
+        assert await contents(await scene.opened(ino, keys)) == data[:-9]
+
+
+async def test_an_upload_does_not_take_another_object_for_its_own(scene: Scene) -> None:
+    file = await scene.opened(await scene.file(scene.home))
+    scene.store.put("vol/chunks/0/0/1_0_4", [bytes(block.object_bytes(4))])
+    file.write(0, memoryview(b"data"), False)
+    with pytest.raises(FsError, match="exists with other contents"):
+        await file.flush()
+
+
+async def test_only_the_service_deletes_and_only_as_the_owner(scene: Scene) -> None:
+    ino, state = await scene.file(scene.home), scene.site.server.store
+    number = await scene.pack({ino: b"data"})
+    ownership.write(scene.store, "vol", ownership.Owner("another", scene.uuid))
+    await scene.truncate(ino, 0)
+    await until(lambda: scene.site.server.leader_state.background.deletes.assigned)
+    assert "keelfs volume claim" in (await scene.eve.read(probe_store=pb.ProbeStore(writing=True))).detail
+    assert (await scene.eve.read(slice_urls=pb.SliceUrls(slice=await new_slice(scene.eve), size=1))).errno == errno.EAGAIN
+    assert not (await scene.admin.read(take_deletes=pb.TakeDeletes())).pending_deletions
+    assert not (await scene.admin.change(finish_deletes=pb.FinishDeletes(slices=[number]))).count
+    assert len(list(reads.pending_deletions(state))) == len(list(scene.store.list("vol/chunks/"))) == 1
+    ownership.write(scene.store, "vol", ownership.Owner(scene.site.server.cluster_id, scene.uuid))
+    await until(lambda: not list(reads.pending_deletions(state)))
+    assert not list(scene.store.list("vol/chunks/"))
+
+
+@with_faults
+async def test_settings_that_cannot_work_are_refused(scene: Scene, s3: StrictS3, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuses(why: str, **changes: str) -> None:
+        with pytest.raises(grpc.RpcError, match=why):
+            await scene.site.admin.make_volume("new", **{"store": scene.store.url, "data_access": "presigned"} | changes)
+        async with scene.site.admin.admin_stub() as stub:
+            with pytest.raises(grpc.RpcError, match=why):
+                await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
+
+    await refuses("direct or presigned", data_access="other")
+    await refuses("need s3:// or gs:// stores", store="file:///objects")
+    await refuses("cannot limit the size of an upload", store="az://container?account=name")
+    for s3.flaw in ("replace", "copy"):
+        await refuses(f"lets a presigned upload {s3.flaw}", data_access="presigned")
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", os.devnull)
+    await refuses("on the metadata server.*AWS_ACCESS_KEY_ID", store=f"{scene.store.url}&region=other")
+
+
+@pytest.mark.parametrize(("store", "access"), [("s3://other", "presigned"), ("file:///copy", "direct")])
+def test_a_dump_keeps_the_setting_if_it_can(store: str, access: str) -> None:
+    header = dump_pb2.Header(settings_json='{"store": "s3://bucket", "data_access": "presigned"}')
+    assert json.loads(beginning("vol", header.SerializeToString(), store).settings_json)["data_access"] == access
+
+
+async def test_an_identity_leaves_places_in_the_queue_of_a_store(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    queued, goes = list[int](), asyncio.Event()
+
+    async def slow(_: object, stream: Any, __: object) -> pb.Response:
+        queued.append(stream.session)
+        await goes.wait()
+        return pb.Response()
+
+    monkeypatch.setitem(object_requests.ANSWERS, "probe_store", slow)
+    greedy = [scene.eve, await scene.site.client("eve").peer(subdir=b"home")]
+    floods = asyncio.gather(*[one.ask([pb.Request(probe_store={}) for _ in range(REQUESTS_MAX)]) for one in greedy])
+    streams = [scene.site.server.leader_state.sessions.get(one.attached.session).stream for one in greedy]
+    await until(lambda: all(one.in_flight == REQUESTS_MAX for one in streams))
+    other = asyncio.ensure_future(scene.admin.read(probe_store={}))
+    await until(lambda: scene.admin.attached.session in queued)
+    assert len(queued) <= object_requests.RUNNING_MAX[0] + 1
+    goes.set()
+    assert not any(one.errno for answers in (*await floods, [await other]) for one in answers)
+    await until(lambda: not any(one.lane.held_bytes for one in streams))

@@ -1,0 +1,217 @@
+"""Every role tries every call of the admin port on a real server. The expectations do not use the server's table."""
+
+from __future__ import annotations
+
+import json
+
+import grpc
+import pytest
+
+from keelfs.core.access.grant import Mode, Role
+from keelfs.metaserver.admin import call_rules, gate
+from keelfs.protos import meta_pb2
+from keelfs.protos.admin_pb2 import Quota, StatusReply
+from tests.kit.servers.granted import secured
+from tests.kit.waiting import until
+from tests.unit.metaserver.admin_calls import METHODS, SERVICES, Failure, is_denied, line, outcome_of
+
+VOL = {"volume": "vol"}
+OWN = VOL | {"path": b"d"}
+FAR = {"cluster": "far", "source": "127.0.0.1:1"}
+
+#: For each call: who may make it besides admin, and a request. "reader" is a mirror whose grant is read-only.
+EXPECTED = {
+    "Admin.CreateVolume": ("", {"name": "new", "settings_json": '{"store": "file:///nowhere"}'}),
+    "Admin.ListVolumes": ("operator mirror reader", {}),
+    "Admin.GetVolume": ("operator mirror reader", {"name": "vol"}),
+    "Admin.DestroyVolume": ("", {"name": "new", "force": True}),
+    "Admin.SetVolume": ("operator", {"name": "vol", "settings_json": '{"backup_count": 3}'}),
+    "Admin.ListTrash": ("", VOL),
+    "Admin.RecentTrash": ("", VOL),
+    "Admin.Restore": ("", VOL),
+    "Admin.ReadSnapshots": ("mount", OWN),
+    "Admin.ChangeSnapshots": ("mount", OWN),
+    "Admin.RestoreSnapshot": ("", VOL),
+    "Admin.Status": ("operator", {}),
+    "Admin.InodeInfo": ("mirror reader mount", OWN),
+    "Admin.SetQuota": ("mount", {"whose": OWN, "inodes": 5}),
+    "Admin.GetQuota": ("mount", OWN),
+    "Admin.ListQuotas": ("mount", VOL),
+    "Admin.Summary": ("mount", OWN),
+    "Admin.ListJunctions": ("mount", OWN),
+    "Admin.SetJunction": ("", VOL),
+    "Admin.RemoveTree": ("mount", OWN),
+    "Admin.Checkpoint": ("operator", {}),
+    "Admin.NoteStall": ("", {}),
+    "Admin.SlicesInUse": ("", {}),
+    "Admin.AddGrant": ("", {"grant_json": '{"name": "eve", "role": "admin"}'}),
+    "Admin.ListGrants": ("", {}),
+    "Admin.OwnGrants": ("operator mirror reader mount", {}),
+    "Admin.RevokeGrant": ("", {"name": "eve"}),
+    "Admin.ListGroups": ("operator mirror reader", {}),
+    "Admin.SetGroup": ("", {"number": 99}),
+    "Admin.ReadCatalog": ("", {"group": 2}),
+    "Admin.SetPlace": ("", {"name": "vol", "group": 2}),
+    "Admin.MoveVolume": ("", VOL),
+    "Admin.MoveStep": ("", {"group": 2}),
+    "Admin.Dump": ("", VOL),
+    "Admin.RunBackup": ("operator", VOL),
+    "Admin.SetBackups": ("", {}),
+    "Admin.GetBackups": ("", {}),
+    "Admin.DeleteBackup": ("", {"uuid": "a", "name": "none"}),
+    "Admin.KeptForBackups": ("", VOL),
+    "Admin.NoteRehearsal": ("", {}),
+    "Admin.BeginLoad": ("", {"name": "loaded"}),
+    "Admin.LoadNodes": ("", {"volume_id": 1}),
+    "Admin.FinishLoad": ("", {"volume_id": 1}),
+    "Admin.Members": ("operator mirror reader", {}),
+    "Admin.AddMember": ("", {"name": "n2"}),
+    "Admin.PromoteMember": ("", {"name": "n2"}),
+    "Admin.RemoveMember": ("", {"name": "n2"}),
+    "Admin.TransferLeadership": ("", {}),
+    "Admin.Introduce": ("", {}),
+    "Admin.Finalize": ("", {}),
+    "Admin.MarkDigest": ("operator", {}),
+    "Admin.Digest": ("operator", {"index": 1, "timeout_ms": 1}),
+    "Admin.SaveImage": ("mirror reader", {}),
+    "Admin.Repair": ("", {}),
+    "Activity.Overview": ("operator", {}),
+    "Activity.Mounts": ("operator", {}),
+    "Activity.History": ("operator", VOL),
+    "Activity.Timeline": ("operator", {}),
+    "Activity.NearlyFull": ("operator", {}),
+    "Changelog.Follow": ("mirror reader", {}),
+    "Changelog.Watch": ("mount", VOL),
+    "Changelog.Stat": ("operator mirror reader mount", {}),
+    "Mirror.Status": ("operator mirror reader", {}),
+    "Mirror.Promote": ("", {"force": True}),
+    "Mirror.SetStore": ("", {}),
+    "Mirror.Arrived": ("", {}),
+    "Mirror.Copied": ("", {}),
+    "Mirror.Follow": ("mirror", FAR),
+    "Mirror.List": ("operator", {}),
+    "Mirror.Report": ("mirror reader", FAR),
+    "Mirror.Forget": ("mirror", {"cluster": "far"}),
+    "Mirror.Standing": ("mirror reader", {}),
+    "Mirror.Replace": ("mirror", {"owner": FAR | {"epoch": 1}}),
+    "Health.Check": ("operator mirror reader mount", {}),
+    "Health.List": ("", {}),
+    "Health.Watch": ("operator mirror reader mount", {}),
+    "ServerReflection.ServerReflectionInfo": ("operator", {"list_services": ""}),
+}
+#: The library does not implement it, so it has no rule: even an administrator is denied.
+WITHOUT_RULE = "Health.List"
+CALLERS = ("none", "expired", "elsewhere", "operator", "reader", "mirror", "mount", "admin")
+
+
+@pytest.fixture
+async def site(tmp_path):
+    async with secured(tmp_path) as made:
+        await made.admin.make_volume()
+        peer = await made.admin.peer()
+        assert not (await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"d", mode=0o755))).errno
+        await made.grant("operator", Role.OPERATOR)
+        await made.grant("mirror", Role.MIRROR)
+        await made.grant("mount", quotas=True)
+        yield made
+
+
+async def test_no_call_is_forgotten(site):
+    assert EXPECTED.keys() == METHODS.keys() == call_rules.RULES.keys() | {WITHOUT_RULE}
+    async with line(site.admin) as call:
+        served = (await call.ok("ServerReflection.ServerReflectionInfo", list_services="")).list_services_response.service
+    assert {one.name for one in served} == {one.full_name for one in SERVICES}
+
+
+@pytest.mark.parametrize("who", CALLERS)
+async def test_a_role_makes_its_calls_and_the_others_change_nothing(site, who):
+    await site.grant("reader", Role.MIRROR, mode=Mode.READ_ONLY)
+    await site.grant("expired", Role.ADMIN, expires_s=1)
+    await site.grant("elsewhere", Role.ADMIN, networks=("10.0.0.0/8",))
+    requests = {method: fields for method, (_, fields) in EXPECTED.items()}
+    requests["Mirror.Replace"] = requests["Mirror.Replace"] | {"cluster": site.server.cluster_id}
+    allowed = [method for method, (roles, _) in EXPECTED.items() if who in ("admin", *roles.split())]
+    allowed = [method for method in allowed if method != WITHOUT_RULE]
+    refused = METHODS.keys() - allowed
+    store = site.server.store
+    async with line(site.client(who)) as call, line(site.admin) as admin:
+        before = store.index_applied, store.digest
+        for method in refused:
+            assert is_denied(await call(method, **requests[method])), method
+        assert (store.index_applied, store.digest) == before
+        assert (await admin.ok("Admin.Status")).refusals[who] == len(refused)
+        for method in allowed:
+            outcome = await call(method, **requests[method])
+            assert not isinstance(outcome, Failure) or outcome.reason not in ("", "denied"), (method, outcome)
+        assert len((await call.ok("Admin.ListGrants", name=who)).grants_json) == (who != "none")
+
+
+async def test_an_operator_sees_no_file_names_and_changes_only_the_schedule(site, monkeypatch):
+    monkeypatch.setattr(site.server.leader_state.limit_survey, "exceeded", lambda: [Quota(volume="vol", path=b"/d")])
+    site.server.leader_state.activity.set_aside.append(("host", "d/secret", "/mnt/d/secret.set-aside-0"))
+    async with line(site.client("operator")) as call, line(site.admin) as admin:
+        assert (await admin.ok("Admin.Status")).set_aside[0].path == "d/secret"
+        (hidden,) = (await call.ok("Admin.Status")).set_aside
+        assert hidden.client == "host"
+        assert "secret" not in str(hidden)
+        assert (await admin.ok("Admin.Status")).soft_exceeded[0].path == b"/d"
+        assert not (await call.ok("Admin.Status")).soft_exceeded[0].path
+        assert is_denied(await call("Admin.ListGrants", name="mount"))
+        for changes in ({"backup_count": 1, "store": "file:///mine"}, {"slices_min": 1}, []):
+            assert is_denied(await call("Admin.SetVolume", name="vol", settings_json=json.dumps(changes)))
+
+
+def test_an_operator_sees_no_file_names_in_the_result_of_a_rehearsal():
+    reply = StatusReply(backup={"rehearsal_error": "of /secret", "rehearsal_warning": "cannot read imported/secret"})
+    call_rules.RULES["Admin.Status"].hide(reply)
+    assert "secret" not in str(reply)
+
+
+async def test_revocation_ends_a_stream_and_says_why(site, monkeypatch):
+    monkeypatch.setattr(gate, "REVIEW_S", 0.01)
+    monkeypatch.setattr(gate, "GRACE_S", 60)
+    async with line(site.client("mirror")) as call:
+        stream = call.start("Changelog.Follow")
+        await stream.read()
+        await site.revoke("mirror")
+        assert is_denied(await outcome_of(stream))
+
+
+async def test_a_silent_stream_loses_its_connection(site, monkeypatch):
+    monkeypatch.setattr(gate, "REVIEW_S", 0.01)
+    monkeypatch.setattr(gate, "GRACE_S", 0.01)
+    async with line(site.client("operator")) as call:
+        stream = call.start("Health.Watch")
+        await stream.read()
+        await site.revoke("operator")
+        assert (await outcome_of(stream)).code is grpc.StatusCode.UNAVAILABLE
+        assert isinstance(await call("Admin.Status"), Failure)
+
+
+async def test_one_name_cannot_take_all_streams(site):
+    async with line(site.client("mount")) as call, line(site.client("operator")) as other:
+        streams = [call.start("Changelog.Watch", **VOL) for _ in range(gate.CALLS_PER_NAME_MAX)]
+        for stream in streams:
+            await stream.read()
+        assert (await call("Changelog.Stat")).reason == "too-many-calls"
+        await other.ok("Changelog.Stat")
+        streams[0].cancel()
+
+        async def has_capacity():
+            return not isinstance(await call("Changelog.Stat"), Failure)
+
+        await until(has_capacity)
+
+
+async def test_a_node_catches_up_before_it_denies_and_gives_its_status_without_a_majority(site, monkeypatch):
+    async def catch_up():
+        await site.grant("late", Role.OPERATOR)
+
+    async def no_majority():
+        raise TimeoutError
+
+    async with line(site.client("late")) as call, line(site.client("none")) as stranger:
+        for barrier in (catch_up, no_majority):
+            monkeypatch.setattr(site.server.resources.replicator, "read_barrier", barrier)
+            await call.ok("Admin.Status")
+        assert (await stranger("Admin.Status")).reason == "grants-unknown"

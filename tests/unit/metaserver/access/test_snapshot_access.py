@@ -1,0 +1,280 @@
+"""Sessions read snapshots within their grants, and cannot change them."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from keelfs.client.attr import Attr
+from keelfs.core import codec, keys, reads
+from keelfs.core import entry as ops
+from keelfs.core.access.grant import Mode
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.catalog import Scope
+from keelfs.core.snapshots.namespace import NAME, list_of, number_in
+from keelfs.core.tree import clone_walk
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.granted import Site, secured
+from tests.kit.servers.samples import ROOT, SECRET, Sample, mkdir, requests_about, sample
+from tests.kit.servers.stream_peer import Peer, ino_of
+from tests.unit.metaserver.admin_calls import Failure, line
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+USER: dict[str, Any] = {"users": (1000,), "groups": (100,), "squash": True}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
+    async with secured(tmp_path_factory.mktemp("site")) as running:
+        await running.admin.make_volume()
+        yield running
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def admin(site: Site) -> Peer:
+    return await site.admin.peer()
+
+
+async def snap(peer: Peer, ino: int, name: bytes = b"v1", path: bytes = b"") -> int:
+    made = await peer.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=name, path=path))
+    assert not made.errno, made
+    return made.first
+
+
+def old(number: int, there: Sample) -> Sample:
+    return Sample(*[number_in(catalog.slot_of(number), ino) for ino in there])
+
+
+async def send(peer: Peer, message: Any) -> pb.Response:
+    (kind,) = [one.name for one in pb.Request.DESCRIPTOR.fields if one.message_type == message.DESCRIPTOR]
+    peer.seq += 1
+    return (await peer.ask([pb.Request(seq=peer.seq, **{kind: message})]))[0]
+
+
+async def delete(peer: Peer, number: int) -> int:
+    return (await send(peer, pb.DeleteSnapshot(number=number))).errno
+
+
+async def stat(peer: Peer, ino: int) -> int:
+    return (await send(peer, pb.GetAttr(ino=ino))).errno
+
+
+async def test_a_listing_of_a_snapshot_has_the_old_contents(admin: Peer) -> None:
+    live = await sample(admin, b"listed")
+    then = old(await snap(admin, live.top), live)
+    ino_of(await send(admin, pb.SetAttr(ino=live.file, valid=ops.SetAttrValid.SIZE)))
+    pages = [await send(admin, pb.ReadDir(ino=top, attrs=True, first_chunks=True)) for top in (then.top, live.top)]
+    assert [SECRET in page.entries[0].first_chunk for page in pages] == [True, False]
+
+
+async def test_a_snapshot_is_read_and_cloned_but_never_changed(site: Site, admin: Peer) -> None:
+    live = await sample(admin, b"frozen")
+    ino_of(await send(admin, pb.Link(ino=live.file, parent=admin.root, name=b"outside")))
+    then = old(await snap(admin, live.top), live)
+    ino_of(await send(admin, pb.SetAttr(ino=live.file, valid=ops.SetAttrValid.SIZE)))
+    assert (await send(admin, pb.Open(ino=then.file, want_slices=True))).inline_data[0].data == SECRET
+    index, asked = site.server.store.index_applied, requests_about(then, live, 1)
+    _, clone, _ = [asked.pop(what) for what in ("clone a file from there", "clone a tree from there", "repack")]
+    errors = {what: (await send(admin, message)).errno for what, message in asked.items()}
+    assert site.server.store.index_applied == index
+    changes = list(asked)[list(asked).index("lock") :]
+    assert {what: errors[what] for what in changes if errors[what] != errno.EROFS} == {
+        "unlock": 0,
+        "link from there": errno.EXDEV,
+        "copy_file_range from there": errno.EOPNOTSUPP,
+        "check a copy": errno.EINVAL,  # a read, whose slice was never allocated
+    }
+    assert not any(errors[what] for what in ("statfs", "list", "look up ..", "read a link", "get a tree's size", "test a lock"))
+    assert errno.EIO not in errors.values()
+    assert not (await send(admin, pb.SetLock(ino=then.file, last=9))).errno
+    assert (await send(admin, pb.Access(ino=then.file, mask=os.W_OK))).errno == errno.EROFS
+    assert (await send(admin, pb.MkDir(parent=live.top, name=NAME))).errno == errno.EEXIST
+    assert (await send(admin, pb.RmDir(parent=live.top, name=NAME))).errno == errno.EROFS
+    assert (await send(admin, pb.Clone(ino=list_of(live.top), parent=live.dir, name=b"x", cred=ROOT))).errno == errno.EINVAL
+
+    copy = ino_of(await admin.lookup(b"file", ino_of(await send(admin, clone))))
+    assert (await send(admin, pb.ReadSlices(ino=copy, chunks=1))).inline_data[0].data == SECRET
+
+
+async def test_guessed_numbers_show_a_tenant_nothing(site: Site, admin: Peer) -> None:
+    own, other = await sample(admin, b"own"), await sample(admin, b"other")
+    ino_of(await send(admin, pb.Link(ino=other.file, parent=other.dir, name=b"second")))
+    moved = await sample(admin, b"moved", own.top)
+    mine, above, theirs = [await snap(admin, ino) for ino in (own.top, admin.root, other.top)]
+    taken = await snap(admin, moved.top, path=b"/own/moved")
+    ino_of(await send(admin, pb.Rename(parent=own.top, name=b"moved", parent2=other.top, name2=b"moved")))
+    writes = site.server.leader_state.writes
+    task = (await writes.call(ops.CreateSnapshot(own.top, b"task", ops.ROOT, scope=Scope.TASK))).first
+    backup = (await writes.call(ops.CreateSnapshot(admin.root, b"backup", ops.ROOT, scope=Scope.BACKUP))).first
+    ino_of(await send(admin, pb.Link(ino=other.file, parent=own.top, name=b"shared later")))
+    eve = await site.mounted("eve", path=b"own", snapshots=True)
+    assert not any([await stat(eve, ino) for ino in (*old(mine, own), *old(mine, moved), list_of(own.top))])
+    hidden = [old(number, other) for number in (mine, above, theirs, backup)]
+    hidden += [old(above, own), old(task, own), old(backup, own), old(taken, moved), Sample(*map(list_of, other))]
+    for there in hidden:
+        for what, message in requests_about(there, own, 1).items():
+            assert (await send(eve, message)).errno == (0 if what == "unlock" else errno.ENOENT), what
+    assert [await delete(eve, number) for number in (above, theirs, taken, task, backup, mine)] == [errno.ENOENT] * 5 + [0]
+
+
+@pytest.mark.parametrize("closes_first", [True, False])
+async def test_neither_a_backup_nor_the_trash_shows_what_was_closed_and_removed(tmp_path: Path, closes_first: bool) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume(trash_days=1)
+        admin, writes = await site.admin.peer(), site.server.leader_state.writes
+        home, own = await sample(admin, b"home"), await sample(admin, b"own")
+        unrelated = await snap(admin, own.top)
+        backup = (await writes.call(ops.CreateSnapshot(admin.root, b"backup", ops.ROOT, scope=Scope.BACKUP))).first
+        changes = [pb.SetAttr(ino=home.top, valid=ops.SetAttrValid.MODE, mode=0o700), pb.Unlink(parent=home.top, name=b"file")]
+        for change in changes if closes_first else reversed(changes):
+            ino_of(await send(admin, change))
+        user, reader = await site.mounted("user", **USER), await site.mounted("reader", mode=Mode.READ_ONLY)
+        assert (await send(user, pb.Open(ino=home.file))).errno == errno.ENOENT
+        assert not (await send(user, pb.ListRemoved())).removed_entries
+        assert (await send(admin, pb.ListRemoved())).removed_entries
+
+        for peer in (user, reader, admin):
+            assert (await peer.lookup(NAME)).errno == errno.ENOENT
+            assert await stat(peer, old(unrelated, home).file) == errno.ENOENT
+            for what, message in requests_about(old(backup, home), own, 1).items():
+                if peer is user or what in ("stat", "list", "open", "read", "read a link"):
+                    assert (await send(peer, message)).errno == (0 if what == "unlock" else errno.ENOENT), what
+        await snap(admin, admin.root)
+        listing = await send(admin, pb.ReadDir(ino=list_of(admin.root)))
+        assert ([one.name for one in listing.entries], Attr(listing.attr).fields.nlink) == ([b"v1"], 3)
+        assert (await admin.lookup(b"backup", list_of(admin.root))).errno == errno.ENOENT
+        clone = pb.Clone(ino=old(backup, home).top, parent=own.top, name=b"x", cred=ROOT)
+        assert (await send(admin, clone)).errno == errno.ENOENT
+        with pytest.raises(Disconnected):
+            await site.admin.peer(subdir=b".snapshots/backup")
+
+
+async def test_a_tenant_cannot_reach_an_unfinished_clone(site: Site, admin: Peer) -> None:
+    source, own = await sample(admin, b"cloned"), await sample(admin, b"target")
+    store, volume = site.server.store, admin.attached.volume_id
+    pieces = tuple(clone_walk.pieces(store, reads.getattr(store, source.top), ops.ROOT))
+    await site.apply(ops.GrowClone(admin.attached.session, 1 << 40, volume, len(source), 0, pieces))
+    first = codec.decode_clone(store.get(keys.clone(admin.attached.session, 1 << 40)) or b"").first
+    copy = Sample(first, *[reads.lookup(store, first, name).ino for name in (b"file", b"link", b"dir")])
+    for peer in (await site.mounted("below", path=b"target"), await site.mounted("anywhere", **USER)):
+        for what, message in requests_about(copy, own, 1).items():
+            assert (await send(peer, message)).errno == errno.ENOENT, what
+
+
+async def test_only_a_grant_with_the_right_and_the_owner_change_snapshots(site: Site, admin: Peer) -> None:
+    top = await mkdir(admin, b"rights")
+    number = await snap(admin, top)
+    for name, terms in (("plain", {}), ("user", USER | {"snapshots": True})):
+        peer = await site.mounted(name, path=b"rights", **terms)
+        changes = [pb.CreateSnapshot(ino=top, name=b"x"), pb.HoldSnapshot(number=number, hold="x")]
+        changes += [pb.ScheduleSnapshots(ino=top, daily=1), pb.ScheduleSnapshots(ino=top)]
+        assert {await delete(peer, number), *[(await send(peer, one)).errno for one in changes]} == {errno.EPERM}
+    assert not await delete(peer, await snap(peer, await mkdir(peer, b"mine")))
+
+
+async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, admin: Peer) -> None:
+    top = await mkdir(admin, b"home")
+    data = await mkdir(admin, b"data", top)
+    inner = await mkdir(admin, b"inner", data)
+    number = await snap(admin, data, path=b"/home/data")
+    inside = number_in(catalog.slot_of(number), inner)
+    for parent, name in ((data, b"inner"), (top, b"data")):
+        ino_of(await send(admin, pb.RmDir(parent=parent, name=name)))
+    await mkdir(admin, b"data", top)
+    await mkdir(admin, b"hom")
+    assert await stat(await site.mounted("neighbour", path=b"hom"), inside) == errno.ENOENT
+    assert await stat(await site.mounted("stranger", path=b"home", **USER), inside) == errno.ENOENT
+    with pytest.raises(Disconnected):
+        await site.client("stranger").peer(subdir=b"home/data@v1")
+    successor = await site.mounted("successor", path=b"home/data")
+    assert await stat(successor, inside) == errno.ENOENT
+    assert not (await send(successor, pb.ListSnapshots(ino=successor.root, displaced=b"/home/data"))).snapshots
+    await site.grant("ann", path=b"home")
+    ann = await site.client("ann").peer(subdir=b"home/data@v1/inner")
+    assert (ann.root, await stat(ann, inside)) == (inside, 0)
+    assert "read-only" in ann.attached.grant_json
+    assert (ann.attached.snapshot, successor.attached.snapshot) == (number, 0)
+    await ann.close()
+    ann = await site.client("ann").peer(subdir=b"home/data@v1/inner", session=ann.attached.session, secret=ann.attached.secret)
+    assert (ann.root, await delete(admin, number)) == (inside, errno.EBUSY)
+    real = await mkdir(admin, b"data@v1", top)
+    assert (await site.admin.peer(subdir=b"home/data@v1")).root == real
+    await ann.send(pb.ClientFrame(detach=True))
+    await ann.ending()
+    assert not await delete(admin, number)
+
+
+async def test_a_grant_for_one_snapshot_outlives_its_directory_but_does_not_follow_it(site: Site, admin: Peer) -> None:
+    top, leader, path = await mkdir(admin, b"kept"), site.server.leader_state, b"kept/data/.snapshots/v1"
+    data = await mkdir(admin, b"data", top)
+    first, second = [await snap(admin, data, name, path=b"/kept/data") for name in (b"v1", b"v2")]
+    reader = await site.mounted("reader", path=path)
+    assert leader is not None
+    (session,) = [one for one in leader.sessions if one.id == reader.attached.session]
+    ino_of(await send(admin, pb.RmDir(parent=top, name=b"data")))
+    assert leader.tables.permits.review(session) is None
+    await reader.close()
+    reader = await site.client("reader").peer(subdir=path, session=session.id, secret=reader.attached.secret)
+    assert (await site.client("reader").peer(subdir=b"kept/data@v1")).root == number_in(catalog.slot_of(first), data)
+    assert await stat(reader, number_in(catalog.slot_of(second), data)) == errno.ENOENT
+
+    await snap(admin, await mkdir(admin, b"other", top), path=b"/kept/other")
+    ino_of(await send(admin, pb.Rename(parent=top, name=b"other", parent2=top, name2=b"moved")))
+    with pytest.raises(Disconnected):
+        await site.mounted("late", path=b"kept/other/.snapshots/v1")
+
+
+async def test_others_hear_when_snapshots_come_and_go(site: Site, admin: Peer) -> None:
+    live, other = await sample(admin, b"known"), await site.admin.peer()
+
+    async def invalidated() -> set[bytes | int]:
+        await other.read(confirm=pb.Confirm())
+        notes, other.notes = other.notes, []
+        deleted = [one.inval_inode.ino for one in notes if one.inval_inode.whole_snapshot]
+        return {*deleted, *filter(None, [one.inval_entry.name for one in notes])}
+
+    assert (await other.lookup(NAME, live.top)).errno == errno.ENOENT
+    first = await snap(admin, live.top)
+    assert await invalidated() == {NAME}
+    second = await snap(admin, live.top, b"v2")
+    assert not await stat(other, old(first, live).file)
+    assert not await delete(admin, first)
+    assert await invalidated() == {old(first, live).top}
+    assert [one.name for one in (await other.read(readdir=pb.ReadDir(ino=list_of(live.top)))).entries] == [b"v2"]
+    assert not await delete(admin, second)
+    assert await invalidated() == {NAME, b"v2", old(second, live).top}
+
+
+async def test_the_admin_port_confines_a_tenant_and_gives_no_data(site: Site, admin: Peer) -> None:
+    own, other = await sample(admin, b"visited"), await sample(admin, b"unvisited")
+    theirs = await snap(admin, other.top)
+    for name, terms in (("may", {"snapshots": True}), ("may-not", {}), ("no-owner", USER | {"snapshots": True})):
+        await site.grant(name, path=b"visited", **terms)
+
+    async def works(who: str, method: str, path: bytes = b"visited", **request: Any) -> bool:
+        async with line(site.client(who)) as call:
+            asked = pb.Request(**request).SerializeToString()
+            return not isinstance(await call(f"Admin.{method}Snapshots", volume="vol", path=path, request=asked), Failure)
+
+    create = pb.CreateSnapshot(ino=own.top, name=b"v1", scope=Scope.BACKUP)
+    for who in ("may-not", "no-owner", "may"):
+        assert await works(who, "Change", create_snapshot=create) == (who == "may")
+    (mine,) = catalog.of_directory(site.server.store, admin.attached.volume_id, own.top)
+    assert mine.scope is Scope.USER
+    assert await works("may-not", "Read", readdir=pb.ReadDir(ino=old(mine.number, own).top))
+    for path in (b"visited", b"unvisited"):
+        assert await works("may", "Read", path, getattr=pb.GetAttr(ino=own.top)) == (path == b"visited")
+    assert not await works("may", "Read", readdir=pb.ReadDir(ino=old(theirs, other).top))
+    assert not await works("may", "Read", list_snapshots=pb.ListSnapshots(ino=other.top))
+    assert not await works("may", "Read", read_slices=pb.ReadSlices(ino=own.file, chunks=1))
+    assert not await works("may", "Read", delete_snapshot=pb.DeleteSnapshot(number=mine.number))
+    assert not await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=theirs))
+    assert await works("may", "Change", delete_snapshot=pb.DeleteSnapshot(number=mine.number))

@@ -1,0 +1,125 @@
+"""A mount grant confines the calls of the admin port, and the changelog says who did what."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from keelfs.core.access.grant import Mode
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.granted import secured
+from tests.kit.servers.stream_peer import ino_of
+from tests.unit.metaserver.admin_calls import Failure, changes, is_denied, line, outcome_of
+
+READS = ("Admin.InodeInfo", "Admin.Summary", "Admin.GetQuota")
+
+
+@pytest.fixture
+async def w(tmp_path):
+    """bob has a grant for /own. /own/link and /secret/file are one file."""
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        await site.admin.make_volume("other")
+        peer = await site.admin.peer(client="secret-host")
+        inos = {b"": peer.root}
+        for path in (b"own", b"own/sub", b"own/closed", b"own/closed/inner", b"secret", b"owner"):
+            above, _, name = path.rpartition(b"/")
+            mode = 0o700 if name == b"closed" else 0o755
+            inos[path] = ino_of(await peer.change(mkdir=pb.MkDir(parent=inos[above], name=name, mode=mode)))
+        file = ino_of(await peer.create(b"file", inos[b"secret"]))
+        assert not (await peer.change(link=pb.Link(ino=file, parent=inos[b"own"], name=b"link"))).errno
+        await site.grant("bob", path=b"own", quotas=True)
+        async with line(site.client("bob")) as bob, line(site.admin) as admin:
+            yield SimpleNamespace(site=site, peer=peer, inos=inos, file=file, bob=bob, admin=admin)
+
+
+async def test_answers_about_the_outside_do_not_tell_what_exists(w):
+    before = w.site.server.store.index_applied
+    places = [("vol", path) for path in (b"", b"secret", b"missing", b"owner", b"secret/file/x", b"own/..", b"own/../secret")]
+    places += [("other", b"own"), ("none", b"own"), ("", b"")]
+    for method in (*READS, "Changelog.Watch"):
+        [answer] = {await w.bob(method, volume=volume, path=path) for volume, path in places}
+        assert is_denied(answer)
+    for volume, path in places:
+        assert is_denied(await w.bob("Admin.RemoveTree", volume=volume, path=path))
+        assert is_denied(await w.bob("Admin.SetQuota", whose={"volume": volume, "path": path}, inodes=1))
+    for method, field in zip(READS, ("ino", "ino", "number"), strict=True):
+        for ino in (w.inos[b""], w.inos[b"secret"], 999_999):
+            assert (await w.bob(method, volume="vol", **{field: ino})).text == f"ENOENT: inode {ino} is gone"
+        await w.bob.ok(method, volume="vol", **{field: w.inos[b"own/sub"]})
+    for volume in ("other", "none"):
+        assert is_denied(await w.bob("Admin.ListQuotas", volume=volume))
+    assert w.site.server.store.index_applied == before
+    assert (await w.bob.ok("Admin.InodeInfo", volume="vol", ino=w.file)).paths == [b"/own/link"]
+
+
+async def test_quotas_are_set_only_below_the_directory_and_with_the_right(w):
+    for whose in ({"path": b"own"}, {"path": b"own/."}, {"number": w.inos[b"own"]}, {"kind": 1}, {"path": b"secret"}):
+        await w.admin.ok("Admin.SetQuota", whose={"volume": "vol"} | whose, inodes=100)
+        assert is_denied(await w.bob("Admin.SetQuota", whose={"volume": "vol"} | whose, unset=True))
+    below = {"volume": "vol", "path": b"own/sub"}
+    await w.bob.ok("Admin.SetQuota", whose=below, inodes=5)
+    pages = await outcome_of(w.bob.start("Admin.ListQuotas", volume="vol", all=True))
+    assert [one.path for page in pages for one in page.quotas] == [b"/own", b"/own/sub"]
+    assert is_denied(await w.bob("Admin.GetQuota", volume="vol", kind=1))
+    for terms in ({}, {"quotas": True, "mode": Mode.READ_ONLY}):
+        await w.site.grant("bob", path=b"own", **terms)
+        assert is_denied(await w.bob("Admin.SetQuota", whose=below, inodes=6))
+
+
+async def test_removing_a_tree_obeys_the_directory_the_mode_and_the_users(w):
+    async def remove(path=b"own/sub", **fields):
+        return await w.bob("Admin.RemoveTree", volume="vol", path=path, uid=0, **fields)
+
+    assert is_denied(await remove(b"own"))
+    assert isinstance(await remove(b"own/."), Failure)
+    assert is_denied(await remove(skip_trash=True))
+    for terms in ({"mode": Mode.APPEND_ONLY}, {"users": (7,), "groups": (7,)}):
+        await w.site.grant("bob", path=b"own", **terms)
+        assert is_denied(await remove())
+    await w.site.grant("bob", path=b"own", users=(7,), groups=(7,), squash=True)
+    assert (await remove()).text.startswith("EACCES")
+    await w.site.grant("bob", path=b"own")
+    assert (await remove()).directories == 1
+
+
+async def test_a_grant_for_certain_users_does_not_bypass_permissions(w):
+    await w.site.grant("bob", path=b"own", users=(7,), groups=(7,))
+    assert not (await w.peer.change(link=pb.Link(ino=w.file, parent=w.inos[b"own/closed"], name=b"hidden"))).errno
+    assert (await w.bob.ok("Admin.InodeInfo", volume="vol", ino=w.file)).paths == [b"/own/link"]
+    for path in (b"own/closed/inner", b"own/closed/missing"):
+        assert is_denied(await w.bob("Admin.InodeInfo", volume="vol", path=path))
+    assert "is gone" in (await w.bob("Admin.InodeInfo", volume="vol", ino=w.inos[b"own/closed/inner"])).text
+    summary = await w.bob.ok("Admin.Summary", volume="vol", path=b"own", depth=2, entries=5)
+    assert (len(summary.nodes), summary.total_only) == (1, True)
+    assert is_denied(await w.bob("Changelog.Watch", volume="vol", path=b"own"))
+
+
+async def test_watching_shows_no_outside_path_and_no_other_client(w):
+    own, secret = w.inos[b"own"], w.inos[b"secret"]
+    await w.peer.change(rename=pb.Rename(parent=own, name=b"sub", parent2=secret, name2=b"secret-sub"))
+    await w.peer.create(b"secret-file", w.inos[b"own/sub"])
+    await w.peer.unlink(b"secret-file", w.inos[b"own/sub"])
+    await w.peer.change(rename=pb.Rename(parent=secret, name=b"secret-sub", parent2=own, name2=b"back"))
+    for path in (b"own", b"own/back"):
+        seen = await changes(w.bob, volume="vol", path=path)
+        assert [(one.path, one.path2) for one in seen[-2:]] == [(b"/own/sub", b""), (b"", b"/own/back")]
+        assert "secret" not in str(seen)
+
+
+async def test_the_changelog_and_the_status_name_the_identity(w):
+    peer = await w.site.client("bob").peer(subdir=b"own", client="admin")
+    await peer.create(b"mine")
+    assert ("bob", "admin") in [(one.identity, one.client) for one in (await w.admin.ok("Admin.Status")).sessions]
+    await w.bob.ok("Admin.SetQuota", whose={"volume": "vol", "path": b"own/sub"}, inodes=5)
+    await w.bob.ok("Admin.RemoveTree", volume="vol", path=b"own/sub")
+    await w.admin.ok("Admin.SetQuota", whose={"volume": "vol", "path": b"secret"}, inodes=5)
+    seen = await changes(w.bob, volume="vol", path=b"own")
+    assert [(one.op, one.path) for one in seen[-2:]] == [("set_quota", b"/own/sub"), ("remove_tree", b"/own/sub")]
+    await w.bob.ok("Admin.SetQuota", whose={"volume": "vol", "path": b"own/closed"}, inodes=5)
+    await w.admin.ok("Admin.RevokeGrant", name="bob")
+    await peer.ending()
+    last = {one.op: one.identity for one in await changes(w.admin)}
+    assert {last[op] for op in ("open_session", "create", "set_quota", "remove_tree")} == {"bob"}
+    assert {last[op] for op in ("create_volume", "revoke_grant")} == {"admin"}

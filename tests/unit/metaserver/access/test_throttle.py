@@ -1,0 +1,175 @@
+"""Clients that hold up others: readers that do not acknowledge, costly changes, and requests that stall the leader."""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+
+from keelfs.admin.node.cluster_view import stall_warnings
+from keelfs.cli.commands import status
+from keelfs.core import entry as ops
+from keelfs.core import machine
+from keelfs.metaserver.limits import throttle, watchdog
+from keelfs.metaserver.limits.throttle import Throttle
+from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
+from keelfs.metaserver.replica import stepwise
+from keelfs.metaserver.replica.applier import Applier, Proposal
+from keelfs.metaserver.session import acknowledgements, budgets, stalls
+from keelfs.metaserver.session.endings import CACHES_AGAIN, UNCACHED
+from keelfs.protocol import wire
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.raft.api import UNFINISHED
+from tests.kit.servers.endless_reads import burn, make_endless
+from tests.kit.servers.granted import Site
+from tests.kit.servers.stream_peer import ino_of
+from tests.kit.state_in_memory import MemoryStore
+from tests.kit.waiting import let_pass, until
+from tests.unit.metaserver.access.token_site import claim, live, site, survey
+
+__all__ = ["site"]
+
+
+def pairs(store: MemoryStore) -> list[tuple[bytes, bytes]]:
+    return [pair for first in range(1, 255) for pair in store.scan(bytes([first]))]
+
+
+def make_costly(monkeypatch: pytest.MonkeyPatch, seconds: float) -> list[ops.MkDir]:
+    """Applying a mkdir takes so much CPU time. Returns a list that gets each one."""
+    real, applied = machine.OPS[ops.MkDir], []
+
+    def slowly(*arguments: Any) -> ops.Result:
+        applied.append(arguments[-1])
+        burn(seconds)
+        return real.apply(*arguments)
+
+    monkeypatch.setitem(machine.OPS, ops.MkDir, real._replace(apply=slowly))
+    return applied
+
+
+def test_one_freeze_is_forgiven_and_a_second_costs_the_caches_for_a_while() -> None:
+    client = Throttle()
+    client.delayed(5, 100)
+    assert client.uncached_until_s < 100
+    client.delayed(5, 110)
+    assert 110 + throttle.UNCACHED_S <= client.uncached_until_s < 300
+    assert (client.review(200), client.review(400)) == (True, False)
+
+
+async def test_a_reader_that_does_not_acknowledge_may_not_cache_in_any_session(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budgets, "DELAY_MAX_S", 0)
+    monkeypatch.setattr(throttle, "DELAY_MAX_S", 0)
+    monkeypatch.setattr(acknowledgements, "SLOW_S", 0.1)
+    writer, reader = await claim(site, "a", "writer", acknowledges=True), await claim(site, "a", acknowledges=True)
+    waiting = site.server.leader_state.tables.acknowledgements
+    await reader.lookup(b"f")
+    stream = live(site, reader).stream
+    await writer.send_requests(pb.Request(id=99, seq=99, create=pb.Create(parent=writer.root, name=b"f")))
+    await until(lambda: waiting.look() and stream.ending is UNCACHED, "the end of the stream")
+    waiting.leave(stream)
+    site.server.leader_state.tables.interest.leave(stream)  # as when its lease has run out
+    resume = {"session": reader.attached.session, "secret": reader.attached.secret}
+    for again in [await claim(site, "a", acknowledges=True, **how) for how in (resume, {})]:
+        assert (again.attached.uncached, again.attached.renews, again.attached.cached_opens) == (True, False, False)
+        await again.lookup(b"g")
+    ino_of(await writer.create(b"g"))
+    assert not waiting.unfinished
+    assert not (await claim(site, "b", acknowledges=True)).attached.uncached
+    stream.lane.throttle.uncached_until_s = 0
+    await survey(site)
+    assert (await again.ending())[2] == CACHES_AGAIN.detail
+    assert not (await claim(site, "a", acknowledges=True, **resume)).attached.uncached
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_a_costly_entry_is_applied_once_in_steps_that_nobody_sees(monkeypatch: pytest.MonkeyPatch, snapshot: bool) -> None:
+    applied = make_costly(monkeypatch, 0.002)
+    monkeypatch.setattr(stepwise, "STEP_S", 0.003)
+    stores, steps = [MemoryStore(), MemoryStore()], []
+    for store, may_pause in zip(stores, (False, True), strict=True):
+        applier = Applier(store, may_pause=may_pause)
+        made = applier.apply(1, 1, b"", Proposal(1, (ops.Item(0, 0, 0, ops.CreateVolume("vol", "{}", 0, 0, 0o755)),)))[0]
+        take = wire.accept(pb.Request(create_snapshot=pb.CreateSnapshot(ino=made.inode.ino, name=b"s")), "create_snapshot")
+        first = (ops.Item(0, 0, 0, take),) if snapshot else ()
+        assert not any(one.errno for one in applier.apply(2, 1, b"", Proposal(2, first, made.first)))
+        raws = [pb.Request(mkdir=pb.MkDir(parent=made.inode.ino, name=b"%d" % at)) for at in range(20)]
+        entry = Proposal(3, tuple([ops.Item(0, 0, 0, wire.accept(one, "mkdir")) for one in raws]), made.first)
+        before, count = pairs(store), itertools.count(1)
+        while (results := applier.apply(3, 1, b"", entry)) is UNFINISHED:
+            assert pairs(store) == before
+            next(count)
+        assert [one.errno for one in results] == [0] * 20
+        steps.append(next(count))
+    assert steps[0] == 1
+    assert steps[1] >= 9
+    assert len(applied) == 2 * 20
+    assert (stores[0].digest, pairs(stores[0])) == (stores[1].digest, pairs(stores[1]))
+
+
+async def test_a_client_with_costly_changes_gets_one_into_each_entry(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    costly, other = await claim(site, "a"), await claim(site, "b")
+    make_costly(monkeypatch, 0.012)
+    writes, sizes = site.server.leader_state.writes, []
+    submit = writes._submit_entry
+    monkeypatch.setattr(writes, "_submit_entry", lambda *entry: (sizes.append(len(entry[2])), submit(*entry)))
+    for first in (1, 11):
+        sizes.clear()
+        burst = [pb.Request(seq=at, mkdir=pb.MkDir(parent=costly.root, name=b"%d" % at)) for at in range(first, first + 10)]
+        assert not any(one.errno for one in await costly.ask(burst))
+        assert max(sizes) <= throttle.CHANGES_FIRST
+    assert sizes == [1] * 10
+    await other.ask([pb.Request(seq=at, unlink=pb.Unlink(parent=other.root, name=b"none")) for at in range(1, 200)])
+    assert live(site, other).stream.lane.throttle.changes_max > 2 * throttle.CHANGES_FIRST
+
+
+async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_endless(monkeypatch)
+    hostile, second, other = await claim(site, "a"), await claim(site, "a"), await claim(site, "b")
+    with WATCHDOG.watching():
+        await hostile.send_requests(pb.Request(id=7, readlink=pb.ReadLink(ino=hostile.root)))
+        assert (await hostile.ending())[1] == "stalled"
+        await until(lambda: live(site, hostile) is None, "the end of the session")
+        for how, request in (({"session": hostile.attached.session, "secret": hostile.attached.secret}, 7), ({}, 0)):
+            with pytest.raises(Disconnected, match="readlink request of team/node") as refused:
+                await claim(site, "a", **how)
+            assert refused.value.end.request == request
+        third = await claim(site, "b")
+        await second.send_requests(pb.Request(readlink=pb.ReadLink(ino=second.root)))
+        assert "60 s more" in (await second.ending())[2]
+    assert [(await one.create(b"f")).errno for one in (other, third)] == [0, 0]
+    async with site.admin.admin_stub() as stub:
+        reply = await stub.Status(admin_pb2.StatusRequest(brief=True))
+    (warning,) = stall_warnings([reply])
+    assert [(one["operation"], one["place"]) for one in status.describe_server(reply)["stalls"]] == [("readlink", b"vol/a")] * 2
+    assert "team/node with a token for 'vol/a'" in warning.text
+    monkeypatch.setattr(stalls, "REFUSED_S", 0)
+    await claim(site, "a")
+
+
+async def test_a_change_that_stalls_the_nodes_takes_effect_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    hostile, other = await claim(site, "a"), await claim(site, "a", "other")
+    monkeypatch.setattr(stalls, "APPLIED_S", 0.1)
+    make_costly(monkeypatch, 0.15)
+    await hostile.send_requests(pb.Request(seq=1, mkdir=pb.MkDir(parent=hostile.root, name=b"d")))
+    assert (await hostile.ending())[1] == "stalled"
+    ino_of(await other.lookup(b"d"))
+
+
+def test_neither_a_pause_nor_the_garbage_collector_is_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watchdog, "STALL_S", 0.15)
+    with WATCHDOG.watching():
+        monkeypatch.setattr(WATCHDOG, "request", pb.Request())
+        let_pass(0.3, "the process pauses")
+        WATCHDOG._on_collection("start", {})
+        burn(0.3)
+        WATCHDOG._on_collection("stop", {})
+        burn(0.06)
+        with pytest.raises(Stalled):
+            burn(60)

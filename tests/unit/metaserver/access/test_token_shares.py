@@ -1,0 +1,148 @@
+"""The tokens of one identity get fair parts of its limits, and connections hold bounded memory."""
+
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from functools import partial
+
+import pytest
+from hpack import Encoder
+
+from keelfs.metaserver.limits.owners import TokenOwner, excess
+from keelfs.metaserver.port import admin_port
+from keelfs.metaserver.port.request_heads import PREFACE, SETTINGS
+from keelfs.metaserver.session import budgets, open_files, turns
+from keelfs.metaserver.session.endings import OVERFULL
+from keelfs.metaserver.session.outbox import Outbox
+from keelfs.metaserver.session.turns import ALONE, SHARED, Lane, Share
+from keelfs.protocol import wire
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.contexts import TlsFiles, contexts_of
+from tests.kit.servers.granted import Site
+from tests.kit.servers.stream_peer import ino_of
+from tests.kit.waiting import until
+from tests.unit.metaserver.access.token_site import claim, live, site, survey
+
+__all__ = ["site"]  # a fixture
+
+
+async def take_all(site: Site, path: str, labels: list[str]) -> int:
+    for taken, label in enumerate(labels):
+        try:
+            await claim(site, path, label)
+        except Disconnected as refused:
+            if refused.end.reason != "too-many-sessions":
+                raise
+            return taken
+    return len(labels)
+
+
+async def test_a_token_leaves_sessions_to_other_tokens_and_a_directory_to_other_directories(site: Site) -> None:
+    assert await take_all(site, "a", ["node"] * 16) == 12
+    assert await take_all(site, "a", [f"n{at}" for at in range(16)]) == 2
+    assert await take_all(site, "b", ["node"]) == 1
+    assert await take_all(site, "", ["x", "y"]) == 1, "many tokens do not raise the identity's limit"
+
+
+async def test_directories_get_equal_turns_and_so_do_their_tokens() -> None:
+    done: list[TokenOwner] = []
+    share = Share(lambda: len(done) * 2 * SHARED.turn_s, SHARED)
+    greedy, beside, other = TokenOwner(b"a", "1"), TokenOwner(b"a", "2"), TokenOwner(b"b", "1")
+    for owner in [greedy] * 50 + [beside, other]:
+        lane = Lane(share, Outbox(), 1, pytest.fail, owner)
+        for _ in range(10):
+            lane.enqueue(partial(done.append, owner))
+    await until(lambda: not share.has_work, "all work")
+    assert [done[:20].count(one) for one in (greedy, beside, other)] == [5, 5, 10]
+
+
+async def test_a_token_that_stays_recalled_does_not_starve_another() -> None:
+    done: list[Lane] = []
+    share = Share(lambda: len(done) * 2 * SHARED.turn_s, SHARED)
+    lanes = [Lane(share, Outbox(), 1, pytest.fail, TokenOwner(place, "node")) for place in (b"a", b"b")]
+    lanes[0].stream.recalls = 1
+    for lane in lanes * 10:
+        lane.enqueue(partial(done.append, lane))
+    await until(lambda: not share.has_work, "all work")
+    assert done[:10].count(lanes[1]) == 5
+
+
+async def test_two_claims_of_one_identity_are_not_alone(site: Site) -> None:
+    state = site.server.leader_state
+    state.tables.budgets._places.clear()  # the administrator has left
+    share = live(site, await claim(site, "a")).stream.lane.share
+    await claim(site, "a", "other")
+    assert share.allowance == ALONE
+    await claim(site, "b")
+    assert share.allowance == SHARED
+
+
+def test_only_tokens_above_their_fair_part_are_in_excess() -> None:
+    sizes = [(TokenOwner(b"a", str(at)), 10) for at in range(9)] + [(TokenOwner(b"b", "0"), 40), (TokenOwner(b"c", "0"), 5)]
+    assert not list(excess(sizes, int, 136))
+    assert list(excess(sizes, int, 90)) == [([10], 5.0)] * 9
+
+
+async def test_open_files_numbers_and_clones_of_one_token_leave_room_for_another(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budgets, "OPEN_MAX", 8)
+    monkeypatch.setattr(open_files, "RESTRICTED_MAX", 1)
+    monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", wire.ALLOCATION_MAX // 32)
+    greedy, modest = await claim(site, "a"), await claim(site, "b")
+    for at, peer in enumerate([greedy] * 8 + [modest] * 2):
+        ino_of(await peer.create(b"%d" % at))
+    await survey(site)
+    assert [(await peer.create(b"more")).errno for peer in (greedy, modest)] == [errno.ENFILE, 0]
+    allocation = pb.AllocateIds(kind=2, count=wire.ALLOCATION_MAX)
+    assert [(await one.change(allocate_ids=allocation)).errno for one in (greedy, greedy, modest)] == [0, errno.EAGAIN, 0]
+    identity, *_, token = live(site, greedy).stream.budget.levels
+    assert token.clones._value < identity.clones._value
+
+
+async def test_unfinished_frames_count_at_once_against_their_token(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turns, "MEMORY_MAX", 4 << 20)
+    modest, greedy = await claim(site, "b"), [await claim(site, "a") for _ in range(8)]
+    lanes = [live(site, one).stream.lane for one in (modest, *greedy)]
+    share = lanes[0].share
+    for peer, lane in zip((modest, *greedy), lanes, strict=True):
+        peer._stream._transport.write((8 << 20).to_bytes(4, "big") + bytes(500_000))
+        await until(lambda lane=lane: lane.memory_bytes > 990_000 or lane.stream.ending, "the bytes")
+        assert share.memory_bytes <= turns.MEMORY_MAX
+    assert lanes[0].stream.ending is None
+    assert sum(lane.stream.ending is OVERFULL for lane in lanes) >= 5
+    await site.client("team").close_peers()
+    await until(lambda: not share.memory_bytes and not share.large_lanes, "the end of the connections")
+
+
+async def test_unsent_answers_and_the_rest_of_a_frame_count_at_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turns, "MEMORY_MAX", 2 << 20)
+    deaf = await claim(site, "a")
+    stream, attribute = live(site, deaf).stream, {"ino": ino_of(await deaf.create(b"f")), "name": b"user.a"}
+    assert not (await deaf.change(setxattr=pb.SetXattr(value=bytes(30_000), **attribute))).errno
+    deaf._stream._transport.pause_reading()
+    await deaf.send_requests(*[pb.Request(getxattr=pb.GetXattr(**attribute))] * 4000)
+    await until(lambda: stream.ending is OVERFULL, "the end of the stream")
+    assert (stream.lane.share.memory_bytes, stream.lane.share.held_bytes) == (0, 0)
+
+
+async def test_unfinished_calls_of_the_admin_port_are_bounded(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admin_port, "UNFINISHED_BYTES_MAX", 1 << 20)
+    site.client("team")
+    host, _, port = site.admin.admin.rpartition(":")
+    tls = contexts_of(TlsFiles.of(site.certs, "team")).client()
+    reader, writer = await asyncio.open_connection(host, int(port), ssl=tls)
+    encoder, path = Encoder(), "/keelfs.admin.v1.Admin/Summary"
+    head = {":method": "POST", ":scheme": "https", ":path": path, ":authority": "x", "te": "trailers"}
+    writer.write(PREFACE + SETTINGS)
+    for number in range(1, 40, 2):
+        block = encoder.encode(head | {"content-type": "application/grpc"})
+        writer.write(len(block).to_bytes(3, "big") + b"\1\4" + number.to_bytes(4, "big") + block)
+    with contextlib.suppress(OSError), contextlib.closing(writer):
+        await until(lambda: reader.exception() or reader._eof, "the end of the connection")
+    await until(lambda: not site.server.ports._grpc._unfinished, "nothing is counted any more")

@@ -1,0 +1,299 @@
+"""Tokens at a real server, with our own frames and our own JWTs."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import errno
+import hashlib
+import json
+import random
+import ssl
+import time
+import weakref
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from keelfs.base.errors import ClientError
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
+from keelfs.client.session.token_source import TokenSource
+from keelfs.core.access.grant import Mode, Role
+from keelfs.metaserver.access import tokens
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.limits.owners import owner_of
+from keelfs.metaserver.session import permits
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import TOKEN_BYTES_MAX
+from keelfs.protos.lease_times import LEASE_S
+from keelfs.tls.certificates import make_client, make_missing
+from tests.kit.logs import capture_logs
+from tests.kit.servers.granted import Site, secured
+from tests.kit.servers.stream_peer import Peer, ino_of
+from tests.kit.waiting import until
+from tests.unit.metaserver.access.token_site import LIMIT, signed
+
+GARBAGE = (None, True, -1, 10**400, 1.5, float("nan"), "", "\ud800", "a/b", [], [[]], [7], ["AAAA"], {}, {"a": {}})
+
+
+class Holder:
+    """A client without a certificate. `team` has a grant for the directory `team`, whose inode is `top`."""
+
+    def __init__(self, site: Site, admin: Peer, top: int, stack: contextlib.AsyncExitStack) -> None:
+        self.site, self.certs, self.admin, self.top, self._stack = site, site.certs, admin, top, stack
+        self._tls = ClientTlsFiles(site.certs / "ca.crt").context().current()
+
+    async def attach(self, token: str, subdir: bytes = b"team", **fields: Any) -> Peer:
+        peer = Peer(self.site.admin.listen, self._tls)
+        self._stack.push_async_callback(peer.close)
+        return await peer.attach(token=token, subdir=subdir, **fields)
+
+    async def refusal(self, token: str, subdir: bytes = b"team", **fields: Any) -> str:
+        with pytest.raises(Disconnected) as refused:
+            await self.attach(token, subdir, **fields)
+        end = refused.value.end
+        assert (end.reason, end.errno) == ("denied", errno.EACCES)
+        return end.detail
+
+
+async def mkdir(peer: Peer, parent: int, name: bytes) -> int:
+    return ino_of(await peer.change(mkdir=pb.MkDir(parent=parent, name=name, mode=0o777)))
+
+
+@pytest.fixture
+async def holder(tmp_path: Path) -> AsyncIterator[Holder]:
+    async with secured(tmp_path) as site, contextlib.AsyncExitStack() as stack:
+        await site.admin.make_volume()
+        site.client("team")
+        await site.grant("team", path=b"team")
+        admin = await site.admin.peer()
+        yield Holder(site, admin, await mkdir(admin, admin.root, b"team"), stack)
+
+
+async def test_a_token_reaches_an_attached_volume_only_if_it_names_it_and_has_a_grant(holder: Holder) -> None:
+    """Invariant A4."""
+    await holder.site.admin.make_volume("other")
+    named, every = (
+        signed(holder.certs, attached=one, limit=LIMIT | {"mode": "read-only"}) for one in (["other", "vol"], ["*"])
+    )
+    assert "has no grant" in await holder.refusal(named, b"", volume="other")
+    await holder.site.grant("team", volume="*")
+    for token in (signed(holder.certs), signed(holder.certs, attached=["third"])):
+        assert "--cross-junctions" in await holder.refusal(token, b"", volume="other")
+    for token in (named, every):
+        peer = await holder.attach(token, b"", volume="other")
+        assert json.loads(peer.attached.grant_json)["mode"] == "read-only"
+        assert "the token is for 'vol/team'" in await holder.refusal(token, b"")
+
+
+def test_a_token_has_one_share_in_all_its_volumes(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    trusted, text = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())]), signed(tmp_path, attached=["a"])
+    assert len({owner_of(tokens.verify(text, trusted, "", time.time(), volume=name)) for name in ("vol", "a")}) == 1
+
+
+def test_a_token_for_a_directory_of_all_volumes_stays_in_that_directory(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    assert tokens.parse(signed(tmp_path, attached=["*"], limit=LIMIT | {"volume": "*"})).limit_in("vol").path == b"team"
+
+
+def test_a_token_in_use_is_parsed_once_but_its_time_and_authority_always_count(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    trusted, text = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())]), signed(tmp_path)
+    first = tokens.verify(text, trusted, "", time.time(), volume="vol")
+    assert tokens.verify(text, trusted, "", time.time(), volume="vol").token is first.token
+    with pytest.raises(Denied, match="expired"):
+        tokens.verify(text, trusted, "", time.time() + 601, volume="vol")
+    with pytest.raises(Denied, match="does not trust"):
+        tokens.verify(text, frozenset(), "", time.time(), volume="vol")
+
+
+def test_a_token_that_nobody_uses_is_forgotten(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    trusted = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())])
+    kept = weakref.ref(tokens.verify(signed(tmp_path), trusted, "", time.time(), volume="vol").token)
+    assert kept() is None
+
+
+def test_an_overlong_token_is_not_hashed_whole() -> None:
+    with mock.patch.object(tokens, "hashlib", wraps=hashlib) as seen, pytest.raises(Denied, match="longer"):
+        tokens.verify("x" * (8 << 20), frozenset(), "", time.time(), volume="vol")
+    assert sum(len(call.args[0]) for call in seen.sha256.call_args_list) <= TOKEN_BYTES_MAX + 1
+
+
+async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> None:
+    certs, now = holder.certs, int(time.time())
+    make_missing(tmp_path / "foreign", "team", (), ())
+    make_client(certs, "old", days=1, clock=lambda: now - 2 * 86400)
+    head, _, signature = signed(certs).split(".")
+    limits = ({"name": "admin", "role": "admin"}, {"name": "admin", "role": "mirror"}, LIMIT | {"name": "node:server"})
+    cases = {
+        "neither": [""],
+        "expired": [signed(certs, nbf=now - 100, exp=now), signed(certs, "old")],
+        "not valid yet": [signed(certs, nbf=now + 500)],
+        "lifetime": [signed(certs, nbf=now, exp=now + 86401)],
+        "altered": [
+            f"{head}.{signed(certs, label='other').split('.')[1]}.{signature}",
+            signed(certs, "admin", key="team"),
+            *(signed(certs, header=one) for one in ({"alg": "none"}, {"alg": "HS256"}, {"typ": "JWT"})),
+            *("..", "ü.ü.ü", base64.b64encode(b"[" * 9000).decode() + ".."),
+        ],
+        "longer": [signed(certs, more="x" * 20_000)],
+        "attached volumes": [signed(certs, attached=one) for one in ("other", None, [7], [[]], {"a": 1}, [""], ["a/b"])],
+        "at most 128 attached": [signed(certs, attached=[f"v{number}" for number in range(129)])],
+        "another service": [signed(certs, aud="other")],
+        "does not trust": [signed(tmp_path / "foreign")],
+        "client certificate": [signed(certs, "server"), signed(certs, "ca")],
+        "mount grant": [signed(certs, "admin", limit=one) for one in limits],
+        "not an administrator": [signed(certs, limit=LIMIT | {"name": "admin"})],
+        "the address": [signed(certs, limit=LIMIT | {"networks": ["10.0.0.0/8"]})],
+        "the token is for": [signed(certs, limit=LIMIT | one) for one in ({"path": "team/below"}, {"volume": "other"})],
+    }
+    for why, texts in cases.items():
+        for text in texts:
+            assert why in await holder.refusal(text)
+    assert "relaying" in await holder.refusal(signed(certs, "admin", limit=LIMIT | {"name": "admin"}), relayed=True)
+    assert ino_of(await (await holder.attach(signed(certs))).create(b"file"))
+
+
+def test_garbage_in_any_place_is_only_denied(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    texts = [signed(tmp_path, header={name: value}) for name in ("alg", "typ", "x5c", "crit") for value in GARBAGE]
+    texts += [signed(tmp_path, **{name: value}) for name in ("aud", "nbf", "exp", "label", "limit") for value in GARBAGE]
+    texts += [signed(tmp_path, limit=LIMIT | {name: value}) for name in ("name", "role", "volume", "mode") for value in GARBAGE]
+    der, rng = ssl.PEM_cert_to_DER_cert((tmp_path / "team.crt").read_text()), random.Random(1)
+    for at in range(len(der)):  # the token's signature stays valid, so the damage reaches every parser
+        damaged = der[:at] + bytes([der[at] ^ rng.randrange(8, 128)]) + der[at + 1 :]
+        texts.append(signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]}))
+    trusted = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())])
+    assert tokens.verify(signed(tmp_path), trusted, "127.0.0.1", time.time(), volume="vol").certificate.roots == trusted
+    for text in texts:
+        with pytest.raises(Denied):
+            tokens.verify(text, trusted, "127.0.0.1", time.time(), volume="vol")
+
+
+async def test_a_token_is_never_wider_than_the_live_grant(holder: Holder) -> None:
+    site, wide = holder.site, signed(holder.certs, limit=LIMIT | {"volume": "*", "path": ""})
+    assert "no grant" in await holder.refusal(wide, b"")
+    await site.grant("team", path=b"team", networks=("10.0.0.0/8",))
+    assert "the address" in await holder.refusal(wide)
+    await site.grant("team", path=b"team", mode=Mode.READ_ONLY, users=(7,), groups=(7,))
+    assert "users" in await holder.refusal(signed(holder.certs, limit=LIMIT | {"users": [0], "groups": [0], "squash": True}))
+    peer = await holder.attach(wide)
+    assert (await peer.create(b"file")).errno == errno.EROFS
+    assert (await peer.read(getattr=pb.GetAttr(ino=holder.admin.root))).errno == errno.ENOENT
+    await site.revoke("team")
+    assert (await peer.ending())[1] == "denied"
+    assert "no grant" in await holder.refusal(wide)
+
+
+async def test_a_token_does_not_lead_past_a_closed_directory(holder: Holder) -> None:
+    closed = await mkdir(holder.admin, holder.top, b"closed")
+    await mkdir(holder.admin, closed, b"open")
+    await holder.site.grant("team", path=b"team", users=(7,), groups=(7,))
+    token = signed(holder.certs, limit=LIMIT | {"path": "team/closed/open"})
+    peer = await holder.attach(token, b"team/closed/open")
+    ino_of(await holder.admin.change(setattr=pb.SetAttr(ino=closed, valid=1, mode=0o700)))
+    assert (await peer.ending())[1] == "grant-changed"
+    for path in ("team/closed/open", "team/closed/missing"):
+        assert "may not search" in await holder.refusal(signed(holder.certs, limit=LIMIT | {"path": path}), path.encode())
+
+
+async def test_a_token_for_another_name_ends_with_the_role_of_its_issuer(holder: Holder) -> None:
+    site = holder.site
+    site.client("boss")
+    token = signed(holder.certs, "boss")
+    await site.grant("boss", Role.ADMIN, networks=("10.0.0.0/8",))
+    assert "not an administrator" in await holder.refusal(token)
+    await site.grant("boss", Role.ADMIN)
+    peer = await holder.attach(token)
+    assert "team/job" in {one.identity for one in site.server.leader_state.sessions}
+    await site.revoke("boss")
+    assert (await peer.ending())[1] == "denied"
+
+
+async def test_a_new_token_resumes_the_session_of_an_expired_one(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer = await holder.attach(signed(holder.certs))
+    monkeypatch.setattr(holder.site.server.leader_state.tables.permits.policy, "clock", lambda: time.time() + 700)
+    assert (await peer.ending())[1] == "credential-expired"
+    session = {"session": peer.attached.session, "secret": peer.attached.secret}
+    assert "expired" in await holder.refusal(signed(holder.certs), **session)
+    assert (await holder.attach(signed(holder.certs, exp=int(time.time()) + 3600), **session)).attached.resumed
+
+
+def test_a_client_keeps_its_last_token_and_sends_none_without_tls(tmp_path: Path) -> None:
+    path = tmp_path / "token"
+    path.write_text("a.b.c\n")
+    source = TokenSource.of_file(path)
+    for contents, wanted in (("", "a.b.c"), ("d.e.f", "d.e.f"), ("-----BEGIN PRIVATE KEY-----", "d.e.f")):
+        path.write_text(contents)
+        assert source.current() == wanted
+    with pytest.raises(ClientError, match="only over TLS"):
+        ConnectionSecurity(None, True, source)
+
+
+def test_a_well_signed_token_with_a_damaged_certificate_is_only_refused(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    ca, der = (ssl.PEM_cert_to_DER_cert((tmp_path / f"{name}.crt").read_text()) for name in ("ca", "team"))
+    bit_string = der.replace(b"\x0c\x04team", b"\x03\x04\0eam")  # the library raises TypeError when it formats this name
+    for damaged in (bit_string, *(der[:at] + bytes([der[at] ^ 15]) + der[at + 1 :] for at in range(len(der)))):
+        text = signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]})
+        with pytest.raises(Denied):
+            tokens.verify(text, frozenset([ca]), "", time.time(), volume="vol")
+
+
+async def test_the_tokens_of_an_administrator_have_the_usual_limits(holder: Holder) -> None:
+    holder.site.server.leader_state.sessions.sessions_max = 4
+    token = signed(holder.certs, "admin", limit=LIMIT | {"name": "admin"})
+    await holder.attach(token)
+    with pytest.raises(Disconnected, match="limit of 2 sessions"):
+        await holder.attach(token)
+    await holder.site.admin.peer()
+
+
+async def test_a_session_does_not_keep_its_locks_long_after_its_token(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    server, peer = holder.site.server, await holder.attach(signed(holder.certs))
+    await peer.lookup(b"name")
+    server.leader_state.sessions.ttl_s = 1000
+    monkeypatch.setattr(server.policy, "clock", lambda: time.time() + 600 + permits.RENEWAL_S)
+    await until(lambda: server.leader_state.sessions.get(peer.attached.session) is None)
+
+
+@pytest.mark.parametrize("days", [2, -2])
+async def test_tokens_stay_valid_when_the_clock_jumps(holder: Holder, monkeypatch: pytest.MonkeyPatch, days: int) -> None:
+    server, peer = holder.site.server, await holder.attach(signed(holder.certs))
+    monkeypatch.setattr(server.resources.time, "clock_ns", lambda: time.time_ns() + days * 86400 * 10**9)
+    assert server.leader_state.tables.permits.review(server.leader_state.sessions.get(peer.attached.session)) is None
+    await holder.attach(signed(holder.certs))
+
+
+async def test_a_session_outlasts_its_token_by_its_lease(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    """L1. A mount that is cut off still uses its directories."""
+    server, expires_s = holder.site.server, int(time.time()) + 600
+    peer = await holder.attach(signed(holder.certs, exp=expires_s), acknowledges=True)
+    session = server.leader_state.sessions.get(peer.attached.session)
+    await peer.lookup(b"name")
+    await peer.close()
+    await until(lambda: session.stream is None)
+    for late_s, is_closed in ((LEASE_S, False), (permits.RENEWAL_S, True)):
+        monkeypatch.setattr(server.policy, "clock", lambda late_s=late_s: expires_s + late_s)
+        server.leader_state.supervision.review_name("team")
+        assert session.fenced == is_closed
+
+
+async def test_refusals_are_counted_by_name_and_not_all_logged(holder: Holder, tmp_path: Path) -> None:
+    make_missing(tmp_path / "foreign", "team", (), ())
+    await holder.site.grant("team", path=b"team", sessions=1)
+    await holder.attach(signed(holder.certs))
+    with capture_logs() as lines:
+        for certs in (holder.certs, tmp_path / "foreign"):
+            await holder.refusal(signed(certs, nbf=1, exp=2))
+        for _ in range(3):
+            with pytest.raises(Disconnected, match="limit of 1"):
+                await holder.attach(signed(holder.certs))
+    assert holder.site.server.policy.refusals == {"team": 4, "(unauthenticated)": 1}
+    assert [one["event"] for one in lines].count("a client was refused") == 1

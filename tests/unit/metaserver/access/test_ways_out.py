@@ -1,0 +1,508 @@
+"""A hostile client with a grant for one directory tries to get out (invariants A2, A3, A5)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import re
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.core import entry as ops
+from keelfs.core import keys, reads
+from keelfs.core.access.grant import Mode
+from keelfs.core.entry import SetAttrValid
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.run_messages import run_of_files
+from tests.kit.servers.granted import secured
+from tests.kit.servers.samples import MISSING, SECRET, Sample, mkdir, other_requests, requests_about, sample, state, write
+from tests.kit.servers.stream_peer import ino_of
+from tests.kit.waiting import until
+from tests.unit.metaserver.access.intruder import Intruder
+from tests.unit.metaserver.access.neighbourhood import AS_USER, Scene
+
+
+@pytest.fixture
+async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
+    async with secured(tmp_path, delete_delay_s=0.0, watches_per_stream=20) as site:
+        yield await Scene().build(site)
+
+
+async def assert_out_of_reach(scene: Scene, eve: Intruder, there: Sample) -> None:
+    """Each request gets the same answer as for inodes that do not exist, and changes nothing."""
+    number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
+    before, ways = state(scene.site), requests_about(there, scene.own, number)
+    assert len(ways) >= 60
+    for what, missing in requests_about(MISSING, scene.own, number).items():
+        answer, usual = await eve.ask(ways[what]), await eve.ask(missing)
+        assert answer.errno == errno.ENOENT, (what, answer)
+        assert re.sub(r"\d+", "N", str(answer)) == re.sub(r"\d+", "N", str(usual)), what
+    assert not (await eve.ask(other_requests(there)["note reads"])).count
+    assert state(scene.site) == before
+
+
+# --- by number ---
+
+
+async def test_a_directory_beside_it(scene: Scene) -> None:
+    async with scene.eve() as eve:
+        await assert_out_of_reach(scene, eve, scene.other)
+
+
+@pytest.mark.parametrize("path", [b"home", b""])
+async def test_another_volume(scene: Scene, path: bytes) -> None:
+    await scene.site.admin.make_volume("other")
+    there = await sample(await scene.site.admin.peer(volume="other"), b"home")
+    await scene.site.grant("eve", path=path)
+    async with scene.eve(subdir=path) as eve:
+        await assert_out_of_reach(scene, eve, there)
+
+
+@pytest.mark.parametrize("how", ["moved out", "exchanged with a file", "moved to the trash", "made private"])
+async def test_a_tree_that_it_has_used_before(scene: Scene, how: str) -> None:
+    await scene.site.grant("eve", path=b"home", **AS_USER if how == "made private" else {})
+    there = await sample(scene.admin, b"deep", scene.own.dir)
+    async with scene.eve() as eve:
+        assert ino_of(await eve.ask(pb.Lookup(parent=there.top, name=b".", hold=True))) == there.top
+        assert ino_of(await eve.ask(pb.GetAttr(ino=there.file))) == there.file
+        if how == "moved out":
+            await scene.move(scene.own.top, b"dir", scene.other.top, b"moved")
+        elif how == "exchanged with a file":
+            swap = pb.Rename(parent=scene.other.top, name=b"file", parent2=scene.own.top, name2=b"dir", flags=2)
+            ino_of(await scene.admin.change(rename=swap))
+        elif how == "moved to the trash":
+            await scene.site.apply(ops.RemoveTree(scene.own.top, b"dir", False, ops.ROOT))
+        else:
+            await scene.chmod(scene.own.dir, 0o700)
+        await assert_out_of_reach(scene, eve, there)
+
+
+async def test_a_number_that_another_session_is_about_to_use(scene: Scene) -> None:
+    ino = (await scene.admin.change(allocate_ids=pb.AllocateIds(kind=1, count=1))).first
+    async with scene.eve() as eve:
+        index = scene.site.server.store.index_applied
+        assert (await eve.ask(pb.Link(ino=ino, parent=scene.own.top, name=b"new"))).errno == errno.ENOENT
+        assert scene.site.server.store.index_applied == index, "the request was logged, and could have met the new inode"
+        assert (await eve.ask(pb.Create(parent=scene.own.top, name=b"new", ino=ino))).errno == errno.EINVAL
+
+
+# --- by name ---
+
+
+async def test_dots_and_slashes(scene: Scene) -> None:
+    top = scene.own.top
+    async with scene.eve() as eve:
+        assert ino_of(await eve.ask(pb.Lookup(parent=top, name=b".."))) == top
+        assert ino_of(await eve.ask(pb.Lookup(parent=scene.own.dir, name=b".."))) == top
+        before = state(scene.site)
+        for message in (
+            pb.Lookup(parent=top, name=b"../homework"),
+            pb.Lookup(parent=top, name=b".trash"),
+            pb.ResolvePath(**{"from": top}, path=b"dir/../../homework"),
+            pb.ResolvePath(**{"from": top}, path=b"/" * 4096 + b".."),
+            pb.Create(parent=top, name=b"../new"),
+            pb.RmDir(parent=top, name=b".."),
+            pb.RmDir(parent=top, name=b"."),
+            pb.Rename(parent=top, name=b"..", parent2=top, name2=b"new"),
+            pb.Rename(parent=top, name=b"dir", parent2=top, name2=b"..", flags=2),
+            pb.SetXattr(ino=top, name=b"keel.quota", value=b"bytes=0"),
+            pb.RemoveXattr(ino=top, name=b"keel.quota"),
+        ):
+            assert (await eve.ask(message)).errno, message
+        assert state(scene.site) == before
+
+
+async def test_attaching_elsewhere_tells_nothing(scene: Scene) -> None:
+    await scene.site.admin.make_volume("other")
+    places = [
+        ("vol", path) for path in (b"", b"homework", b"none", b"home/..", b"home/../homework", b"home/../none", b".trash")
+    ]
+    texts = set()
+    for volume, path in [*places, ("other", b"home"), ("none", b"home"), ("*", b"home")]:
+        async with scene.eve(volume=volume, subdir=path) as eve:
+            end = await eve.ended()
+        assert end.code == pb.End.PERMISSION_DENIED
+        texts.add(re.sub("'.*'", "", end.detail))
+    assert len(texts) == 1
+
+
+async def test_a_symbolic_link_is_not_followed(scene: Scene) -> None:
+    async with scene.eve() as eve:
+        ino_of(await eve.ask(pb.SymLink(parent=scene.own.top, name=b"up", target=b"..")))
+    async with scene.eve(subdir=b"home/up/homework") as eve:
+        assert (await eve.ended()).errno == errno.ENOTDIR
+
+
+# --- by handle ---
+
+
+async def test_claiming_that_a_file_is_open(scene: Scene) -> None:
+    async with scene.eve(leases=True, acknowledges=True) as first:
+        first.send(opened=scene.other)
+        assert (await first.ask(pb.GetAttr(ino=scene.other.file))).errno == errno.ENOENT
+    async with scene.eve(open_inodes=scene.other, **first.proof) as eve:
+        await assert_out_of_reach(scene, eve, scene.other)
+
+
+async def test_an_open_file_that_is_moved_out_stays_open_but_cannot_be_brought_back(scene: Scene) -> None:
+    file = scene.own.file
+    async with scene.eve() as eve:
+        ino_of(await eve.ask(pb.Open(ino=file)))
+        ino_of(await eve.ask(pb.SetLock(ino=file, type=1, last=9)))
+        await scene.move(scene.own.top, b"file", scene.other.top, b"moved")
+        assert (await eve.ask(pb.ReadSlices(ino=file, chunks=1))).inline_data[0].data == SECRET
+        assert (await eve.ask(pb.Link(ino=file, parent=scene.own.top, name=b"back"))).errno == errno.ENOENT
+        eve.send(released=[file])
+        assert (await eve.ask(pb.Open(ino=file))).errno == errno.ENOENT
+        assert not (await eve.ask(pb.SetLock(ino=file, type=2, last=9))).errno
+
+
+async def test_a_cached_file_can_be_opened_until_its_move_is_acknowledged_and_no_other_can(scene: Scene) -> None:
+    """Invariant L6. The rename replaces a file that eve has never seen."""
+    rename = pb.Rename(parent=scene.own.top, name=b"file", parent2=scene.other.top, name2=b"file")
+    async with scene.eve(acknowledges=True) as eve:
+        ino_of(await eve.ask(pb.Lookup(parent=scene.own.top, name=b"file")))
+        moving = asyncio.create_task(scene.admin.change(rename=rename))
+        await until(lambda: scene.site.server.leader_state.tables.acknowledgements.unfinished)
+        assert (await eve.ask(pb.Open(ino=scene.other.file))).errno == errno.ENOENT
+        ino_of(await eve.ask(pb.Open(ino=scene.own.file)))
+        eve.send(released=[scene.own.file], acknowledged=2**32)
+        await moving
+        assert (await eve.ask(pb.Open(ino=scene.own.file))).errno == errno.ENOENT
+
+
+@pytest.mark.parametrize(("terms", "offered"), [({}, True), (AS_USER, False)])
+async def test_the_server_checks_each_open_under_a_list_of_users(scene: Scene, terms: dict[str, Any], offered: bool) -> None:
+    await scene.site.grant("eve", path=b"home", **terms)
+    peer = await scene.site.client("eve").peer(subdir=b"home", acknowledges=True)
+    assert peer.attached.cached_opens == offered
+
+
+@pytest.mark.parametrize("trash_days", [0, 1])
+async def test_a_new_leader_accepts_only_removed_files_from_inside(tmp_path: Path, trash_days: int) -> None:
+    async with secured(tmp_path) as site:
+        scene = await Scene().build(site, trash_days)
+        ino_of(await scene.admin.read(open=pb.Open(ino=scene.own.file)))
+        ino_of(await scene.admin.unlink(b"file", scene.own.top))  # before the session, which cannot have opened it
+        async with scene.eve() as first:
+            await first.ask(pb.Confirm())
+        files = [scene.own.file]
+        for place in (scene.own, scene.other):
+            files.append(ino_of(await scene.admin.create(b"open", place.dir)))
+            files.append(ino_of(await scene.admin.change(tmpfile=pb.TmpFile(parent=place.dir))))
+            ino_of(await scene.admin.unlink(b"open", place.dir))
+            ino_of(await scene.admin.change(rmdir=pb.RmDir(parent=place.top, name=b"dir")))
+        async with scene.eve(open_inodes=files, **first.proof) as eve:
+            assert [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in files] == [errno.ENOENT] * 5
+    async with secured(tmp_path) as scene.site, scene.eve(open_inodes=[*files, scene.other.file], **first.proof) as eve:
+        await scene.site.admin.peer(session=scene.admin.attached.session, secret=scene.admin.attached.secret, open_inodes=files)
+        found = [(await eve.ask(pb.GetAttr(ino=ino))).errno for ino in (*files, scene.other.file)]
+        assert found == [errno.ENOENT, 0, 0, errno.ENOENT, errno.ENOENT, errno.ENOENT]
+
+
+async def test_a_hard_link_gives_the_file_and_not_its_other_directory(scene: Scene) -> None:
+    ino_of(await scene.admin.change(link=pb.Link(ino=scene.other.file, parent=scene.own.top, name=b"shared")))
+    async with scene.eve() as eve:
+        assert not (await eve.ask(pb.GetAttr(ino=scene.other.file))).errno
+        ino_of(await eve.ask(pb.Unlink(parent=scene.own.top, name=b"shared")))
+        await assert_out_of_reach(scene, eve, scene.other)
+
+
+# --- through sessions, slices and leases ---
+
+
+async def test_taking_over_another_session_with_its_secret(scene: Scene) -> None:
+    theirs = scene.admin.attached
+    async with scene.eve(session=theirs.session, secret=theirs.secret) as eve:
+        assert (await eve.ended()).reason == "no-session"
+
+
+async def test_opening_a_resumed_session_again_under_another_grant(scene: Scene) -> None:
+    await scene.site.grant("eve", mode=Mode.READ_ONLY)
+    async with (
+        scene.eve(subdir=b"home/../home", new_secret=b"s" * 32) as first,
+        scene.eve(subdir=b"", open_inodes=[scene.other.file], **first.proof),
+        scene.eve(new_secret=b"s" * 32) as eve,
+    ):
+        await assert_out_of_reach(scene, eve, scene.other)
+
+
+@pytest.mark.parametrize("inside", [True, False])
+async def test_a_repeated_create_reopens_its_file_only_if_it_was_removed_inside(scene: Scene, inside: bool) -> None:
+    create, place = pb.Create(parent=scene.own.top, name=b"new"), (scene.own if inside else scene.other).top
+    async with scene.eve() as eve:
+        file = ino_of(await eve.ask(create, seq=99))
+        eve.send(released=[file])
+        await scene.move(scene.own.top, b"new", place, b"new")
+        ino_of(await scene.admin.unlink(b"new", place))
+        await eve.ask(create, seq=99)
+        assert (await eve.ask(pb.GetAttr(ino=file))).errno == (0 if inside else errno.ENOENT)
+
+
+async def test_posing_as_a_mirror(scene: Scene) -> None:
+    admin = pb.OnBehalf(identity="admin", grant_json=scene.admin.attached.grant_json)
+    for relayed in (True, False):
+        async with scene.eve(subdir=b"", relayed=relayed, on_behalf=admin) as eve:
+            assert (await eve.ended()).code == pb.End.PERMISSION_DENIED
+
+
+async def test_slices_of_others(scene: Scene) -> None:
+    await scene.site.admin.make_volume("other")
+    peer = await scene.site.admin.peer(volume="other")
+    file, deleted = ino_of(await peer.create(b"f")), (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first
+    for number in (deleted, deleted + 1):
+        ino_of(await peer.change(commit_slices=pb.CommitSlices(ino=file, slices=[pb.NewSlice(slice=number, size=6, len=6)])))
+    inline = reads.read_slices(scene.site.server.store, scene.other.file, 0, 1).chunks[0][0].slice
+    async with scene.eve() as eve:
+        await eve.ask(pb.AllocateIds(kind=2, count=1))
+        before = state(scene.site)
+        assert keys.pending_deletion(deleted) in before
+        for number in (deleted, deleted + 1, inline):
+            for more in ({}, {"joins": True}, {"data": b"stolen"}):
+                stolen = pb.CommitSlices(ino=scene.own.file, slices=[pb.NewSlice(slice=number, size=6, len=6, **more)])
+                assert (await eve.ask(stolen)).errno == errno.EINVAL
+        assert not (await eve.ask(pb.TakeDeletes(limit=9))).pending_deletions
+        assert not (await eve.ask(pb.FinishDeletes(slices=[deleted]))).count
+        assert state(scene.site) == before
+
+
+async def test_a_change_that_claims_to_come_from_a_journal(scene: Scene) -> None:
+    async with scene.eve(leases=True, acknowledges=True) as eve:
+        assert (await eve.ask(pb.Unlink(parent=scene.other.top, name=b"file"), at_ns=time.time_ns())).errno == errno.ENOENT
+    assert ino_of(await scene.admin.lookup(b"file", scene.other.top))
+
+
+async def test_a_used_seq_returns_only_its_first_result(scene: Scene) -> None:
+    async with scene.eve() as eve:
+        made = ino_of(await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50))
+        await scene.move(scene.own.top, b"dir", scene.other.top, b"moved")
+        before = state(scene.site)
+        assert ino_of(await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50)) == made
+        await eve.ask(pb.Unlink(parent=scene.other.top, name=b"file"), seq=50)
+        assert state(scene.site) == before
+
+
+async def test_it_cannot_recall_a_lease_outside(scene: Scene) -> None:
+    holder = await scene.site.admin.peer(leases=True, acknowledges=True)
+    assert (await holder.read(acquire_lease=pb.AcquireLease(ino=scene.other.top, entries_max=9))).lease.ino
+    async with scene.eve() as eve:
+        await assert_out_of_reach(scene, eve, scene.other)
+    assert not [note for note in holder.notes if note.HasField("recall")]
+
+
+async def test_its_leases_are_recalled_before_a_directory_above_them_is_moved_out(scene: Scene) -> None:
+    async with scene.eve(leases=True, acknowledges=True) as eve:
+        leased = (await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"))).lease.ino
+        moving = pb.Rename(parent=scene.own.top, name=b"dir", parent2=scene.other.top, name2=b"moved")
+        await scene.admin.send_requests(pb.Request(seq=999, rename=moving))
+        assert (await eve.receive()).notifications[0].recall.ino == pb.Recall.EVERYTHING
+        assert not (await eve.ask(pb.Create(parent=leased, name=b"unsent"), at_ns=time.time_ns())).errno
+
+
+# --- through notifications ---
+
+
+async def notifications(eve: Intruder) -> list[pb.Notification]:
+    await eve.ask(pb.Confirm())
+    notes, eve.notes = eve.notes, []
+    return notes
+
+
+async def test_changes_outside_are_not_announced(scene: Scene) -> None:
+    async with scene.eve() as eve:
+        await eve.ask(pb.ReadDir(ino=scene.own.top))
+        await eve.ask(pb.ReadDir(ino=scene.own.dir))
+        ino_of(await scene.admin.change(link=pb.Link(ino=scene.other.file, parent=scene.other.top, name=b"second")))
+        await sample(scene.admin, SECRET)
+        assert await notifications(eve) == []
+        await scene.move(scene.own.top, b"dir", scene.other.top, SECRET)
+        await sample(scene.admin, SECRET, scene.own.dir)
+        notes = await notifications(eve)
+        assert {note.inval_entry.name for note in notes} == {b"", b"dir"}
+        assert scene.own.dir in [note.inval_directory.ino for note in notes], "its listing would be stale if it came back"
+        await sample(scene.admin, b"later", scene.own.dir)
+        assert await notifications(eve) == []
+
+
+async def test_too_many_watches_do_not_subscribe_to_the_whole_volume(scene: Scene) -> None:
+    peer = await scene.site.client("eve").peer(subdir=b"home")
+    await peer.send_requests(*[pb.Request(seq=n, mkdir=pb.MkDir(parent=peer.root, name=b"%d" % n)) for n in range(1, 30)])
+    assert "too many directories" in (await peer.ending())[2]
+
+
+# --- as another user ---
+
+
+@pytest.mark.parametrize("terms", [AS_USER, {"users": (1000, 1001), "groups": (100, 101)}])
+async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms: dict[str, Any]) -> None:
+    there = await sample(scene.admin, b"theirs", scene.own.top)
+    await scene.chmod(there.file, 0o660)
+    await scene.chmod(there.top, 0o771)
+    await scene.site.grant("eve", path=b"home", snapshots=True, **terms)
+    public = ("look up", "resolve", "stat", "read a link", "list xattrs", "unlock", "create an existing name")
+    public += ("list snapshots",)  # as in `.snapshots`, which needs only the right to enter the directory
+    async with scene.eve(leases=True, acknowledges=True) as eve:
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
+        before = state(scene.site)
+        for uid in (0, 1000):
+            for what, message in requests_about(there, scene.own, number).items():
+                if hasattr(message, "cred"):
+                    message.cred.uid, message.cred.groups[:] = uid, [0]
+                assert (await eve.ask(message)).errno or what.startswith(public), (uid, what)
+        assert state(scene.site) == before
+
+
+async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene) -> None:
+    await scene.site.grant("eve", path=b"home", **AS_USER)
+    store, file = scene.site.server.store, scene.own.file
+    async with scene.eve() as eve:
+        made = reads.getattr(store, ino_of(await eve.ask(pb.Create(parent=scene.own.top, name=b"new", mode=0o444))))
+        assert (made.uid, made.gid) == (1000, 100)
+        assert not (await eve.ask(pb.SetAttr(ino=made.ino, valid=SetAttrValid.SIZE, size=9))).errno, "ftruncate"
+        await scene.chmod(made.ino, 0o644)
+        for message in (
+            pb.SetAttr(ino=made.ino, valid=SetAttrValid.UID | SetAttrValid.SIZE),
+            pb.MkNod(parent=scene.own.top, name=b"disk", mode=0o060666, rdev=2048),
+            pb.SetXattr(ino=made.ino, name=b"trusted.a"),
+            pb.SetXattr(ino=made.ino, name=b"security.capability"),
+        ):
+            assert (await eve.ask(message)).errno == errno.EPERM, message
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
+        for message in (write(file, number, b"bad"), pb.SetAttr(ino=file, valid=SetAttrValid.SIZE, size=1)):
+            await scene.chmod(file, 0o4777)
+            ino_of(await eve.ask(message))
+            assert reads.getattr(store, file).mode == 0o100777
+
+
+async def test_overwriting_a_file_with_the_append_flag(scene: Scene) -> None:
+    await scene.site.grant("eve", path=b"home", **AS_USER)
+    async with scene.eve() as eve:
+        own = scene.own
+        ino_of(await scene.admin.change(setattr=pb.SetAttr(ino=own.file, valid=SetAttrValid.UID, uid=1000)))
+        ino_of(await scene.admin.change(set_flags=pb.SetFlags(ino=own.file, flags=0x20)))
+        source = await sample(scene.admin, b"source", own.top)
+        ways = requests_about(own, source, (await eve.ask(pb.AllocateIds(kind=2, count=1))).first)
+        for what in ("overwrite", "truncate", "chattr", "punch a hole", "copy_file_range to there", "compact", "repack"):
+            assert (await eve.ask(ways[what])).errno == errno.EPERM, what
+        assert not (await eve.ask(ways["append"])).errno
+
+
+async def test_a_batch_is_made_as_the_grants_user(scene: Scene) -> None:
+    await scene.site.grant("eve", path=b"home", **AS_USER)
+    closed = await mkdir(scene.admin, b"closed", scene.own.top, 0o755)
+    async with scene.eve() as eve:
+        ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=1))).first for kind in (1, 2)]
+        file = {"parent": scene.own.top, "name": b"new", "ino": ino, "mode": 0o4755}
+        refused = [({"uid": 0}, errno.EPERM), ({"gid": 0}, errno.EPERM), ({"parent": closed}, errno.EACCES)]
+        for fields, code in refused:
+            assert (await eve.ask(run_of_files([file | fields]))).errno == code
+        assert (await eve.ask(run_of_files([file, file | {"parent": scene.other.top}]))).errno == errno.ENOENT
+        assert (await eve.ask(run_of_files([file]), at_ns=1)).errno == errno.EINVAL  # she never had a lease
+        assert not (await eve.ask(run_of_files([file | {"data": pb.NewSlice(slice=number, size=1, len=1)}]))).errno
+    made = reads.getattr(scene.site.server.store, ino)
+    assert (made.uid, made.gid, made.mode) == (1000, 100, 0o100755)
+
+
+async def test_what_its_user_may_not_read(scene: Scene) -> None:
+    await scene.site.grant("eve", path=b"home", **AS_USER)
+    top, file = scene.own.top, scene.own.file
+    await scene.chmod(file, 0o622)
+    await scene.chmod(scene.own.dir, 0o711)
+    private = await mkdir(scene.admin, b"private", top, 0o700)
+    await mkdir(scene.admin, b"below", private)
+    async with scene.eve() as eve:
+        opened = await eve.ask(pb.Open(ino=file, flags=os.O_WRONLY, want_slices=True))
+        assert (opened.errno, len(opened.inline_data)) == (0, 0)
+        listing = pb.ReadDir(ino=top, attrs=True, first_chunks=True)
+        assert SECRET in (await scene.admin.read(readdir=listing)).entries[0].first_chunk
+        assert {one.first_chunk for one in (await eve.ask(listing)).entries} == {b""}
+        assert (await eve.ask(pb.ResolvePath(**{"from": top}, path=b"private/below"))).errno == errno.EACCES
+        await eve.ask(pb.Lookup(parent=scene.own.dir, name=b"none"))
+        await mkdir(scene.admin, SECRET, scene.own.dir)
+        assert {note.inval_entry.name for note in await notifications(eve)} == {b""}
+    for path in (b"home/private/below", b"home/private/none"):
+        async with scene.eve(subdir=path) as eve:
+            assert (await eve.ended()).code == pb.End.PERMISSION_DENIED
+    ino_of(await scene.admin.change(setattr=pb.SetAttr(ino=top, valid=SetAttrValid.UID, uid=1000)))
+    async with scene.eve(leases=True, acknowledges=True) as eve:
+        lease = (await eve.ask(pb.AcquireLease(ino=top, entries_max=9))).lease
+        assert lease.ino == top
+        assert SECRET not in lease.values
+
+
+# --- by outlasting the grant ---
+
+
+@pytest.mark.parametrize("how", ["revoked", "expired", "for another network"])
+async def test_a_session_ends_with_its_grant(scene: Scene, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    site, soon_s = scene.site, int(time.time()) + 3600
+    await site.grant("eve", path=b"home", expires_s=soon_s, networks=("127.0.0.0/8",))
+    async with scene.eve() as away:
+        assert not (await away.ask(pb.SetLock(ino=scene.own.file, type=1, last=9))).errno
+    async with scene.eve() as eve:
+        if how == "revoked":
+            await site.revoke("eve")
+        elif how == "expired":
+            monkeypatch.setattr(site.server.leader_state.tables.permits.policy, "clock", lambda: soon_s)
+        else:
+            await site.grant("eve", path=b"home", networks=("10.0.0.0/8",))
+        assert (await eve.ended()).code == pb.End.PERMISSION_DENIED
+    async with scene.eve(**away.proof) as eve:
+        assert (await eve.ended()).code == pb.End.PERMISSION_DENIED
+    assert not (await scene.admin.change(set_lock=pb.SetLock(ino=scene.own.file, type=1, last=9))).errno
+    assert [one.identity for one in reads.sessions(site.server.store)] == ["admin"]
+
+
+async def test_a_session_follows_a_narrower_grant(scene: Scene) -> None:
+    async with scene.eve() as first:
+        await scene.site.grant("eve", path=b"home", mode=Mode.READ_ONLY)
+        assert (await first.ended()).reason == "grant-changed"
+    async with scene.eve(**first.proof) as eve:
+        assert (await eve.ask(pb.Unlink(parent=scene.own.top, name=b"file"))).errno == errno.EROFS
+
+
+async def test_open_files_do_not_carry_over_to_another_grant(scene: Scene) -> None:
+    await scene.site.grant("eve", path=b"homework", mode=Mode.READ_ONLY)
+    async with scene.eve(subdir=b"homework") as reader:
+        ino_of(await reader.ask(pb.Open(ino=scene.other.file)))
+    async with scene.eve(open_inodes=[scene.other.file], **reader.proof) as eve:
+        assert eve.end is not None
+    await scene.site.grant("eve", mode=Mode.READ_ONLY)
+    async with scene.eve() as first, scene.eve(subdir=b"", **first.proof) as reader:
+        ino_of(await reader.ask(pb.Open(ino=scene.other.file)))
+    async with scene.eve(open_inodes=[scene.other.file], **first.proof) as eve:
+        await assert_out_of_reach(scene, eve, scene.other)
+
+
+async def test_a_session_keeps_its_own_open_files_under_a_grant_for_another_directory(scene: Scene) -> None:
+    async with scene.eve(subdir=b"home/dir") as first:
+        file = ino_of(await first.ask(pb.Create(parent=scene.own.dir, name=b"f"), seq=50))
+        ino_of(await scene.admin.unlink(b"f", scene.own.dir))
+        await scene.site.grant("eve", path=b"home/dir")
+    async with scene.eve(subdir=b"home/dir", open_inodes=[file], **first.proof) as eve:
+        for ino in (file, ino_of(await eve.ask(pb.TmpFile(parent=scene.own.dir)))):
+            assert not (await eve.ask(pb.GetAttr(ino=ino))).errno
+
+
+async def test_leases_wait_for_their_journal_when_the_grant_no_longer_allows_any(scene: Scene) -> None:
+    async with scene.eve(leases=True, acknowledges=True) as first:
+        leased = (await first.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50)).lease.ino
+        await scene.site.grant("eve", path=b"home", users=(0,), groups=(0,))
+    async with scene.eve(leases=True, acknowledges=True, **first.proof) as eve:
+        assert scene.site.server.leader_state.leases.holds(eve.attached.session, leased)
+        eve.send(returned=[pb.Recall.EVERYTHING])
+        assert not (await eve.ask(pb.MkDir(parent=leased, name=b"new"))).HasField("lease")
+
+
+async def test_the_grant_stays_with_its_path_when_the_directory_is_renamed(scene: Scene) -> None:
+    async with scene.eve() as first:
+        await scene.move(scene.admin.root, b"home", scene.admin.root, b"archive")
+        await mkdir(scene.admin, b"home")
+        await first.ended()
+    async with scene.eve() as eve:
+        assert (await eve.ask(pb.GetAttr(ino=scene.own.file))).errno == errno.ENOENT

@@ -1,0 +1,63 @@
+"""Tokens that an issuer signs, and a server at which mounts show them."""
+
+from __future__ import annotations
+
+import base64
+import json
+import ssl
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+
+from keelfs.metaserver.session import budgets, sessions
+from tests.kit.servers.granted import Site, secured
+from tests.kit.servers.samples import mkdir
+from tests.kit.servers.stream_peer import Peer
+
+LIMIT = {"name": "team", "role": "mount", "volume": "vol", "path": "team"}
+
+
+def live(site: Site, peer: Peer) -> sessions.LiveSession:
+    return site.server.leader_state.sessions.get(peer.attached.session)
+
+
+async def survey(site: Site) -> None:
+    state = site.server.leader_state
+    await state.tables.budgets.survey(state.supervision.fence, state.sessions)
+
+
+def signed(certs: Path, issuer: str = "team", *, key: str = "", header: Any = None, **claims: Any) -> str:
+    der = ssl.PEM_cert_to_DER_cert((certs / f"{issuer}.crt").read_text())
+    head = {"alg": "ES256", "typ": "keelfs+jwt", "x5c": [base64.b64encode(der).decode()]} | (header or {})
+    body = {"aud": "keelfs", "nbf": int(time.time()), "exp": int(time.time()) + 600, "label": "job", "limit": LIMIT} | claims
+    data = b".".join(jwt.utils.base64url_encode(json.dumps(part).encode()) for part in (head, body))
+    if head["alg"] in ("none", "HS256"):
+        signature = jwt.get_algorithm_by_name(head["alg"]).sign(data, der)
+    else:
+        algorithm = jwt.get_algorithm_by_name("ES256")
+        signature = algorithm.sign(data, algorithm.prepare_key((certs / f"{key or issuer}.key").read_bytes()))
+    return (data + b"." + jwt.utils.base64url_encode(signature)).decode()
+
+
+@pytest.fixture
+async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    monkeypatch.setattr(budgets, "SURVEY_S", 1000)  # the tests call it
+    async with secured(tmp_path, sessions_max=32) as made:
+        await made.admin.make_volume()
+        admin = await made.admin.peer()
+        for name in (b"a", b"b"):
+            await mkdir(admin, name)
+        await made.grant("team")
+        yield made
+
+
+async def claim(site: Site, path: str, label: str = "node", **attach: object) -> Peer:
+    """As the Kubernetes driver mounts one."""
+    client = site.client("team")
+    return await client.peer(
+        subdir=path.encode(), token=signed(site.certs, label=label, limit=LIMIT | {"path": path}), **attach
+    )

@@ -1,0 +1,380 @@
+"""The Activity service of real servers in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+
+import pytest
+
+from bench.sessions.reports import latency
+from keelfs import __version__
+from keelfs.admin.node import certificate_use
+from keelfs.core.access.grant import Role
+from keelfs.core.model import SessionRecord
+from keelfs.metaserver.activity import claims, history
+from keelfs.metaserver.activity.mount_reports import Moment, TallySummary
+from keelfs.metaserver.admin import hints
+from keelfs.metaserver.background import limit_survey
+from keelfs.metaserver.lease import table
+from keelfs.metaserver.serving import leader_activity, session_streams
+from keelfs.metaserver.serving.leader_activity import ProcessLoad
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.protos import meta_pb2
+from keelfs.raft.log import atomic_file
+from tests.kit.servers.granted import secured
+from tests.kit.servers.mirrored import sites
+from tests.kit.servers.scraping import scrape
+from tests.kit.servers.stream_peer import serving
+from tests.kit.waiting import let_pass_async, until
+from tests.unit.metaserver.admin_calls import line
+from tests.unit.metaserver.working import mkdir, report, write
+
+
+@pytest.fixture(autouse=True)
+def lasting_window(monkeypatch):
+    """However slow the machine is, nothing leaves the window, and every report is read."""
+    monkeypatch.setattr(leader_activity, "_SLOTS", 100)
+    monkeypatch.setattr(leader_activity, "REPORT_GAP_S", 0)
+    monkeypatch.setattr(leader_activity, "REPORTS_PER_S", math.inf)
+    monkeypatch.setattr("keelfs.metaserver.activity.sampler.RUN", 1000)
+
+
+def counts(rates, reply):
+    return {one.operation: round(one.per_s * reply.window_ms / 1000) for one in rates}
+
+
+def about(reply, *causes):
+    return [one for one in reply.hints if one.cause in causes]
+
+
+async def test_rates_and_latencies_by_volume(tmp_path):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await harness.make_volume("other")
+        peer, stranger = await harness.peer(), await harness.peer(volume="other")
+        for name in (b"a", b"b", b"c"):
+            await peer.create(name)
+        operations = {"read": latency(90, 0.002), "create": latency(10, 0.2), "lock": latency(5, 30)}
+        await report(peer, operations=operations, store={"get": latency(4, 0.02)}, read_bytes=500, store_errors={"get": 2})
+        await report(stranger, operations={"read": latency(50, 9)})
+        seen = await call.ok("Activity.Overview", volume="vol")
+        assert list(counts(seen.at_mounts, seen).items()) == [("", 100), ("read", 90), ("create", 10), ("lock", 5)]
+        assert counts(seen.at_leader, seen) == {"": 4, "create": 3, "confirm": 1}
+        assert counts(seen.at_store, seen) == {"": 4, "get": 4}
+        assert seen.at_mounts[0].mean_s == pytest.approx(0.0218)
+        assert 0.001 < seen.at_mounts[0].p50_s < 0.0025 < 0.1 < seen.at_mounts[0].p99_s < 0.25
+        assert (seen.sessions, seen.read_bytes_per_s / seen.store_errors_per_s) == (1, pytest.approx(250))
+        everything = await call.ok("Activity.Overview")
+        assert (everything.sessions, counts(everything.at_mounts, everything)["read"]) == (2, 140)
+        assert (await call("Activity.Overview", volume="none")).reason == "no-volume"
+
+
+async def test_looking_recalls_nothing_and_a_wait_for_a_lease_counts(tmp_path, monkeypatch):
+    monkeypatch.setattr(table, "SLOW_RECALL_S", 0.05)
+    monkeypatch.setattr(table, "LEASE_S", 600)
+    monkeypatch.setattr(session_streams, "LEASE_S", 600)
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await harness.server.leader_state.limit_survey.look()
+        holder, other = await harness.peer(acknowledges=True, leases=True), await harness.peer()
+        leased = await mkdir(holder, b"d")
+        await call.ok("Activity.Overview")
+        await call.ok("Activity.History", volume="vol")
+        assert (await call.ok("Activity.Mounts", session=holder.attached.session)).mounts[0].directories_leased == 1
+        assert (await scrape(harness.server))("keelfs_leased_directories") == 1
+        assert not holder.notes
+        looking = asyncio.create_task(other.lookup(b"d"))
+        await holder.until(lambda: holder.notes)
+        await let_pass_async(0.06, "the recall is slow")
+        await holder.send(meta_pb2.ClientFrame(returned=[leased]))
+        await looking
+        assert next(one for one in (await call.ok("Activity.Overview")).at_leader if one.operation == "lookup").mean_s > 0.05
+        assert harness.server.leader_state.sessions.get(holder.attached.session).slow_recall[1] > 0.05
+        assert (await scrape(harness.server))("keelfs_lease_recalls_total") == 1
+
+
+async def test_mounts_are_sorted_searched_and_paged(tmp_path):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        fast, slow, hanging, _ = [await harness.peer(client=name) for name in ("fast", "slow", "hanging", "mute")]
+        await report(fast, host="b", operations={"read": latency(900, 0.001)}, cache_hits={"disk": 9}, written_bytes=9)
+        await report(slow, host="C", operations={"read": latency(9, 0.5)}, cache_misses={"disk": 1}, read_bytes=9)
+        await report(hanging, host="a", longest_wait_ms=20_000, errors=1)
+
+        async def names(**fields):
+            return [one.client for one in (await call.ok("Activity.Mounts", **fields)).mounts]
+
+        assert await names() == ["hanging", "slow", "fast", "mute"]
+        firsts = {
+            "operations": "fast",
+            "read": "slow",
+            "written": "fast",
+            "errors": "hanging",
+            "hits": "slow",
+            "host": "hanging",
+        }
+        assert {sort: (await names(sort=sort))[0] for sort in firsts} == firsts
+        for sort in firsts:  # the pages of several Raft groups are merged by these
+            ranks = [(one.number, one.text) for one in (await call.ok("Activity.Mounts", sort=sort)).ranks]
+            assert (len(ranks), sorted(ranks)) == (4, ranks)
+            assert ranks[0] < ranks[-1]
+        assert await names(offset=1, limit=2) == ["slow", "fast"]
+        assert await names(search="c:") == ["slow"]
+        assert (await call("Activity.Mounts", sort="size")).reason == "bad-sort"
+        everyone = await call.ok("Activity.Mounts", offset=3)
+        assert (everyone.total, everyone.mounts[0].reports, everyone.mounts[0].HasField("cache_hit_ratio")) == (4, False, False)
+        (one,) = (await call.ok("Activity.Mounts", session=slow.attached.session)).mounts
+        assert (one.host, one.all.mean_s, one.operations[0].operation, one.cache_hit_ratio) == ("C", 0.5, "read", 0)
+        (one,) = (await call.ok("Activity.Mounts", limit=1)).mounts
+        assert [hint.cause for hint in one.hints] == ["io-errors", "request-stuck"]
+
+
+async def test_directories_and_hints_show_an_operator_no_names(tmp_path, monkeypatch):
+    monkeypatch.setattr(hints, "CONTENDED_PER_S", 0)
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume(capacity_inodes=18)
+        await site.grant("operator", Role.OPERATOR)
+        peers = [await site.admin.peer() for _ in range(4)]
+        run = await mkdir(peers[0], b"secret-run", await mkdir(peers[0], b"data"))
+        shared = await mkdir(peers[0], b"secret-locks")
+        for number, peer in enumerate(peers):
+            await write(peer, await mkdir(peer, b"shard%d" % number, run), 1 << 20)
+            for _ in range(3):
+                await peer.create(b"%d" % number, shared)
+                await peer.create(b"lock", shared)
+        async with line(site.admin) as admin, line(site.client("operator")) as operator:
+            await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": shared}, inodes=5)
+            await site.server.leader_state.limit_survey.look()
+            seen, hidden = await admin.ok("Activity.Overview"), await operator.ok("Activity.Overview")
+            await peers[0].change(rename=meta_pb2.Rename(parent=peers[0].root, name=b"data", parent2=peers[0].root, name2=b"x"))
+            assert (await admin.ok("Activity.Overview")).growing[0].path == b"/x/secret-run"
+    assert (seen.hot[0].path, seen.hot[0].mounts, seen.hot[0].volume) == (b"/secret-locks", 4, "vol")
+    assert (seen.growing[0].path, seen.growing[0].bytes) == (b"/data/secret-run", 4 << 20)
+    assert seen.growing[0].bytes_per_s * seen.window_ms / 1000 == pytest.approx(4 << 20, rel=0.01)
+    causes = ("volume-nearly-full", "quota-nearly-full", "contended-directory")
+    assert [one.text for one in about(seen, *causes)[:3]] == [
+        "The volume vol is 94% full.",
+        "The directory /secret-locks in volume vol uses 100% of its quota.",
+        "The directory /secret-locks in volume vol is changed by 4 mounts.",
+    ]
+    assert about(hidden, *causes)[2].text == f"The directory with inode {shared} in volume vol is changed by 4 mounts."
+    assert (hidden.hot[0].ino, hidden.growing[0].ino) == (shared, run)
+    assert b"secret" not in hidden.SerializeToString()
+
+
+async def test_a_claim_is_named_to_an_operator_and_its_owner_is_not_told_to_set_a_quota(tmp_path, monkeypatch):
+    monkeypatch.setattr(limit_survey, "TOLD_MAX", 2)
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume(capacity_inodes=26)
+        await site.grant("operator", Role.OPERATOR)
+        peer = await site.admin.peer()
+        claim, plain, emptier = [await mkdir(peer, name) for name in (b"secret-claim", b"secret-plain", b"emptier")]
+        inner = await mkdir(peer, b"inner", claim)
+        for ino, mark in ((claim, b"pvc-1"), (inner, b"copied"), (plain, b"`rm -r`")):
+            await peer.change(setxattr=meta_pb2.SetXattr(ino=ino, name=claims.MARK, value=mark))
+        for number in range(9):
+            await peer.create(b"%d" % number, inner)
+            await peer.create(b"%d" % number, emptier)
+        await write(peer, plain, 1 << 20)
+        async with line(site.admin) as admin, line(site.client("operator")) as operator:
+            for ino, limit in ((emptier, {"inodes": 10}), (claim, {"inodes": 10}), (plain, {"bytes": 1_100_000})):
+                await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": ino}, **limit)
+            await site.server.leader_state.limit_survey.look()
+            seen, hidden = await operator.ok("Activity.Overview"), await operator.ok("Activity.NearlyFull")
+            await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": claim}, inodes=100)
+            raised = await admin.ok("Activity.NearlyFull")
+    (hint,) = about(seen, "quota-nearly-full")
+    assert (hint.text, hint.persistent_volume) == ("The PersistentVolume pvc-1 is 100% full.", "pvc-1")
+    assert "storage request" in hint.advice
+    assert {one.ino: one.persistent_volume for one in seen.hot}.items() >= {inner: "pvc-1", plain: ""}.items()
+    told = [(one.path, one.persistent_volume, one.bytes_max or one.inodes_max) for one in hidden.limits]
+    assert told == [(b"/", "", 26), (b"", "pvc-1", 10), (b"", "", 1_100_000)]
+    assert [one.path for one in raised.limits] == [b"/", b"/secret-plain"]
+
+
+@pytest.mark.parametrize(("name", "is_valid"), [("team/data", True), ("team/data; rm -r", False)])
+async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_valid):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await harness.make_volume("k8s")
+        top = await harness.peer(volume="k8s")
+        claim = await mkdir(top, b"claim")
+        for key, value in ((claims.MARK, b"pvc-1"), (claims.CLAIM_NAME, name.encode())):
+            await top.change(setxattr=meta_pb2.SetXattr(ino=claim, name=key, value=value))
+        await (await harness.peer(volume="k8s", subdir=b"claim")).create(b"file", claim)
+        await call.ok("Admin.SetQuota", whose={"volume": "k8s", "number": claim}, inodes=1)
+        await harness.server.leader_state.limit_survey.look()
+        seen, found = await call.ok("Activity.Overview"), await call.ok("Activity.Mounts", search="of claim team/")
+    (hint,) = about(seen, "quota-nearly-full")
+    assert hint.text == f"The {'claim team/data' if is_valid else 'PersistentVolume pvc-1'} is 100% full."
+    assert ("`kubectl -n team edit pvc data`" in hint.advice) == is_valid
+    assert [one.claim for one in found.mounts] == [one.claim for one in seen.hot if one.claim] == [name] * is_valid
+
+
+async def test_a_full_directory_is_no_problem_once_it_is_removed(tmp_path):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await harness.make_volume("kept", trash_days=1)
+        peer, survey = await harness.peer(volume="kept"), harness.server.leader_state.limit_survey
+        await peer.create(b"file", full := await mkdir(peer, b"full"))
+        await call.ok("Admin.SetQuota", whose={"volume": "kept", "number": full}, inodes=1)
+        await survey.look()
+        assert about(await call.ok("Activity.Overview"), "quota-nearly-full")
+        await call.ok("Admin.RemoveTree", volume="kept", path=b"/full")
+        await survey.look()
+        assert not about(await call.ok("Activity.Overview"), "quota-nearly-full")
+        assert not (await call.ok("Activity.NearlyFull")).limits
+
+
+async def test_the_timeline_is_bounded_and_has_no_latency_without_operations(tmp_path, monkeypatch):
+    monkeypatch.setattr(leader_activity, "PERIOD_S", 0)  # its seconds pass at once
+    async with serving(tmp_path) as harness, line(harness) as call:
+
+        async def is_full():
+            return len((await call.ok("Activity.Timeline")).periods) == 181
+
+        await until(is_full)
+        monkeypatch.setattr(leader_activity, "PERIOD_S", 3600)
+        operations = {"read": latency(90, 0.002), "lock": latency(5, 30)}
+        await report(await harness.peer(), operations=operations, read_bytes=900, errors=4, store_errors={"get": 5})
+        *before, now = (await call.ok("Activity.Timeline")).periods
+    assert (len(before), before[0].HasField("p99_s"), now.age_s) == (180, False, 0)
+    assert before[0].age_s > before[-1].age_s > 0
+    assert 0.001 < now.p99_s < 0.003
+    assert [10 * now.operations_per_s, 100 * now.errors_per_s] == pytest.approx([now.read_bytes_per_s] * 2)
+
+
+async def test_directories_leave_the_window(tmp_path, monkeypatch):
+    monkeypatch.setattr(leader_activity, "_SLOTS", 4)
+    monkeypatch.setattr("keelfs.metaserver.activity.directories.FOLLOWED_PER_VOLUME_MAX", 2)
+    async with serving(tmp_path) as harness:
+        peer, sampled = await harness.peer(), harness.server.leader_state.activity.directories
+        for name in (b"first", b"second"):  # the second has room only if the first is forgotten
+            directory = await mkdir(peer, name)
+            await write(peer, await mkdir(peer, b"below", directory), 4096)
+            assert [one.ino for one in await sampled.growing(0)] == [directory]
+            for _ in range(4):
+                await sampled.turn()
+            assert (await sampled.hot(0), await sampled.growing(0)) == ([], [])
+
+
+async def test_a_client_cannot_make_another_volume_hot(tmp_path):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        other = await harness.make_volume("other")
+        assert (await (await harness.peer()).create(b"f", other.root)).errno
+        assert not (await call.ok("Activity.Overview")).hot
+
+
+async def test_many_mounts_with_one_trouble_share_a_hint(tmp_path):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        for number in range(1, 6):
+            await report(await harness.peer(), host=f"h{number}", mountpoint="/mnt", longest_store_wait_ms=3000 * number)
+        (hint,) = about(await call.ok("Activity.Overview"), "store-slow")
+        assert (
+            hint.text
+            == "The mount h5:/mnt waits for its object store: requests take 15.0 s. The same is true of 4 other mounts."
+        )
+
+
+HEALTHY = TallySummary(20, 9000, 9, 900, 0.9, 400, 8, cpu_s=5)
+TROUBLES = {
+    "store-errors": {"recent": HEALTHY._replace(store_errors=1)},
+    "io-errors": {"recent": HEALTHY._replace(errors=1)},
+    "store-slow": {"recent": HEALTHY._replace(store_s=200)},
+    "metadata-slow": {"recent": HEALTHY._replace(meta_s=90)},
+    "mount-silent": {"now_s": 110},
+    "request-stuck": {"moment": Moment(longest_wait_ms=11_000)},
+    "recall-slow": {"now_s": 20},
+    "mount-cpu-bound": {"recent": HEALTHY._replace(cpu_s=19)},
+    "cache-disk-out": {"moment": Moment(cache_disks_out=1)},
+    "cache-disk-full": {"moment": Moment(cache_disks_full=1)},
+    "other-version": {"moment": Moment(version="{0.1}")},
+    "log-disk-slow": {"load": ProcessLoad(20, 5, 100, 10)},
+    "leader-cpu-bound": {"load": ProcessLoad(20, 19, 100, 0.1)},
+    "sessions-nearly-full": {"sessions": 95},
+    "statistics-off": {"statistics": False},
+    "": {"recent": HEALTHY._replace(store_s=200, operations_s=0.1)},  # slow uploads that no program waits for
+}
+
+
+@pytest.mark.parametrize("cause", [*(rule.cause for rule in (*hints.MOUNT_RULES, *hints.LEADER_RULES)), ""])
+def test_each_rule_applies_to_its_trouble_alone(cause):
+    session = LiveSession(SessionRecord(1, 1, 1, b"", "client", 0, 0), 100.0, awaited=False)
+    session.slow_recall = (10.0, 3.0)
+    seen = hints.Seen(session, Moment(version=__version__), HEALTHY, 101.0, __version__, 60.0)
+    leader = hints.Leader(ProcessLoad(20, 5, 100, 0.1), 10, 100, statistics=True)
+    seen, leader = (one._replace(**{k: v for k, v in TROUBLES[cause].items() if k in one._fields}) for one in (seen, leader))
+    found = [*hints.about_mounts(hints.findings(seen), str), *hints.about_leader(leader)]
+    assert [one.cause for one in found] == [cause] * bool(cause)
+    assert not cause or cause in hints.CAUSES
+
+
+async def test_reports_are_read_at_a_limited_rate_but_the_last_one_always(tmp_path, monkeypatch):
+    monkeypatch.setattr(leader_activity, "REPORT_GAP_S", 600)
+    monkeypatch.setattr(leader_activity, "WINDOW_S", 600)
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer()
+        for size in (1, 2, 3):
+            await report(peer, read_bytes=size)
+        assert (await scrape(harness.server))("keelfs_mounts_read_bytes_total") == 1
+        await report(peer, read_bytes=4, detach=True)
+        assert (await scrape(harness.server))("keelfs_mounts_read_bytes_total") == 4
+
+
+async def test_a_mirror_keeps_the_reports_of_its_mounts(tmp_path):
+    async with sites(tmp_path, "copy") as (source, copy), line(source) as at_source, line(copy) as at_copy:
+        peer = await copy.peer()
+        await report(peer, host="far", read_bytes=7)
+        await mkdir(peer, b"d")
+        assert [(one.host, one.reports) for one in (await at_copy.ok("Activity.Mounts")).mounts] == [("far", True)]
+        assert [(one.host, one.reports) for one in (await at_source.ok("Activity.Mounts")).mounts] == [("", False)]
+        assert [(await scrape(one.server))("keelfs_mounts_read_bytes_total") for one in (source, copy)] == [0, 7]
+        seen = await at_copy.ok("Activity.Overview")
+        assert (counts(seen.at_leader, seen)["mkdir"], seen.hot[0].path) == (1, b"/")
+
+
+async def test_a_brief_status_counts_sessions_and_lists_only_the_expiring_ones(tmp_path, monkeypatch):
+    async with secured(tmp_path) as site, line(site.admin) as call:
+        await site.admin.make_volume()
+        for _ in range(2):
+            await site.admin.peer()
+        brief, whole = await call.ok("Admin.Status", brief=True), await call.ok("Admin.Status")
+        assert (len(brief.sessions), len(whole.sessions), dict(brief.sessions_by_ca)) == (0, 2, {whole.ca: 2})
+        assert certificate_use.of_nodes([brief]) == certificate_use.of_nodes([whole])
+        monkeypatch.setattr("keelfs.tls.certificate_expiry.is_near", lambda *_: True)
+        assert len((await call.ok("Admin.Status", brief=True)).sessions) == 2
+
+
+async def test_without_statistics_nothing_is_counted(tmp_path):
+    async with serving(tmp_path, statistics=False) as harness, line(harness) as call:
+        peer = await harness.peer()
+        await mkdir(peer, b"d")
+        await report(peer, read_bytes=7)
+        seen = await call.ok("Activity.Overview")
+        assert (seen.at_leader, seen.hot, seen.read_bytes_per_s) == ([], [], 0)
+        assert about(seen, "statistics-off")
+        assert (await scrape(harness.server))("keelfs_mounts_read_bytes_total") is None
+    assert not (tmp_path / history.FILE_NAME).exists()
+
+
+async def test_the_history_survives_a_restart_damage_and_a_full_disk(tmp_path, monkeypatch):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await harness.make_volume("other", capacity_inodes=11)
+        for volume in ("vol", "other"):
+            (first,) = {one.inodes for one in (await call.ok("Activity.History", volume=volume)).samples}
+        apart_ns = harness.server.resources.time.steady_ns() + 10**9  # samples are a second apart at least
+    saved = tmp_path / history.FILE_NAME
+    damaged = bytearray(saved.read_bytes())
+    damaged[30] ^= 1
+    saved.write_bytes(damaged)
+    monkeypatch.setattr(history.UsageHistory, "run", lambda _: asyncio.sleep(0))
+    async with serving(tmp_path, volume=False) as harness, line(harness) as call:
+        await until(lambda: harness.server.resources.time.steady_ns() > apart_ns)
+        await (await harness.peer(volume="other")).create(b"f")
+        assert len((await call.ok("Activity.History", volume="vol")).samples) == 1
+        kept = await call.ok("Activity.History", volume="other", span_s=3600)
+        assert (kept.samples[0].inodes, kept.samples[-1].inodes) == (first, first + 1)
+        assert kept.full_in_s == 9 * (kept.samples[-1].time_s - kept.samples[0].time_s)
+
+        def full(*_):
+            raise OSError(errno.ENOSPC, "full")
+
+        monkeypatch.setattr(atomic_file, "replace", full)
+    assert saved.read_bytes() == damaged

@@ -1,0 +1,93 @@
+"""Calls of the admin port by name, built from the descriptors of the protos."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+import grpc
+import pytest
+from google.protobuf.message_factory import GetMessageClass
+from grpc_health.v1 import health_pb2
+from grpc_reflection.v1alpha import reflection_pb2
+
+from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from tests.kit.servers.stream_peer import Harness, channel
+
+SERVICES = [
+    one
+    for file in (admin_pb2, activity_pb2, changelog_pb2, health_pb2, reflection_pb2)
+    for one in file.DESCRIPTOR.services_by_name.values()
+]
+METHODS = {f"{service.name}.{method.name}": method for service in SERVICES for method in service.methods}
+
+
+class Failure(NamedTuple):
+    code: grpc.StatusCode
+    reason: str
+    text: str
+
+
+def is_denied(outcome: object) -> bool:
+    return isinstance(outcome, Failure) and outcome[:2] == (grpc.StatusCode.PERMISSION_DENIED, "denied")
+
+
+async def outcome_of(call: Any, *, only_first: bool = False) -> Any:
+    """The replies of a call, or its Failure."""
+    try:
+        return [await call.read()] if only_first else [one async for one in _replies(call)]
+    except grpc.aio.AioRpcError as error:
+        return Failure(error.code(), str(dict(error.trailing_metadata()).get("keelfs-reason", "")), error.details() or "")
+    finally:
+        call.cancel()
+
+
+async def _replies(call: Any) -> AsyncIterator[Any]:
+    while (reply := await call.read()) is not grpc.aio.EOF:
+        yield reply
+
+
+class Line:
+    """One connection."""
+
+    def __init__(self, opened: grpc.aio.Channel) -> None:
+        self.metadata: tuple[tuple[str, str], ...] = ()
+        self._channel = opened
+
+    def start(self, called: str, /, **fields: Any) -> Any:
+        """On the wire, a call of any kind can be one request and a stream of replies."""
+        method = METHODS[called]
+        asked, answered = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+        path = f"/{method.containing_service.full_name}/{method.name}"
+        call = self._channel.unary_stream(path, asked.SerializeToString, answered.FromString)
+        return call(asked(**fields), timeout=60, metadata=self.metadata)
+
+    async def __call__(self, called: str, /, **fields: Any) -> Any:
+        """The first reply, or the Failure."""
+        found = await outcome_of(self.start(called, **fields), only_first=METHODS[called].server_streaming)
+        return found if isinstance(found, Failure) else found[0]
+
+    async def ok(self, called: str, /, **fields: Any) -> Any:
+        reply = await self(called, **fields)
+        assert not isinstance(reply, Failure), reply
+        return reply
+
+
+@asynccontextmanager
+async def line(client: Harness) -> AsyncIterator[Line]:
+    async with channel(client.admin, client.credentials) as opened:
+        yield Line(opened)
+
+
+async def changes(call, **fields):
+    return [one for page in await outcome_of(call.start("Changelog.Watch", once=True, **fields)) for one in page.changes]
+
+
+async def refused(call, *more):
+    """The status code of a refusal, its reason and errno, and `more` trailers."""
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await call
+    trailers = dict(caught.value.trailing_metadata())
+    assert caught.value.details()
+    return caught.value.code(), trailers["keelfs-reason"], int(trailers["keelfs-errno"]), *[trailers[name] for name in more]

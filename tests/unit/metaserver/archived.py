@@ -1,0 +1,139 @@
+"""A server in this process that writes backups, and what they give back."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+from keelfs.admin.backup import cluster_restore
+from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget
+from keelfs.admin.backup.source import OpenedArchive
+from keelfs.admin.stores import store_owner
+from keelfs.admin_client import AdminClient, admin
+from keelfs.base.forked import silent
+from keelfs.core.entry import SLICE_IDS
+from keelfs.metaserver.backup.archive import Archive, Earlier, archives_in
+from keelfs.objects.layout import object_key
+from keelfs.objects.local_dir import LocalDir
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
+
+T = TypeVar("T")
+
+KEY = bytes(range(32))
+#: Of a slice, and of its object. Only the size of that is checked.
+_SIZE, _STORED = 5000, 5056
+
+
+async def ask(site: Harness, call: Callable[[AdminClient], T]) -> T:
+    with admin(site.admin) as client:
+        return await asyncio.to_thread(call, client)
+
+
+async def flush(site: Harness) -> None:
+    await ask(site, lambda client: client.flush_backups(whole_log=True))
+
+
+async def back_up(site: Harness) -> str:
+    return (await ask(site, lambda client: client.run_backup("vol"))).name
+
+
+async def deletable(peer: Peer) -> list[int]:
+    """The slices that a mount may delete now."""
+    return [one.slice for one in (await peer.read(take_deletes=pb.TakeDeletes(limit=10))).pending_deletions]
+
+
+async def remove(peer: Peer, number: int) -> None:
+    assert not (await peer.unlink(b"file-%d" % number)).errno
+
+
+def files_in(state: dict[bytes, bytes]) -> set[int]:
+    """The numbers of the files that a state or its snapshots have."""
+    return {int(number) for pair in state.items() for part in pair for number in re.findall(rb"file-(\d)", part)}
+
+
+class Bucket:
+    """A store with the data of the volume "vol", and the backups of its cluster."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.store = LocalDir(path)
+
+    @property
+    def archive(self) -> Archive:
+        [name] = archives_in(self.store)
+        return Archive(self.store, name, KEY)
+
+    def keys(self) -> list[str]:
+        return [one.key for one in self.store.list("_backups/")]
+
+    def file(self, key: str) -> Path:
+        [found] = self.path.glob(f"_backups/*/{key}")
+        return found
+
+    def earlier(self) -> list[Earlier]:
+        return self.archive.volumes()[1]
+
+    def timelines(self) -> list[str]:
+        return sorted({one.timeline for one in self.archive.bases()})
+
+    async def set_up(self, site: Harness, **settings: Any) -> None:
+        await site.make_volume(store=self.store.url, **settings)
+        await ask(site, lambda client: client.set_backups(self.store.url, KEY))
+        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
+
+    @asynccontextmanager
+    async def served(self, data: Path, **config: Any) -> AsyncIterator[Harness]:
+        """A server that deletes without delay. A new one gets the volume and the backups."""
+        is_new = not await asyncio.to_thread(data.exists)
+        async with serving(data, volume=False, delete_delay_s=0.0, **config) as site:
+            if is_new:
+                await self.set_up(site)
+            yield site
+
+    async def write(self, peer: Peer, number: int) -> int:
+        """Create a closed file with one object, and return its slice."""
+        ino = ino_of(await peer.create(b"file-%d" % number))
+        first = (await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=1))).first
+        self.store.put(object_key("vol", first, 0, _SIZE), [bytes(_STORED)])
+        piece = pb.NewSlice(slice=first, size=_SIZE, len=_SIZE)
+        assert not (await peer.change(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]))).errno
+        await peer.send(pb.ClientFrame(released=[ino]))
+        return first
+
+    async def state(self, backup: Earlier | None = None) -> dict[bytes, bytes]:
+        """The latest state of the first Raft group, or that of an earlier backup."""
+
+        def replayed() -> dict[bytes, bytes]:
+            with (
+                tempfile.TemporaryDirectory() as place,
+                ArchiveReplay(self.archive, RecoveryTarget(1, backup), Path(place), silent) as replay,
+            ):
+                replay.run()
+                return dict(replay.store.full_scan())
+
+        return await asyncio.to_thread(replayed)
+
+    async def files_of_backups(self) -> list[set[int]]:
+        return [files_in(await self.state(one)) for one in self.earlier()]
+
+    async def has_all(self, site: Harness) -> None:
+        """The backups restore to exactly the server's state."""
+        for _ in range(10):
+            before = site.server.store.index_applied
+            await flush(site)
+            restored = await self.state()
+            if site.server.store.index_applied == before:  # else it has logged something by itself
+                break
+        assert restored == dict(site.server.store.full_scan())
+
+    async def restore(self, data: Path, **wanted: Any) -> cluster_restore.RestoredCluster:
+        source = OpenedArchive(self.archive, self.store.url)
+        return await asyncio.to_thread(
+            cluster_restore.restore, source, cluster_restore.ClusterRestoreOptions(data, **wanted), silent
+        )

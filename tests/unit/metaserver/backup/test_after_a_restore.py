@@ -1,0 +1,167 @@
+"""What one recovery, move or new address leaves behind must not mislead the next command. The servers are in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import time
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from keelfs.admin.backup import removal, source, volume_restore
+from keelfs.admin.backup.rehearsal import rehearse
+from keelfs.admin.stores import backup_setup, moving, store_owner
+from keelfs.admin.volume import relocation
+from keelfs.base.errors import ClientError
+from keelfs.base.forked import silent
+from keelfs.metaserver.backup.archive import Archive
+from keelfs.objects import ownership
+from keelfs.objects.object_store import ObjectStoreError
+from tests.kit.servers.raft_groups import groups
+from tests.kit.servers.stream_peer import Harness, serving
+from tests.kit.waiting import until
+from tests.unit.metaserver.archived import KEY, Bucket, ask, back_up, flush
+
+
+async def test_a_group_that_one_restore_has_left_out_does_not_come_back_with_the_next(bucket: Bucket, tmp_path: Path) -> None:
+    """Its old copy of the volume would replace the present one."""
+    async with groups(tmp_path, 1, spare=1) as nodes:
+        await nodes.create("vol", 1, store=bucket.store.url)
+        await nodes.admin(lambda client: [client.set_backups(bucket.store.url, KEY), client.run_backup("vol")])
+        then_ns = time.time_ns()
+        await nodes.add()
+        await nodes.admin(lambda client: relocation.move(client, "vol", 2, lambda _: None))
+        await until(lambda: [one.group for one in bucket.archive.volumes()[0]] == [2], "the volume to be listed there")
+    done = await bucket.restore(tmp_path / "earlier", until_ns=then_ns)
+    assert (list(done.wall_ns), done.remarks[0].startswith("Raft group 2 is left out")) == ([1], True)
+    latest, earlier = bucket.archive.volumes()
+    assert ([one.group for one in latest if one.group == 2], earlier[-1].group) == ([], 2)
+    async with bucket.served(tmp_path / "earlier") as site:
+        await bucket.has_all(site)
+    assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).further_groups == []
+    assert list((await bucket.restore(tmp_path / "again")).wall_ns) == [1]
+
+
+async def test_a_rehearsal_without_the_cluster_reports_what_a_restore_would_refuse(bucket: Bucket, tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as nodes:
+        await nodes.create("lost", 2, store=bucket.store.url)
+        await nodes.admin(lambda client: client.set_backups(bucket.store.url, KEY))
+        await nodes.admin(lambda client: [one.flush_backups() for one in client.each_group().values()])
+        await nodes.admin(lambda client: client.set_backups("", b""))
+    assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).further_groups == [2]
+    shutil.rmtree(bucket.file("bases/2"))
+    found = await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)
+    assert found.errors == ["Raft group 2 has no backup, so these volumes are lost: lost"]
+    assert found.warnings == ["these backups are not the cluster's newest: its backups were turned off"]
+
+
+async def test_a_volume_does_not_leave_the_store_that_has_the_data_of_a_listed_backup(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await back_up(site)
+        then_ns = time.time_ns()
+        await bucket.write(await site.peer(), 1)
+        await flush(site)
+    await bucket.restore(tmp_path / "data", until_ns=then_ns)
+    assert len(bucket.earlier()) == 2, "a leader that starts first would not keep the data of the skipped changes"
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+        with pytest.raises(ClientError, match="whose data a move does not copy"):
+            await ask(site, lambda client: moving.move(client, "vol", f"file://{tmp_path}/new", print, settle_s=0))
+
+
+async def test_the_backups_name_the_present_addresses_and_their_deletion_says_what_is_unknown(
+    bucket: Bucket, tmp_path: Path
+) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+    async with bucket.served(tmp_path / "data") as site:  # on other ports
+        await back_up(site)
+        assert (len(bucket.archive.bases()), getattr(source.last_writer(bucket.archive, 1), "admins", "")) == (1, site.admin)
+        with pytest.raises(ClientError, match="may still write these backups"):
+            await asyncio.to_thread(removal.require_unused, bucket.archive)
+    assert "if it still runs elsewhere" in await asyncio.to_thread(removal.require_unused, bucket.archive)
+
+
+async def test_the_ownership_records_name_a_new_archive(bucket: Bucket, tmp_path: Path) -> None:
+    """Otherwise a restore advises the former one, and keeps all data for it."""
+    other, said = Bucket(tmp_path / "other"), list[str]()
+    async with bucket.served(tmp_path / "data") as site:
+        await ask(site, lambda client: backup_setup.change(client, other.store.url, KEY, said.append))
+    assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == other.archive.id
+    assert [text.partition(",")[0] for text in said] == ["the former backups get no more changes"]
+    assert not (await other.restore(tmp_path / "restored")).problems
+
+
+async def test_a_mistyped_file_of_a_new_key_does_not_pass_for_a_change_of_the_key(bucket: Bucket, tmp_path: Path) -> None:
+    said = list[str]()
+    async with bucket.served(tmp_path / "data") as site:
+        await ask(site, lambda client: backup_setup.set_up(client, bucket.store.url, tmp_path / "typo", said.append))
+    assert said[0].endswith("the key has not changed")
+
+
+async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is_ended(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
+        (tmp_path / "alias").symlink_to(bucket.path)
+        first = bucket.archive.bases()
+        await ask(site, lambda client: client.set_backups(f"file://{tmp_path}/alias", KEY))
+        await until(lambda: first[0] not in bucket.archive.bases(), "a new base to replace the first")
+        assert not bucket.archive.ending(), "it is the same store"
+        await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "", ""))
+        shutil.copytree(bucket.path, tmp_path / "copy", ignore=shutil.ignore_patterns("parts", ".*"))
+        copy, before = Bucket(tmp_path / "copy"), bucket.archive.bases()
+        await ask(site, lambda client: client.set_backups(copy.store.url, KEY))
+        assert copy.store.url in bucket.archive.ending()
+        assert not (await ask(site, lambda client: client.status())).backup.rehearsed_s
+        await until(lambda: copy.archive.bases()[-1] not in before, "a new base")
+        await copy.has_all(site)
+        await ask(site, lambda client: client.set_backups(f"file://{tmp_path}/alias", KEY))
+        await bucket.has_all(site)
+        assert not bucket.archive.ending(), "a restore would refuse the backups to which the cluster has returned"
+
+
+async def test_a_later_leader_trusts_no_base_that_was_written_to_another_address(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader that was given the address of an incomplete copy ends before it has written a base there."""
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
+        await flush(site)
+        copy = Bucket(shutil.copytree(bucket.path, tmp_path / "copy", ignore=shutil.ignore_patterns("parts", ".*")))
+        with monkeypatch.context() as patch:
+            patch.setattr(Archive, "add_base", mock.Mock(side_effect=ObjectStoreError("it is full", transient=False)))
+            await ask(site, lambda client: client.set_backups(copy.store.url, KEY))
+            assert not (await ask(site, lambda client: client.status())).backup.has_state
+    async with bucket.served(tmp_path / "data") as site:
+        await copy.has_all(site)
+
+
+async def store_of_copy(site: Harness, bucket: Bucket, backup: str) -> str:
+    """Restore a backup of the volume as a copy, and return the name of the store in which that looks for its data."""
+    opened = source.OpenedArchive(bucket.archive, bucket.store.url)
+    chosen = source.chosen(opened, "vol", backup)
+    done = await ask(site, lambda client: volume_restore.restore(opened, chosen, 0, client, "copy", silent))
+    return store_owner.store_urls(done.loaded.volume)[0].rpartition("/")[2]
+
+
+async def test_a_copy_from_a_former_archive_reads_the_former_store(bucket: Bucket, tmp_path: Path) -> None:
+    """As after the promotion of a mirror with its own store, which lacks the data of the lost changes."""
+    own = Bucket(tmp_path / "own")
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
+        await ask(site, lambda client: client.set_backups(own.store.url, KEY))
+        await ask(site, lambda client: client.set_volume("vol", json.dumps({"store": own.store.url})))
+        assert await store_of_copy(site, bucket, "latest") == bucket.path.name
+
+
+async def test_another_cluster_finds_the_data_of_an_earlier_backup_after_a_move(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        name, before = await back_up(site), bucket.archive.volumes()[0]
+        await ask(site, lambda client: moving.move(client, "vol", f"file://{tmp_path}/new", print, settle_s=0))
+        await until(lambda: set(before).isdisjoint(bucket.archive.volumes()[0]), "the new store to be listed")
+    shutil.rmtree(bucket.path / "vol")  # as the move has allowed
+    async with serving(tmp_path / "other", volume=False) as site:
+        assert await store_of_copy(site, bucket, name) == "new"

@@ -1,0 +1,534 @@
+"""Neither an intruder in the store, nor a replaced cluster, nor a failure halfway may cost a backup. The servers are in this
+process."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import shutil
+import tempfile
+import threading
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from keelfs.admin.backup import removal
+from keelfs.admin.backup.rehearsal import rehearse
+from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget
+from keelfs.admin.node import protection
+from keelfs.admin.stores import store_owner
+from keelfs.base.errors import ClientError
+from keelfs.base.forked import silent
+from keelfs.cli.commands.volume import destroy_volume
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.core.cluster import backups
+from keelfs.core.snapshots import catalog
+from keelfs.metaserver.backup import retention
+from keelfs.metaserver.backup.archive import Archive, archives_in
+from keelfs.metaserver.backup.archiver import Archiver
+from keelfs.metaserver.backup.rehearsals import Rehearsals
+from keelfs.objects import ownership, policies, sharing
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.protos import changelog_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.raft.errors import ReplicationError
+from tests.kit.servers.mirrored import copied, promote
+from tests.kit.servers.stream_peer import Harness, Peer
+from tests.kit.waiting import DEADLINE_S, until
+from tests.unit.metaserver.archived import KEY, Bucket, ask, back_up, deletable, files_in, flush, remove
+
+REPLACED = "has taken over these backups|somebody else has changed the backups"
+
+
+class Fault:
+    """Makes the calls of a method of the store fail, or hang, if their keys have `part`. `hits`: their number."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, method: str, part: str, *, hangs: bool = False) -> None:
+        self.hits = 0
+        self._ended = threading.Event()
+        real = getattr(LocalDir, method)
+
+        def faulty(store: LocalDir, keys: Any, *more: Any) -> Any:
+            if part in str(keys) and not self._ended.is_set():
+                self.hits += 1
+                if not (hangs and self._ended.wait(DEADLINE_S)):
+                    raise ObjectStoreError("the store refuses", transient=False)
+            return real(store, keys, *more)
+
+        monkeypatch.setattr(LocalDir, method, faulty)
+
+    async def strikes(self, times: int = 1) -> None:
+        await until(lambda: self.hits >= times, "the fault")
+
+    def end(self) -> None:
+        self._ended.set()
+
+
+def archiver(site: Harness) -> Archiver:
+    found: Archiver = site.server.leader_state.archiver
+    return found
+
+
+def snapshots(site: Harness) -> list[str]:
+    """The names of the backups that have a snapshot, the oldest first."""
+    state = site.server.store
+    [volume] = reads.volumes(state)
+    numbers = sorted(catalog.numbers(state, volume.id, volume.root, catalog.Scope.BACKUP))
+    return [catalog.known(state, volume.id, one).name.decode().removeprefix("backup-") for one in numbers]
+
+
+def data(bucket: Bucket) -> list[str]:
+    return [one.key for one in bucket.store.list("vol/")]
+
+
+async def detach(peer: Peer) -> None:
+    await peer.send(pb.ClientFrame(detach=True))
+    await peer.ending()
+
+
+async def fill(bucket: Bucket, site: Harness, number: int) -> str:
+    """Write a file, and return the name of a backup that has it."""
+    await bucket.write(peer := await site.peer(), number)
+    await detach(peer)
+    name = await back_up(site)
+    await flush(site)
+    return name
+
+
+async def a_round(site: Harness, monkeypatch: pytest.MonkeyPatch, kind: str = "_round") -> None:
+    """Wait until the leader has looked at all volumes once more."""
+    leader, begun = site.server.leader_state.volume_backups, list[object]()
+    real = getattr(leader, kind)
+    with monkeypatch.context() as patch:
+        patch.setattr(leader, kind, lambda volumes: begun.append(volumes) or real(volumes))
+        await until(lambda: len(begun) > 1, "a whole round")
+
+
+async def new_base(site: Harness) -> None:
+    timeline = archiver(site).timeline
+    assert timeline is not None
+    before = timeline.base
+    assert not (await site.server.leader_state.writes.call(ops.Reap((), 1))).errno  # so that it has another index
+    archiver(site).want_base()
+    await until(lambda: timeline.base != before, "a new base")
+
+
+async def has_key(archive: Archive, key: bytes) -> bool:
+    """Whether the latest state in an archive has this recovery key."""
+
+    def replayed() -> bool:
+        with tempfile.TemporaryDirectory() as place, ArchiveReplay(archive, RecoveryTarget(1), Path(place), silent) as replay:
+            replay.run()
+            return (backups.settings(replay.store) or backups.BackupSettings()).secret == key
+
+    return await asyncio.to_thread(replayed)
+
+
+def replace_cluster(bucket: Bucket) -> None:
+    """What a restore writes to the archive."""
+    bucket.archive.add_timeline(1, "successor", changelog_pb2.ArchivedTimeline())
+
+
+# --- somebody who has only the store's keys ---
+
+
+async def test_forged_names_expire_no_backup_and_change_no_restore(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await ask(site, lambda client: client.set_volume("vol", json.dumps({"backup_count": 2})))
+        first = await fill(bucket, site, 1)
+    [real], archive = bucket.earlier(), bucket.archive
+    forger = Archive(bucket.store, archive.id, bytes(32))
+    later = forger.add_timeline(1, "forger", changelog_pb2.ArchivedTimeline())
+    forger.add_base(1, "999999-00000000", 1, changelog_pb2.ArchivedBase(), [])
+    for number in (7, 8):
+        forger.add(real._replace(number=number), next(archive.describe([real])))
+    async with bucket.served(tmp_path / "data") as site:
+        second = await fill(bucket, site, 2)
+        assert [one.name for one in bucket.earlier()] == snapshots(site) == [first, second]
+        assert later not in archive.timelines(1)
+        await bucket.has_all(site)
+
+
+# --- a cluster that was replaced ---
+
+
+async def test_a_replaced_cluster_that_turns_its_backups_off_and_destroys_its_volume_harms_nothing(
+    bucket: Bucket, tmp_path: Path
+) -> None:
+    async with bucket.served(tmp_path / "old") as old:
+        await fill(bucket, old, 1)
+        await bucket.restore(tmp_path / "new", force=True)
+        async with bucket.served(tmp_path / "new") as new:
+            await fill(bucket, new, 2)
+            before = bucket.archive.volumes(), data(bucket)
+            assert not (await ask(old, lambda client: client.set_backups("", b""))).has_ended_former
+            await asyncio.to_thread(destroy_volume, "keel://nowhere/vol", yes=True, force=True, admin_at=old.admin)
+            assert not list(reads.volumes(old.server.store))
+            assert (bucket.archive.ending(), bucket.archive.volumes(), data(bucket)) == ("", *before)
+            assert (await ask(new, lambda client: client.set_backups("", b""))).has_ended_former
+            assert bucket.archive.ending() == "its backups were turned off"
+
+
+async def test_a_cluster_that_has_not_noticed_its_replacement_removes_no_backup(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 1)
+        await fill(bucket, site, 2)
+        replace_cluster(bucket)
+        before = bucket.archive.volumes()
+        with pytest.raises(ClientError, match=REPLACED):
+            await ask(site, lambda client: client.destroy_volume("vol", force=True))
+        with pytest.raises(ClientError, match=REPLACED):
+            await ask(site, lambda client: client.delete_backup(next(bucket.archive.describe(before[1]))))
+        await ask(site, lambda client: client.set_volume("vol", json.dumps({"backup_count": 1})))
+        await a_round(site, monkeypatch)
+        assert (bucket.archive.volumes(), len(snapshots(site))) == (before, 2)
+
+
+async def test_a_cluster_that_has_not_noticed_its_replacement_lists_no_backup(bucket: Bucket, tmp_path: Path) -> None:
+    """The successor would not keep its base, and would expire one of its own for it."""
+    async with bucket.served(tmp_path / "data") as site:
+        first = await fill(bucket, site, 1)
+        replace_cluster(bucket)
+        with pytest.raises(ClientError, match=REPLACED):
+            await back_up(site)
+        assert [one.name for one in bucket.earlier()] == [first]
+
+
+async def test_an_idle_cluster_notices_its_replacement(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 0.02)
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
+        replace_cluster(bucket)
+        await until(lambda: "has taken over" in archiver(site).error, "the leader to notice")
+        assert not (await ask(site, lambda client: client.status())).backup.has_state
+
+
+async def test_a_restore_that_was_never_started_leaves_the_archive_to_the_next_one(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await fill(bucket, site, 1)
+    for name in ("first", "second"):
+        assert not (await bucket.restore(tmp_path / name)).problems
+    before = bucket.keys()
+    for name in ("lost", "first"):
+        async with bucket.served(tmp_path / name) as site:
+            with pytest.raises(ClientError, match=REPLACED):
+                await flush(site)
+    assert bucket.keys() == before
+    async with bucket.served(tmp_path / "second") as site:
+        await fill(bucket, site, 2)
+        await bucket.has_all(site)
+        assert await bucket.files_of_backups() == [{1}, {1, 2}]
+
+
+async def test_a_promoted_cluster_stays_replaced_by_a_restore_from_before_its_promotion(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "source") as site:
+        await fill(bucket, site, 1)
+        copied(site, tmp_path / "mirror")
+        then_ns = time.time_ns()
+    async with bucket.served(tmp_path / "mirror") as site:
+        await promote(site, force=True)
+        await flush(site)
+    await bucket.restore(tmp_path / "restored", until_ns=then_ns)
+    async with bucket.served(tmp_path / "mirror") as site:
+        with pytest.raises(ClientError, match=REPLACED):
+            await flush(site)
+
+
+async def test_a_deposed_leader_begins_no_timeline(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def deposed() -> None:
+        raise ReplicationError("another node leads")
+
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 1)
+        timeline, peer = archiver(site).timeline, await site.peer()
+        assert timeline is not None
+        await flush(site)
+        after = timeline.end.index
+        ahead = changelog_pb2.ArchivedSegment(digest=b"its successor's", batches=[{"last": after + 100}])
+        bucket.archive.add_segment(timeline.base, after, ahead)
+        Fault(monkeypatch, "put", "/log/")  # after a failure, it reads its position again
+        monkeypatch.setattr(archiver(site)._resources.replicator, "read_barrier", deposed)  # noqa: SLF001
+        await peer.create(b"file-2")
+        await until(lambda: "another node leads" in archiver(site).error or len(bucket.archive.timelines(1)) > 1)
+        assert (len(bucket.archive.timelines(1)), len(bucket.earlier())) == (1, 1)
+
+
+async def test_an_end_marker_does_not_let_the_archive_of_a_running_cluster_be_deleted(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        assert bucket.archive.end(site.server.cluster_id, "a copy of its data directory has turned the backups off")
+        with pytest.raises(ClientError, match="may still write these backups"):
+            await asyncio.to_thread(removal.require_unused, bucket.archive)
+
+
+# --- the snapshots of backups ---
+
+
+async def test_a_snapshot_that_the_store_does_not_list_is_no_backup_and_is_deleted(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        first, leader = await fill(bucket, site, 1), site.server.leader_state.volume_backups
+        [volume] = reads.volumes(site.server.store)
+        since_s = (await ask(site, lambda client: client.status())).backup.since_s
+        await until(lambda: time.time() > since_s + 1, "a second in which no former archive can have made a backup")
+        listed = leader.newest(volume)
+        # What a leader leaves that ends before it has listed a backup.
+        create = ops.CreateSnapshot(volume.root, b"backup-29990101T000000Z_2", ops.ROOT, b"/", catalog.Scope.BACKUP)
+        async with leader._working:  # noqa: SLF001 - no round may delete it yet
+            assert not (await site.server.leader_state.writes.call(create)).errno
+            assert (len(snapshots(site)), leader.newest(volume)) == (2, listed)
+        await until(lambda: len(snapshots(site)) < 2, "the snapshot to be deleted")
+        assert [one.name for one in bucket.earlier()] == snapshots(site) == [first]
+
+
+async def test_a_backup_is_listed_later_if_the_store_refuses_at_first(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its base stays meanwhile."""
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(peer := await site.peer(), 1)
+        fault = Fault(monkeypatch, "put", "Z_1_")
+        with pytest.raises(ClientError, match="the store refuses"):
+            await back_up(site)
+        await bucket.write(peer, 2)
+        for _ in range(3):
+            await new_base(site)
+        await until(lambda: len(bucket.archive.bases()) < 4, "pruning")
+        fault.end()
+        await until(bucket.earlier)
+        assert (await bucket.files_of_backups(), len(snapshots(site))) == ([{1}], 1)
+
+
+@pytest.mark.parametrize("is_off", [True, False], ids=["off", "another archive"])
+async def test_the_snapshots_of_a_former_archive_stay_as_long_as_its_backups_were_meant_to(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_off: bool
+) -> None:
+    other = Bucket(tmp_path / "other")
+    async with bucket.served(tmp_path / "data") as site:
+        former = await fill(bucket, site, 1)
+        await ask(site, lambda client: client.set_backups("" if is_off else other.store.url, KEY))
+        listed = [] if is_off else [await fill(bucket, site, 2)]
+        await a_round(site, monkeypatch, "_round_while_off" if is_off else "_round")
+        assert snapshots(site) == [former, *listed]
+        monkeypatch.setattr(retention, "covered_s", lambda *_: 0)
+        await until(lambda: former not in snapshots(site), "the snapshot to be deleted")
+        await a_round(site, monkeypatch, "_round_while_off" if is_off else "_round")
+        assert snapshots(site) == listed
+
+
+async def test_a_volume_that_is_mounted_while_its_backups_are_removed_is_not_destroyed(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
+        slow = Fault(monkeypatch, "delete", "/volumes/", hangs=True)
+        destroying = asyncio.create_task(ask(site, lambda client: client.destroy_volume("vol", force=False)))
+        await slow.strikes()
+        await site.peer()
+        slow.end()
+        with pytest.raises(ClientError, match=r"1 session.* earlier backups were already removed"):
+            await destroying
+        await until(lambda: bucket.archive.volumes()[0], "the volume to be listed again")
+
+
+# --- bases ---
+
+
+async def test_the_log_is_archived_while_the_first_base_is_uploaded_and_no_state_is_claimed(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.metaserver.admin.backup_admin.WAIT_S", 0.0)
+    slow = Fault(monkeypatch, "put", "/parts/", hangs=True)
+    async with bucket.served(tmp_path / "data") as site:
+        await slow.strikes()
+        number = await bucket.write(peer := await site.peer(), 1)
+        await bucket.write(peer, 2)
+        await remove(peer, 1)
+        await until(lambda: any(reads.pending_deletions(site.server.store, 0)), "a slice in the delete queue")
+        index = site.server.store.index_applied
+        await until(lambda: any(one.last >= index for one in bucket.archive.segments(1)), "the log to reach the store")
+        status = await ask(site, lambda client: client.status())
+        group = protection.of_status(status)
+        assert group is not None
+        assert [one.server_loss_text for one in protection.of_volumes(group, ())] == ["perhaps everything"]
+        assert (status.backup.has_state, bucket.archive.bases(), await deletable(peer)) == (False, [], [])
+        slow.end()
+        await bucket.has_all(site)
+        assert (await ask(site, lambda client: client.status())).backup.has_state
+        assert (await until(lambda: deletable(peer)), len(bucket.archive.bases())) == ([number], 1)
+
+
+async def test_a_first_base_does_not_start_over_when_an_upload_of_the_log_fails(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.metaserver.admin.backup_admin.WAIT_S", 0.0)
+    slow, fault = Fault(monkeypatch, "put", "/parts/", hangs=True), Fault(monkeypatch, "put", "/log/")
+    async with bucket.served(tmp_path / "data") as site:
+        await slow.strikes()
+        await bucket.write(await site.peer(), 1)
+        await fault.strikes(3)
+        fault.end()
+        slow.end()
+        await until(lambda: archiver(site).timeline and not archiver(site).error, "a base")
+        await bucket.has_all(site)
+        assert slow.hits == 1
+
+
+async def test_a_first_base_that_keeps_failing_begins_only_one_timeline(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their records are never deleted, and their numbers have six digits."""
+    fault = Fault(monkeypatch, "put", "/parts/")
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(await site.peer(), 1)
+        await fault.strikes(fault.hits + 3)
+        fault.end()
+        await until(lambda: archiver(site).timeline and not archiver(site).error, "a base")
+        await bucket.has_all(site)
+        assert len(bucket.archive.timelines(1)) == 1
+
+
+async def test_a_failed_pruning_is_reported_and_repeated_without_another_base(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 0.02)
+    async with bucket.served(tmp_path / "data") as site:
+        await new_base(site)
+        fault = Fault(monkeypatch, "delete", "/bases/")
+        await new_base(site)
+        await fault.strikes()
+        await until(lambda: "the bases cannot be renewed: the store refuses" in archiver(site).error, "the report")
+        before = bucket.archive.bases()
+        fault.end()
+        await until(lambda: not archiver(site).error, "another attempt")
+        assert (len(before), bucket.archive.bases()) == (3, before[1:])
+
+
+async def test_a_rehearsal_reports_a_fatal_policy_and_only_damage_causes_a_new_base(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expiry = SimpleNamespace(text="a rule deletes all objects", is_fatal=True, is_unknown=False)
+    monkeypatch.setattr(policies, "check", lambda *_, **__: [expiry])
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+        found, [first] = await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent), bucket.archive.bases()
+        assert (found.errors, found.is_damaged) == ([expiry.text], False)
+        await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, expiry.text, "", needs_base=False))
+        assert (archiver(site)._is_base_due(), bucket.archive.bases()) == (False, [first])  # noqa: SLF001
+        bucket.file(f"parts/{first.path}/0").unlink()
+        assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).is_damaged
+        await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "damage", "", needs_base=True))
+        await until(lambda: len(bucket.archive.bases()) == 2, "a new base")
+
+
+@pytest.mark.parametrize(("error", "first_s"), [("", 800), ("damage", 100)])
+async def test_a_failed_rehearsal_is_repeated_sooner_but_not_at_once(
+    monkeypatch: pytest.MonkeyPatch, error: str, first_s: int
+) -> None:
+    seconds = itertools.count(0, 50)
+    resources: Any = SimpleNamespace(
+        config=SimpleNamespace(rehearsal_command=["verify"], rehearsal_interval_s=800),
+        time=SimpleNamespace(clock_ns=lambda: next(seconds) * 10**9),
+        clock=lambda: 0.0,
+        store=None,
+    )
+    archiving: Any = SimpleNamespace(is_on=True, timeline=object())
+    monkeypatch.setattr("keelfs.metaserver.backup.rehearsals.SOON_S", 0.0)
+    monkeypatch.setattr(backups, "rehearsal", lambda _: SimpleNamespace(at_s=0, error=error))
+    monkeypatch.setattr(Rehearsals, "_rehearse", lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        await Rehearsals(resources, archiving).run()
+    assert next(seconds) == first_s + 50
+
+
+async def test_a_leader_continues_no_log_that_has_a_gap(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        for number in (1, 2):
+            await fill(bucket, site, number)
+    bucket.store.delete([bucket.archive.segments(1)[-2].stored.key])
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.has_all(site)
+        assert len(bucket.archive.timelines(1)) == 2
+
+
+async def test_the_loss_of_the_timelines_records_leads_no_restore_to_an_old_state(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await fill(bucket, site, 1)
+    await bucket.restore(tmp_path / "data")
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 2)
+    shutil.rmtree(bucket.file("timelines"))
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 3)
+        assert files_in(await bucket.state()) == {1, 2, 3}
+    before = bucket.keys()
+    async with bucket.served(tmp_path / "lost") as site:
+        with pytest.raises(ClientError, match=REPLACED):
+            await flush(site)
+    assert bucket.keys() == before
+
+
+# --- keys and records ---
+
+
+async def test_a_new_recovery_key_does_not_get_into_the_former_archive(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.metaserver.admin.backup_admin.WAIT_S", 0.0)
+    new_key = bytes(range(100, 132))
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+        former, peer = bucket.archive, await site.peer()
+        with monkeypatch.context() as patch:
+            patch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 0.0)
+            slow = Fault(monkeypatch, "list", "/timelines/", hangs=True)  # the check before an upload
+            await peer.create(b"file-1")
+            await slow.strikes()
+        await ask(site, lambda client: client.set_backups(bucket.store.url, new_key))
+        slow.end()
+        await flush(site)
+    [name] = archives_in(bucket.store).keys() - {former.id}
+    assert await has_key(Archive(bucket.store, name, new_key), new_key)
+    assert not await has_key(former, new_key)
+
+
+async def test_a_restore_keeps_the_data_of_the_other_backups_that_the_store_names(bucket: Bucket, tmp_path: Path) -> None:
+    other = Bucket(tmp_path / "other")
+    async with bucket.served(tmp_path / "lost") as site:
+        await fill(bucket, site, 1)
+        await ask(site, lambda client: client.set_backups(other.store.url, KEY))
+        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
+        number = await bucket.write(await site.peer(), 2)
+        await flush(site)
+    shutil.rmtree(bucket.file("ended"))  # as if that store had been away
+    [problem] = (await bucket.restore(tmp_path / "data")).problems
+    assert f"names the backups {other.archive.id}, and not these" in problem
+    assert sharing.is_borrowed(bucket.store, "vol", other.archive.id)
+    assert sharing.last_shared(bucket.store, "vol") >= number
+    assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == bucket.archive.id
+
+
+async def test_a_cluster_restored_from_an_archive_without_its_record_continues_it(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await fill(bucket, site, 1)
+    shutil.rmtree(bucket.path / "_backups" / "clusters")
+    assert not (await bucket.restore(tmp_path / "data")).problems
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.has_all(site)
+
+
+async def test_a_restore_that_cannot_write_to_the_archive_fails_before_it_reads_a_base(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await fill(bucket, site, 1)
+    _, reading = Fault(monkeypatch, "put", "_backups/"), Fault(monkeypatch, "get", "/parts/")
+    with pytest.raises(ObjectStoreError, match="the store refuses"):
+        await bucket.restore(tmp_path / "data")
+    assert not reading.hits

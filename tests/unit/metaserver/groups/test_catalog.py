@@ -1,0 +1,263 @@
+"""The catalog and referrals, on real servers."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+from collections import Counter
+from pathlib import Path
+
+import grpc
+import pytest
+
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core import keys
+from keelfs.core.access import grant as grants
+from keelfs.core.access import grant_table
+from keelfs.core.access.grant import Grant, Role
+from keelfs.core.cluster import catalog
+from keelfs.core.cluster.catalog import How, Place
+from keelfs.core.entry import SetPlace
+from keelfs.core.ops.repair import digest
+from keelfs.metaserver.config import ServerError
+from keelfs.metaserver.groups import catalog as leaders_catalog
+from keelfs.metaserver.groups import original
+from keelfs.metaserver.mirror.other_cluster import CallFailed
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2, changelog_pb2, raft_pb2
+from tests.kit.servers.granted import secured
+from tests.kit.servers.raft_groups import Groups, groups, mkdir
+from tests.kit.waiting import until
+
+
+async def grant(cluster: Groups, one: Grant, *, at: int = 1) -> admin_pb2.AddGrantReply:
+    return await cluster.admin(lambda client: client.add_grant(grants.encode(one)), at=at)
+
+
+async def revoke(cluster: Groups, name: str) -> None:
+    await cluster.admin(lambda client: client.revoke_grant(admin_pb2.RevokeGrantRequest(name=name, force=True)))
+
+
+async def test_a_cluster_with_one_group_has_no_catalog(tmp_path: Path) -> None:
+    async with groups(tmp_path, 1) as cluster:
+        assert (await cluster.create("a", 1)).group == 0
+        assert await cluster.admin(lambda client: (client.groups(), client.each_group() == {1: client})) == ([], True)
+        with pytest.raises(ClientError, match="one Raft group"):
+            await cluster.create("b", 2)
+        stored = [key for key, _ in cluster.sites[1].server.store.full_scan()]
+        assert not [key for key in stored if key[:1] in (keys.RAFT_GROUP, keys.PLACE) or key == keys.OWN_GROUP]
+
+
+async def test_volumes_spread_over_the_groups_and_any_address_reaches_them(tmp_path: Path) -> None:
+    """Invariants G1 and G2."""
+    async with groups(tmp_path, 3) as cluster:
+        made = [await cluster.create(f"v{n}", at=n % 3 + 1) for n in range(6)]
+        assert Counter([one.group for one in made]) == {1: 2, 2: 2, 3: 2}
+        listed = await cluster.admin(lambda client: client.volumes(), at=2)
+        assert [(one.name, one.group) for one in listed] == [(one.name, one.group) for one in made]
+        inodes, sessions = [one.root for one in made], []
+        for at, one in enumerate(made):
+            async with cluster.mounted(one.name, at=(at + 1) % 3 + 1) as meta:
+                inodes.append(await mkdir(meta, b"d"))
+                sessions.append(meta.session_id)
+        assert (len(set(inodes)), len(set(sessions)), len({one.id for one in made})) == (12, 6, 6)
+        far = next(one.name for one in made if one.group == 3)
+        assert (await cluster.admin(lambda client: client.inode_info(far, path=b"d"), at=2)).attr
+        assert await cluster.admin(lambda client: list(client.quotas(far))) == []
+        watched = changelog_pb2.WatchRequest(volume=far, once=True)
+        assert await cluster.admin(lambda client: list(client.watch(watched)))
+        for group in (0, 1, 2, 3):
+            with pytest.raises(ClientError) as refused:
+                await cluster.create(far, group)
+            assert refused.value.errno == errno.EEXIST
+        with pytest.raises(ClientError) as refused:
+            async with cluster.mounted("none", at=2):
+                pass
+        assert refused.value.exit_code == ExitCode.NO_VOLUME
+
+
+async def test_a_destroyed_volume_frees_its_name_and_a_drained_group_gets_none(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await cluster.create("a", 2)
+        await cluster.admin(lambda client: client.destroy_volume("a", force=True))
+        assert (await cluster.create("a", 1)).group == 1
+        await cluster.admin(lambda client: client.set_group(2, draining=True))
+        assert (await cluster.create("b")).group == 1
+        for group, why in ((2, "is drained"), (3, "does not exist")):
+            with pytest.raises(ClientError, match=why):
+                await cluster.create("c", group)
+
+
+async def test_a_name_that_was_reserved_in_vain_is_released(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        kept = Place(2, 0, (await cluster.create("kept", 2)).created_ns)
+        await cluster.stop(2)
+        monkeypatch.setattr(leaders_catalog, "SURVEY_S", 0.05)  # only now, or it could release "kept" before its creation
+        await cluster.start(2)
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
+        await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", kept)])
+
+
+async def test_a_new_leader_of_the_first_group_counts_its_inodes_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leaders_catalog, "SURVEY_S", 1000)
+    async with groups(tmp_path, 2) as cluster:
+        await cluster.create("a", 1)
+        async with cluster.mounted("a", at=1) as meta:
+            await mkdir(meta, b"d")
+        await cluster.stop(1)
+        await cluster.start(1)
+        server = cluster.sites[1].server
+        await until(lambda: server.leader_state is not None and server.leader_state.catalog.load.inodes)
+
+
+async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With that place, group 2 would create a volume of a name that is free in the first group (invariant G2)."""
+    async with groups(tmp_path, 2) as cluster:
+        server = cluster.sites[2].server
+        assert server.leader_state is not None
+        copy = server.leader_state.catalog
+        call = copy.calls.call
+
+        async def twice(group: int, method: str, request: object, timeout_s: float) -> object:
+            if method == "SetPlace":
+                await call(group, method, request, timeout_s)
+                await cluster.create("later", 2)  # so the poll has brought the release
+            return await call(group, method, request, timeout_s)
+
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
+        await until(lambda: catalog.place(server.store, "abandoned"))
+        monkeypatch.setattr(copy.calls, "call", twice)
+        await copy.settle("abandoned")
+        assert not catalog.may_create(server.store, "abandoned")
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+async def test_a_release_that_times_out_leaves_only_the_place_that_the_first_group_has(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arrives: bool
+) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        server = cluster.sites[2].server
+        assert server.leader_state is not None
+        copy = server.leader_state.catalog
+        call = copy.calls.call
+
+        async def timing_out(group: int, method: str, request: object, timeout_s: float) -> object:
+            if method != "SetPlace":
+                return await call(group, method, request, timeout_s)
+            if arrives:
+                await call(group, method, request, timeout_s)
+                await cluster.create("later", 2)  # so the poll has brought the release
+            raise CallFailed(grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata(), grpc.aio.Metadata()))
+
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
+        await until(lambda: catalog.place(server.store, "abandoned"))
+        monkeypatch.setattr(copy.calls, "call", timing_out)
+        await copy.settle("abandoned")
+        for name in ("one", "two"):  # each waits for a poll
+            await cluster.create(name, 2)
+        assert catalog.may_create(server.store, "abandoned") != arrives
+
+
+async def test_the_other_groups_work_while_the_first_is_down(tmp_path: Path) -> None:
+    async with groups(tmp_path, 3) as cluster:
+        await cluster.create("a", 2)
+        await cluster.create("b", 3)
+        await grant(cluster, Grant("ann", Role.MOUNT, volume="b"))
+        async with cluster.mounted("a") as meta:
+            await cluster.stop(1)
+            await cluster.stop(2)
+            await cluster.start(2)
+            await mkdir(meta, b"d")
+        async with cluster.mounted("b", at=2, name="ann") as meta:
+            await mkdir(meta, b"d")
+        await cluster.start(1)
+        assert (await cluster.create("c", 3)).group == 3
+
+
+async def test_a_revocation_returns_when_every_group_has_it(tmp_path: Path) -> None:
+    """Invariant G3."""
+    async with groups(tmp_path, 2) as cluster:
+        await cluster.create("a", 2)
+        assert not (await grant(cluster, Grant("ann", Role.MOUNT, volume="a"), at=2)).warnings
+        async with cluster.mounted("a", name="ann") as meta:
+            await mkdir(meta, b"before")
+            await revoke(cluster, "ann")
+            assert not grant_table.of_name(cluster.sites[2].server.store, "ann")
+            with pytest.raises(FsError):
+                await mkdir(meta, b"after")
+
+
+async def test_a_repair_of_the_catalog_reaches_every_group(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await grant(cluster, Grant("ann", Role.MOUNT, volume="a"))
+        key, copy = keys.grants("ann"), cluster.sites[2].server.store
+        change = raft_pb2.KeyChange(key=key, expected=digest(copy.get(key)), remove=True)
+        await cluster.admin(lambda client: client.repair(raft_pb2.Repair(changes=[change])))
+        await until(lambda: copy.get(key) is None)
+
+
+async def test_a_group_that_misses_a_revocation_is_named_and_catches_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await grant(cluster, Grant("ann", Role.OPERATOR))
+        await cluster.stop(2)
+        monkeypatch.setattr(original, "CONFIRM_S", 0.05)
+        for _ in ("the call", "its repetition"):
+            with pytest.raises(ClientError, match="is saved, but these Raft groups have not confirmed it: 2"):
+                await revoke(cluster, "ann")
+        assert "have not confirmed" in (await grant(cluster, Grant("bob", Role.OPERATOR))).warnings[0]
+        store = (await cluster.start(2)).server.store
+        await until(lambda: list(grant_table.every(store)) == [grant_table.FIRST_ADMIN, Grant("bob", Role.OPERATOR)])
+
+
+async def test_a_client_without_a_grant_gets_no_referral(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await cluster.create("secret", 2)
+        await grant(cluster, Grant("eve", Role.MOUNT, volume="other"))
+        for volume in ("secret", "missing"):
+            with pytest.raises(Disconnected) as ended:
+                await cluster.sites[1].client("eve").peer(volume=volume)
+            assert ended.value.end is not None
+            assert (ended.value.end.reason, list(ended.value.end.referral)) == ("denied", [])
+        await cluster.stop(2)  # a referral would now end in another error
+        with pytest.raises(ClientError) as refused:
+            await cluster.admin(lambda client: client.inode_info("secret"), name="eve")
+        assert refused.value.errno == errno.EACCES
+
+
+async def test_a_new_group_admits_nobody_until_it_has_the_grants(tmp_path: Path) -> None:
+    """Otherwise `admin` would be an administrator there, although its grant was revoked."""
+    async with groups(tmp_path, 1, spare=1) as cluster:
+        await grant(cluster, Grant("root", Role.ADMIN))
+        await revoke(cluster, "admin")
+        store = (await cluster.start(2)).server.store  # the catalog does not list it yet
+        with pytest.raises(ClientError, match="no grant"):
+            await cluster.admin(lambda client: client.status(), at=2)
+        await cluster.admin(lambda client: client.set_group(), name="root")
+        await until(lambda: catalog.exists(store))
+        assert list(grant_table.every(store)) == [Grant("root", Role.ADMIN)]
+
+
+async def test_a_first_group_from_an_old_copy_learns_the_places_again(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await cluster.stop(1)
+        shutil.copytree(cluster.data(1), tmp_path / "old")
+        await cluster.start(1)
+        made = await cluster.create("a", 2)
+        await cluster.stop(1)
+        shutil.rmtree(cluster.data(1))
+        (tmp_path / "old").rename(cluster.data(1))
+        store = (await cluster.start(1)).server.store
+        await until(lambda: catalog.place(store, "a") == Place(2, 0, made.created_ns))
+
+
+async def test_the_directory_of_one_group_does_not_start_as_another(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2):
+        pass
+    with pytest.raises(ServerError, match="holds Raft group 2, not 1"):
+        async with secured(tmp_path / "2"):
+            pass

@@ -1,0 +1,107 @@
+"""What a source knows about its mirrors: which Raft groups they follow, and which volumes they have a copy of."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.admin.mirror import mirrored_groups
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS, ClusterView, Level
+from keelfs.admin.node.problems import ProblemKind
+from keelfs.admin.volume import relocation
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.dashboard import advice
+from keelfs.metaserver.mirror.site_loss import best_cover
+from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply, ReportRequest
+from tests.kit.servers.raft_groups import Groups, groups
+
+
+async def report(cluster: Groups, group: int, site: str = "far", **held: Any) -> None:
+    request = ReportRequest(cluster=f"{site}-{group}", source="far:1", index=1, site=site, **held)
+    await cluster.admin(lambda client: client.report_mirror(request), at=group)
+
+
+async def view_of(cluster: Groups) -> ClusterView:
+    def connect(address: str) -> closing[AdminClient]:
+        return closing(AdminClient(address, tls=cluster.tls()))
+
+    return await asyncio.to_thread(cluster_view.look_at_groups, [cluster.listen(1, 1)], connect)
+
+
+def lacking(view: ClusterView) -> list[tuple[str, str]]:
+    verdict = cluster_view.judge(view)
+    assert (verdict.level is Level.OK) == (not verdict.problems)
+    return [(one.subject, one.text.partition(":")[0]) for one in verdict.problems if one.kind is ProblemKind.MIRROR_LACKS_GROUP]
+
+
+async def test_a_mirror_that_lacks_a_group_is_a_problem_of_the_source(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await cluster.create("a", 1, backup_interval_s=0)
+        await report(cluster, 2, "new", announced=True)  # `mirror create` is running
+        assert lacking(await view_of(cluster)) == []
+        await report(cluster, 1, own_store=True, covers=["*"])
+        assert lacking(view := await view_of(cluster)) == [("far", "Raft group 2")]
+        assert "missing or outdated at the mirror far-1" in advice.health(view).further[-1]
+        with pytest.raises(ClientError, match="a mirror would lose volume a"):  # though both groups have one
+            await cluster.admin(lambda client: relocation.move(client, "a", 2, print))
+        await report(cluster, 2, announced=True)  # its copy may fail for ever
+        assert lacking(await view_of(cluster)) == [("far", "Raft group 2")]
+        await report(cluster, 2)
+        await cluster.stop(1)
+        await cluster.start(1)  # the next leader knows it too
+        view = await view_of(cluster)
+        assert lacking(view) == []
+        assert [best_cover(one.mirrors, "a") is not None for one in view.groups] == [True, False]
+
+        view.others[0].mirrors[0].silent_ms = MIRROR_LAG_MAX_MS + 1
+        assert lacking(view) == [("far", "Raft group 2")]
+        view.mirrors[0].silent_ms = MIRROR_LAG_MAX_MS + 1  # it is off, and lacks no group
+        assert lacking(view) == []
+        assert lacking(replace(view, others=(replace(view.others[0], leader="", mirrors=()),))) == []
+        assert await cluster.admin(lambda client: mirrored_groups.forget(client, "far-2")) == ["far-1", "far-2"]
+
+
+async def test_a_source_with_a_mirror_of_some_volumes_gets_no_second_group(tmp_path: Path) -> None:
+    async with groups(tmp_path, 1, spare=1) as cluster:
+        await report(cluster, 1, in_part=True)
+        with pytest.raises(ClientError, match="the mirror far-1 was created with --volume"):
+            await cluster.add()
+
+
+def test_the_best_cover_is_the_closest_mirror_with_all_data_of_the_volume() -> None:
+    mirrors = (
+        KnownMirror(cluster="shares the store"),
+        KnownMirror(cluster="still copies", own_store=True),
+        KnownMirror(cluster="all", own_store=True, covers=["*"], lag_ms=9000),
+        KnownMirror(cluster="one", own_store=True, covers=["a"], lag_ms=1500),
+    )
+    assert [best_cover(mirrors, name) for name in "ab"] == [(mirrors[3], 1.5), (mirrors[2], 9.0)]
+    assert best_cover(mirrors[:2], "a") is None
+
+
+@pytest.mark.parametrize(
+    ("second", "why"),
+    [
+        ({"store": "s3://old"}, "Raft group 2 has another store"),
+        ({"choice": ["a/5"]}, "another --only"),
+        ({"data_index": 0}, "lacks data of Raft group 2"),
+        ({"data_index": 6, "trouble": "no server listens there"}, "lacks data of Raft group 2"),
+    ],
+)
+def test_no_group_is_promoted_while_another_lacks_its_data(second: dict[str, Any], why: str) -> None:
+    first: dict[str, Any] = {"mirrors": True, "store": "s3://own", "index": 7, "data_index": 7}
+    found = {1: MirrorStatusReply(**first), 2: MirrorStatusReply(**first | second)}
+    with pytest.raises(ClientError, match=f"nothing was promoted.*{why}"):
+        mirrored_groups.promote(AdminClient("nowhere:1"), found, force=False)
+
+
+def test_a_mirror_of_some_volumes_says_why_it_lacks_a_group() -> None:
+    [gap] = mirrored_groups.gaps({1: MirrorStatusReply(mirrors=True, volumes=["a"]), 2: ClientError("no server answers")})
+    assert "created with --volume" in gap

@@ -1,0 +1,113 @@
+"""Raft groups with damaged keys, mirrors that are behind, and nodes that know too little."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import ANY
+
+import pytest
+
+from keelfs import admin_client
+from keelfs.admin.node.groups import drain, record
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.core import invariants, keys
+from keelfs.core.access import grant_table
+from keelfs.core.access.grant import Grant, Role
+from keelfs.core.cluster import catalog, moves
+from keelfs.core.cluster.catalog import Group, Place
+from keelfs.core.cluster.moves import Phase
+from keelfs.core.cluster.positions import Holdings
+from keelfs.core.entry import KeyChange, Repair
+from keelfs.core.ops.repair import digest
+from keelfs.metaserver.groups import addresses, referrals
+from keelfs.protos import admin_pb2
+from tests.kit.servers.granted import Site
+from tests.kit.servers.raft_groups import groups
+from tests.kit.waiting import until
+
+
+async def damage(site: Site, key: bytes) -> None:
+    await site.apply(Repair((KeyChange(key, digest(site.server.store.get(key)), b"?"),)))
+
+
+async def test_damaged_keys_of_the_catalog_hold_back_no_revocation_and_no_other_volume(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        first = cluster.sites[1]
+        await cluster.create("hurt", 2)
+        for name in ("ann", "bob"):
+            await first.grant(name, Role.OPERATOR)
+        await until(lambda: grant_table.of_name(cluster.sites[2].server.store, "bob") == (Grant("bob", Role.OPERATOR),))
+        await damage(cluster.sites[2], keys.place("hurt"))
+        await cluster.stop(2)  # so that it asks for the whole catalog
+        await damage(first, keys.place("hurt"))
+        await damage(first, keys.grants("bob"))
+        await first.revoke("ann")
+        store = (await cluster.start(2)).server.store
+        await until(lambda: list(grant_table.every(store)) == [grant_table.FIRST_ADMIN])
+        assert (made := await cluster.create("sound", 2)).group == 2  # which needs a confirmation
+        assert list(catalog.places(store)) == [("sound", Place(2, 0, made.created_ns))]
+
+
+async def test_the_source_keeps_a_volume_until_the_mirrors_of_the_target_have_it(tmp_path: Path) -> None:
+    """Otherwise a mirror that follows the source faster has the volume in no group, and a promotion loses all of it."""
+    async with groups(tmp_path, 2) as cluster:
+        volume = (await cluster.create("a", 1)).id
+        source, target = (site.server for site in cluster.sites.values())
+        assert source.leader_state is not None
+        assert target.leader_state is not None
+        departures, mirrors = source.leader_state.moving.departures, target.leader_state.followed_by
+        before, held = (target.store.index_applied, target.leader_state.writes.now_ns), Holdings(own_store=True, covers=("*",))
+        await mirrors.report("mirror", "far:1", *before, held=held)
+        await cluster.admin(lambda client: client.move_volume("a", 2))
+        await until(lambda: volume not in departures or "mirror of the target" in departures[volume].trouble)
+        assert moves.find(source.store, volume).phase is Phase.HANDED_OVER
+        async with cluster.mounted("a"):
+            pass
+        await mirrors.report("mirror", "far:1", *before, held=held)
+        assert [dict(one.lacks) for one in mirrors.described()] == [{"a": "has not copied this volume yet"}]
+        since = moves.find(target.store, volume).since
+        await mirrors.report("mirror", "far:1", since, target.leader_state.writes.now_ns, held=held)
+        assert not any(one.lacks for one in mirrors.described())
+        await until(lambda: moves.find(source.store, volume).phase is Phase.GONE)
+
+
+async def test_a_node_that_knows_no_members_yet_refers_nobody(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        joining = replace(cluster.sites[2].server.resources, members=lambda: ())
+        assert addresses.of_group(joining, 1) == (1, (), ())
+        assert not referrals.other_home(joining, "elsewhere")
+
+
+def test_a_command_gets_past_a_node_that_refers_from_an_old_catalog(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first node of group 2 has not heard of the volume, and sends the command back."""
+
+    def at(client: AdminClient, node: str, *arguments: Any, reads: bool) -> admin_pb2.Volume:
+        if node == "current:4":
+            return admin_pb2.Volume(name="new")
+        group, nodes = (1, ("behind:1",)) if node == "behind:4" else (2, ("behind:4", "current:4"))
+        raise admin_client._Referred(group, nodes)  # noqa: SLF001
+
+    monkeypatch.setattr(AdminClient, "_at", at)
+    monkeypatch.setattr(admin_client, "_AGAIN_S", 0)
+    with closing(AdminClient("behind:1", insecure=True)) as client:
+        assert client.volume("new").name == "new"
+
+
+@pytest.mark.parametrize("number", [2, pytest.param(1, marks=pytest.mark.soak)])
+async def test_a_damaged_record_of_a_group_holds_back_no_revocation_and_can_be_replaced(tmp_path: Path, number: int) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        first, copy = cluster.sites[1], cluster.sites[2].server.store
+        await first.grant("ann", Role.OPERATOR)
+        await damage(first, keys.raft_group(number))
+        await cluster.admin(lambda client: client.revoke_grant(admin_pb2.RevokeGrantRequest(name="ann", force=True)))
+        assert not grant_table.of_name(copy, "ann")
+        assert [one.number for one in catalog.sound_groups(first.server.store)] == [3 - number]  # its members stay
+        assert f"keelfs cluster group set {number}" in str(invariants.check(first.server.store))
+        with pytest.raises(ClientError, match="is damaged"):  # it would write the record back, with all nodes
+            await cluster.admin(lambda client: drain(client, number, print))
+        await cluster.admin(lambda client: client.set_group(number, draining=record(client, number).draining))
+        assert catalog.sound_groups(first.server.store) == [Group(1), Group(2, founder=ANY if number == 1 else "")]

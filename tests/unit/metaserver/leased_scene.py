@@ -1,0 +1,52 @@
+"""A server with two streams, one of which holds a directory."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from keelfs.metaserver.lease import table as lease_table
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.stream_peer import Harness, ino_of, serving
+from tests.unit.metaserver.mount_peer import MountPeer
+
+
+class Mount(MountPeer):
+    async def mkdir(self, name: bytes, parent: int = 0, **request: Any) -> tuple[int, bool]:
+        """The new directory, and whether it is leased."""
+        made = await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755), **request)
+        return ino_of(made), made.HasField("lease")
+
+
+class Scene:
+    """A server with two mounts. `mine` holds the directory `leased`, and `theirs` is another session."""
+
+    def __init__(self, harness: Harness, mine: Mount, theirs: Mount) -> None:
+        self.harness = harness
+        self.mine = mine
+        self.theirs = theirs
+        self.leased = 0
+        self.below = 0
+        self.other = 0
+
+    @property
+    def table(self) -> lease_table.LeaseTable:
+        return self.harness.server.leader_state.leases
+
+
+async def mount(harness: Harness, **attach: Any) -> Mount:
+    return await harness.stranger(Mount).attach(**{"leases": True, "acknowledges": True} | attach)
+
+
+@asynccontextmanager
+async def scene(home: Path, **config: Any) -> AsyncIterator[Scene]:
+    async with serving(home, **config) as harness:
+        made = Scene(harness, await mount(harness), await mount(harness, leases=False))
+        made.other, _ = await made.theirs.mkdir(b"other")
+        await made.theirs.create(b"file")
+        made.leased, leased = await made.mine.mkdir(b"leased")
+        assert leased
+        made.below = ino_of(await made.mine.create(b"a file", made.leased))
+        yield made

@@ -1,0 +1,507 @@
+"""A mirror follows its source through restarts, serves reads, refuses writes, and becomes the owner of the data."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import itertools
+import json
+import random
+import shutil
+import socket
+
+import grpc
+import pytest
+
+from keelfs.admin.node import protection
+from keelfs.base.errors import ClientError
+from keelfs.cli.commands import mirror as commands
+from keelfs.core import entry as ops
+from keelfs.core import keys, machine, quarantine, reads
+from keelfs.core.cluster import forks, mirror
+from keelfs.core.errors import CorruptState
+from keelfs.core.model import KeyChange
+from keelfs.core.ops.repair import digest
+from keelfs.metaserver.mirror import follower, progress_reports, promotion
+from keelfs.metaserver.mirror.other_cluster import OtherCluster
+from keelfs.metaserver.replica import log_format
+from keelfs.objects.local_dir import LocalDir
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
+from keelfs.protos.lease_times import LEASE_S
+from tests.kit.servers.mirrored import caught_up, copied, equal, mirror_stub, promote, sites
+from tests.kit.servers.stream_peer import channel, ino_of, serving
+from tests.kit.waiting import let_pass_async, until
+from tests.unit.metaserver.archived import ask
+from tests.unit.metaserver.fake_cluster import cluster
+
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
+
+
+async def test_a_mirror_follows_through_restarts_and_serves_reads(tmp_path):
+    home, away = tmp_path / "home", tmp_path / "away"
+    async with serving(home) as source:
+        address = {"listen": source.listen, "admin": source.admin}
+        peer = await source.peer()
+        await peer.create(b"before")
+        copied(source, away)
+        for number in range(50):
+            await peer.create(b"f%d" % number)
+        async with serving(away, volume=False) as copy:
+            await equal(source, copy)
+            reader = await copy.peer(consistency=meta_pb2.LOCAL)
+            assert ino_of(await reader.lookup(b"f49")) == ino_of(await peer.lookup(b"f49"))
+            async with copy.admin_stub() as stub:  # otherwise objects that the source has stored since would look like garbage
+                with pytest.raises(grpc.aio.AioRpcError, match="look for garbage at its source"):
+                    await stub.SlicesInUse(admin_pb2.SlicesInUseRequest()).read()
+            assert (await reader.lookup(b"later")).errno == errno.ENOENT
+            await peer.create(b"later")
+            await peer.unlink(b"f49")
+            await reader.until(lambda: len(reader.notes) >= 2)  # it had seen both names
+            await equal(source, copy)
+            assert not (await reader.lookup(b"later")).errno
+        await peer.create(b"while it was down")
+        async with serving(away, volume=False) as copy:
+            await equal(source, copy)
+            await source.close_peers()
+            await source.server.stop()
+            async with serving(home, volume=False, **address) as again:
+                peer = await again.peer()
+                await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"after a restart", mode=0o755))
+                await equal(again, copy)
+
+
+async def test_a_mirror_forgets_reaped_orphans_and_leaves_changes_of_volumes_to_its_source(tmp_path):
+    async with serving(tmp_path / "home") as source:
+        await source.make_volume("bare", trash_days=0)
+        peer = await source.peer(volume="bare")
+        copied(source, tmp_path / "away")
+        async with serving(tmp_path / "away", volume=False) as copy, copy.admin_stub() as stub:
+            await peer.create(b"open")
+            await peer.unlink(b"open")
+            await equal(source, copy)
+            assert (await stub.Status(admin_pb2.StatusRequest())).orphans == 1
+            await source.server.leader_state.sessions.close(next(iter(source.server.leader_state.sessions)), expired=False)
+            await until(lambda: not list(reads.orphans(copy.server.store)))
+            assert (await stub.Status(admin_pb2.StatusRequest())).orphans == 0
+            with pytest.raises(grpc.aio.AioRpcError, match="ask the cluster that owns the data"):
+                await stub.DestroyVolume(admin_pb2.DestroyVolumeRequest(name="bare", force=True))
+
+
+async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
+    create = machine.OPS[ops.Create]
+
+    def fail(txn, ctx, op):
+        result = create.apply(txn, ctx, op)
+        if op.name == b"poison":
+            raise CorruptState("made to fail")
+        return result
+
+    monkeypatch.setitem(machine.OPS, ops.Create, create._replace(apply=fail))
+    async with serving(tmp_path / "home") as source:
+        await source.make_volume("other")
+        peer, other = await source.peer(), await source.peer(volume="other")
+        copied(source, tmp_path / "away")
+        copied(source, tmp_path / "part", 2)
+        async with serving(tmp_path / "away", volume=False) as copy, serving(tmp_path / "part", volume=False) as half:
+            assert (await peer.create(b"poison")).errno == errno.EIO
+            assert (await peer.create(b"refused")).errno == errno.EROFS
+            assert not (await other.create(b"free")).errno
+            await equal(source, copy)
+            assert [volume for volume, _ in quarantine.all_quarantines(copy.server.store)] == [1]
+            message = raft_pb2.Repair()
+            value = source.server.store.get(keys.quarantine(1))
+            log_format.fill_repair(message, ops.Repair((KeyChange(keys.quarantine(1), digest(value), None),)))
+            before = source.server.leader_state
+            async with source.admin_stub() as stub:
+                await stub.Repair(message)
+            await until(lambda: source.server.leader_state is not before)  # this ends the streams from before
+            again = await source.peer()
+            assert not (await again.create(b"taken")).errno
+            other = await source.peer(volume="other")
+            assert not (await other.create(b"free again")).errno
+            await equal(source, copy)
+            await until(lambda: caught_up(half, source))
+            assert not mirror.find(half.server.store).halted
+            assert reads.lookup(half.server.store, other.root, b"free again").nlink == 1
+
+
+async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_path):
+    """A proposal of the old leader is applied under the next one or lost. The new leader continues from the state."""
+    chance = random.Random(7)
+    async with serving(tmp_path / "home") as source:
+        peer = await source.peer()
+        for name in ("n1", "n2"):
+            copied(source, tmp_path / name)
+        async with cluster(tmp_path, leader=None, volume=False) as copy:
+            copy.log.entries += [b""] * source.server.store.index_applied  # the log goes on after the copy
+            leaders = itertools.cycle(("n1", "n2"))
+            for turn in range(12):
+                copy.log.quorum = True
+                copy.log.lead(next(leaders), keep=chance.random() < 0.7)
+                await peer.create(b"before %d" % turn)
+                await equal(source, copy[copy.log.leader])
+                copy.log.quorum = False
+                await peer.create(b"f%d" % turn)
+                await until(lambda: copy.log.pending)
+                assert len(copy.log.pending) == 1
+            copy.log.quorum = True
+            copy.log.lead("n1", keep=True)
+            for name in ("n1", "n2"):
+                await equal(source, copy[name])
+            assert len(copy.digests) == 1
+
+
+async def test_a_promoted_mirror_accepts_changes_as_soon_as_it_has_answered(tmp_path, monkeypatch):
+    """`keelfs mirror promote` adopts the objects next, which changes the volumes' settings."""
+    monkeypatch.setattr("keelfs.metaserver.leader.leadership._ANSWERED_S", 60)
+    async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub, copy.admin_stub() as admin:
+        await equal(source, copy)
+        await stub.Promote(changelog_pb2.PromoteRequest())
+        await admin.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"slices_from": 1}'))
+
+
+async def test_promotion(tmp_path):
+    async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub:
+        peer = await source.peer()
+        await peer.create(b"theirs")
+        await equal(source, copy)
+        status = await stub.Status(changelog_pb2.MirrorStatusRequest())
+        assert (status.mirrors, status.trouble, status.halted) == (True, "", False)
+        promoted = await promote(copy)
+        assert (promoted.complete, promoted.epoch) == (True, 1)
+        refused = await peer.create(b"too late")
+        assert refused.errno == errno.EROFS
+        assert f"keel://{copy.listen}" in refused.detail
+        assert not (await stub.Status(changelog_pb2.MirrorStatusRequest())).mirrors
+        mine = await copy.peer()
+        assert ino_of(await mine.create(b"mine")) > forks.APART
+        assert not (await mine.lookup(b"theirs")).errno
+        with pytest.raises(grpc.aio.AioRpcError, match="is not a mirror"):
+            await stub.Promote(changelog_pb2.PromoteRequest())
+
+
+async def test_a_planned_promotion_gives_the_source_time_for_a_lease(tmp_path, monkeypatch):
+    timeouts_s, call = {}, OtherCluster.call
+
+    def timed(self, method, request, *timeout_s):
+        timeouts_s.setdefault(method, timeout_s)
+        return call(self, method, request, *timeout_s)
+
+    async with sites(tmp_path, "away") as (source, copy):
+        await source.peer(acknowledges=True)
+        await equal(source, copy)
+        monkeypatch.setattr(OtherCluster, "call", timed)
+        assert (await promote(copy)).complete
+        assert timeouts_s["Replace"][0] > LEASE_S
+
+
+async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_the_new_owner(tmp_path):
+    async with sites(tmp_path, "one", "two") as (source, one, two):
+        peer = await source.peer()
+        await until(lambda: len(list(source.server.leader_state.followed_by.progress())) == 2)
+        made = 0
+        promotion = asyncio.create_task(promote(one))
+        while not (answer := await peer.create(b"f%d" % made)).errno:
+            made += 1
+        assert (answer.errno, one.listen in answer.detail) == (errno.EROFS, True)
+        assert (await promotion).complete
+        mine = await one.peer()
+        assert not (await mine.lookup(b"f%d" % (made - 1))).errno
+        assert (await mine.lookup(b"f%d" % made)).errno == errno.ENOENT
+        assert not (await mine.create(b"after")).errno
+        await equal(one, two)
+        await until(lambda: one.server.leader_state.predecessor.fenced)
+        async with source.admin_stub() as stub:
+            status = await stub.Status(admin_pb2.StatusRequest())
+            assert (status.read_only, one.listen in status.read_only_reason) == (True, True)
+            with pytest.raises(grpc.aio.AioRpcError, match="was replaced"):
+                await stub.SlicesInUse(admin_pb2.SlicesInUseRequest()).read()
+
+
+@pytest.mark.parametrize("ahead", [False, True])
+async def test_a_source_that_comes_back_is_fenced_before_its_first_write(tmp_path, ahead):
+    """One mirror is promoted. `ahead`: the other mirror has records that the new owner never got."""
+    home = tmp_path / "home"
+    async with serving(home) as source:
+        addresses = {"listen": source.listen, "admin": source.admin}
+        peer = await source.peer()
+        for name in ("one", "two"):
+            copied(source, tmp_path / name)
+        for name in ("one", "two") if ahead else ("two", "one"):
+            await peer.create(b"for " + name.encode())
+            async with serving(tmp_path / name, volume=False) as copy:
+                await equal(source, copy)
+                addresses[name] = {"listen": copy.listen, "admin": copy.admin}
+        await peer.create(b"for nobody")
+        await source.close_peers()
+    async with serving(tmp_path / "one", volume=False, **addresses.pop("one")) as one:
+        assert not (await promote(one)).complete
+        mine = await one.peer()
+        assert (await mine.lookup(b"for nobody")).errno == errno.ENOENT
+        assert not (await mine.create(b"new")).errno
+        async with serving(tmp_path / "two", volume=False, **addresses.pop("two")) as two:
+            if ahead:
+                async with mirror_stub(two) as stub:
+                    with pytest.raises(grpc.aio.AioRpcError, match="create --replace"):
+                        await stub.Follow(changelog_pb2.FollowOwnerRequest(source=one.admin))
+                assert mirror.find(two.server.store).source == addresses["admin"]
+            else:
+                await equal(one, two)
+        async with serving(home, volume=False, **addresses) as source:
+            stranger = await source.peer()
+            assert (await stranger.create(b"too late")).errno == errno.EROFS
+            assert not (await stranger.lookup(b"for nobody")).errno
+            async with mirror_stub(source) as stub:
+                status = await stub.Status(changelog_pb2.MirrorStatusRequest())
+            assert (status.replaced_by, status.epoch) == (one.admin, 0)
+            assert source.server.store.index_applied > status.replaced_at > 0
+            await until(lambda: one.server.leader_state.predecessor.fenced)
+
+
+async def test_a_source_whose_mirror_never_took_over_takes_its_data_back(tmp_path):
+    async with sites(tmp_path, "away") as (source, copy), mirror_stub(source) as home, mirror_stub(copy) as stub:
+        for wrong in ("other", ""):
+            with pytest.raises(grpc.aio.AioRpcError, match="not"):
+                await home.Replace(changelog_pb2.ReplaceRequest(cluster=wrong))
+        owner = changelog_pb2.StandingReply(epoch=1, cluster=copy.server.cluster_id, source=copy.admin)
+        await home.Replace(changelog_pb2.ReplaceRequest(cluster=source.server.cluster_id, owner=owner))
+        peer = await source.peer()
+        assert (await peer.create(b"f")).errno == errno.EROFS
+        with pytest.raises(grpc.aio.AioRpcError, match="use --force"):
+            await home.Promote(changelog_pb2.PromoteRequest())
+        before = source.server.leader_state
+        assert (await home.Promote(changelog_pb2.PromoteRequest(force=True))).epoch == 2
+        await until(lambda: source.server.leader_state not in (before, None))
+        assert not (await (await source.peer()).create(b"f")).errno
+        with pytest.raises(grpc.aio.AioRpcError, match="epoch 1 is over"):
+            await stub.Promote(changelog_pb2.PromoteRequest())
+
+
+async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serves(tmp_path):
+    """The source's first leader had no majority when its mirror was promoted, so it could not log that."""
+    async with cluster(tmp_path) as source:
+        first = source["n1"]
+        copied(first, tmp_path / "away")
+        async with serving(tmp_path / "away", volume=False) as copy:
+            await equal(first, copy)
+            await until(lambda: len(list(first.server.leader_state.followed_by.progress())) == 1)
+            await equal(first, copy)
+            source.log.quorum = False
+            assert not (await promote(copy, force=True)).complete
+            source.log.quorum = True
+            source.log.lead("n2")  # the first leader's proposals are lost
+            assert source.leader_state("n2") is None
+            await until(lambda: source.leader_state("n2"))
+            peer = await source["n2"].peer()
+            refused = await peer.create(b"f")
+            assert (refused.errno, copy.listen in refused.detail) == (errno.EROFS, True)
+            await until(lambda: copy.server.leader_state.predecessor.fenced)
+            assert len(source.digests) == 1
+
+
+async def test_mirrors_that_do_not_answer_delay_the_source_only_briefly(tmp_path, monkeypatch):
+    monkeypatch.setattr(promotion, "ASK_S", 0.2)
+    home = tmp_path / "home"
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts connections and never answers
+        async with serving(home) as source, mirror_stub(source) as stub:
+            where = ",".join(f"127.0.0.1:{port}" for port in (silent.getsockname()[1], 1))
+            await stub.Report(changelog_pb2.ReportRequest(cluster="gone", source=where, index=1, now_ns=1))
+        async with asyncio.timeout(20), serving(home, volume=False) as source:
+            assert not (await (await source.peer()).create(b"f")).errno
+
+
+async def test_a_mount_notices_only_a_pause_when_its_mirror_is_promoted(tmp_path):
+    """Until then the source makes the mount's changes. Changes sent during the switch are made once, by the new owner."""
+    async with sites(tmp_path, "away") as (_, copy):
+        here = await copy.peer()
+        first = ino_of(await here.create(b"f", exclusive=True))
+        promotion = asyncio.create_task(promote(copy))
+
+        async def change():
+            for number in itertools.count():
+                assert not (await here.create(b"f%d" % number, exclusive=True)).errno, "refused, instead of no answer"
+
+        with pytest.raises(Disconnected):
+            await change()
+        assert (await promotion).complete
+        back = await copy.peer(session=here.attached.session, secret=here.attached.secret)
+        assert back.attached.resumed
+        for seq in (here.seq - 1, here.seq):  # the last one that was answered, and the one that was not
+            create = meta_pb2.Create(parent=back.root, name=b"f%d" % (seq - 2), mode=0o644, exclusive=True)
+            assert ino_of(await back.change(seq=seq, create=create)) >= first
+
+
+async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_removal(tmp_path):
+    away = tmp_path / "away"
+    async with serving(tmp_path / "home", delete_delay_s=0.0) as source:
+        peer = await source.peer()
+
+        async def deletable():
+            return [one.slice for one in (await peer.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions]
+
+        ino = ino_of(await peer.create(b"f"))
+        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=2))).first
+        for number in (first, first + 1):  # the second one takes the place of the first
+            piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=number, size=1 << 20, len=1 << 20)
+            assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno
+            if number == first:
+                copied(source, away)
+                async with serving(away, volume=False) as copy:
+                    await equal(source, copy)
+                    await until(lambda: source.server.leader_state.followed_by.needed_ns() is not None)
+        assert await deletable() == []
+        async with serving(away, volume=False) as copy:
+            await equal(source, copy)
+            found = []
+
+            async def takes():
+                found.extend(await deletable())
+                return found
+
+            await until(takes)
+            assert found == [first]
+
+
+async def test_a_mirror_with_a_store_of_its_own(tmp_path):
+    """The copying process asks from a position on which data has arrived, and reports what it has copied. A mirror that lacks
+    data is promoted only by force."""
+    async with (
+        sites(tmp_path, "away") as (source, copy),
+        mirror_stub(copy) as stub,
+        copy.admin_stub() as admin,
+    ):
+
+        async def arrived(after):
+            return await stub.Arrived(changelog_pb2.ArrivedRequest(after=after))
+
+        async def status():
+            return await stub.Status(changelog_pb2.MirrorStatusRequest())
+
+        peer = await source.peer()
+        made = ino_of(await peer.create(b"f"))
+        await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=8))
+        await equal(source, copy)
+        with pytest.raises(grpc.aio.AioRpcError, match="credentials"):
+            await stub.SetStore(changelog_pb2.SetStoreRequest(url="s3://key:secret@bucket"))
+        await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///own"))
+        begin = await arrived(0)
+        assert (begin.missed, begin.store) == (True, "file:///own")
+        slices = [meta_pb2.NewSlice(slice=one, pos=100 * one, size=100, len=100) for one in (1, 2)]
+        await peer.change(commit_slices=meta_pb2.CommitSlices(ino=made, slices=slices))
+        await equal(source, copy)
+        index = mirror.find(copy.server.store).index
+        new = await arrived(begin.position)
+        assert (new.missed, new.slices, new.sizes, new.volumes) == (False, [1, 2], [100, 100], [1, 1])
+        assert not (await arrived(new.position)).slices
+        assert (await arrived(new.position + 1)).missed
+        pieces = [piece async for piece in admin.SlicesInUse(admin_pb2.SlicesInUseRequest(copies=True))]
+        assert [(p.used, p.sizes, p.volumes) for p in pieces] == [([1, 2], [100, 100], [1, 1])]
+        # The source logs what the mirror reports, at any time.
+        assert index <= new.source_index <= pieces[0].source_index <= mirror.find(copy.server.store).index
+        assert (await copy.peer()).attached.settings_json.count("file:///own") == 1
+
+        with pytest.raises(grpc.aio.AioRpcError, match="store was changed"):
+            await stub.Copied(changelog_pb2.CopyReport(store="file:///old", data_index=index))
+        await stub.Copied(changelog_pb2.CopyReport(store="file:///own", data_index=index, data_ns=5, pending_bytes=7))
+        told = await status()
+        assert (told.store, told.data_index, told.pending_bytes) == ("file:///own", index, 7)
+        await equal(source, copy)  # all of this is in the mirror's own key
+        await stub.Copied(changelog_pb2.CopyReport(store="file:///own", data_index=index, data_ns=5, incomplete=[1]))
+        await until(lambda: any("vol" in one.lacks for one in source.server.leader_state.followed_by.described()))
+
+        await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///new"))
+        await source.close_peers()
+        await source.server.stop()
+        await until(lambda: copy.server.leader_state.follower.source_report.trouble)
+        with pytest.raises(grpc.aio.AioRpcError, match="lacks data"):
+            await stub.Promote(changelog_pb2.PromoteRequest())
+        await stub.Promote(changelog_pb2.PromoteRequest(force=True))
+        [volume] = (await admin.ListVolumes(admin_pb2.ListVolumesRequest())).volumes
+        assert json.loads(volume.settings_json)["store"] == "file:///new"
+        assert json.loads(volume.settings_json)["far_store"].startswith("file://")
+
+
+async def test_a_repeated_promotion_moves_the_backups_out_of_the_sources_store(tmp_path, monkeypatch):
+    old, own = (LocalDir(tmp_path / name).url for name in ("old", "own"))
+    async with sites(tmp_path, "copy") as (source, copy), mirror_stub(copy) as stub:
+        await ask(source, lambda client: client.set_backups(old, bytes(32)))
+        await equal(source, copy)
+        await stub.SetStore(changelog_pb2.SetStoreRequest(url=own))
+        await promote(copy, force=True)  # and the command is killed
+
+        def repeat(client):
+            [problem, *_] = protection.problems(protection.of_status(client.status()))
+            assert f"`keelfs mirror promote` again, which moves them to {own}" in problem.advice
+            monkeypatch.setattr(commands, "asked", lambda *_: contextlib.nullcontext(client))
+            commands.promote()
+            assert (client.status().backup.store, client.status().backup.belong_in) == (own, "")
+            with pytest.raises(ClientError, match="accepts writes already"):
+                commands.promote()
+
+        await ask(copy, repeat)
+
+
+async def test_the_other_mirrors_learn_where_the_new_owner_has_its_data(tmp_path):
+    async with sites(tmp_path, "one", "two") as (source, one, two), mirror_stub(one) as stub, mirror_stub(two) as other:
+        await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///one"))
+        await other.SetStore(changelog_pb2.SetStoreRequest(url="file:///two"))
+        with pytest.raises(grpc.aio.AioRpcError, match="never whole"):  # and the source goes on
+            await stub.Promote(changelog_pb2.PromoteRequest())
+        assert not (await (await source.peer()).create(b"more")).errno
+
+        async def copy_all():
+            while (at := mirror.find(one.server.store)) is not None:
+                told = changelog_pb2.CopyReport(store="file:///one", data_index=at.index, data_ns=at.now_ns)
+                with contextlib.suppress(grpc.aio.AioRpcError):
+                    await stub.Copied(told)
+                await let_pass_async(0.01, "between reports")
+
+        copying = asyncio.create_task(copy_all())
+        await until(lambda: mirror.find(one.server.store).store.whole)
+        assert (await promote(one)).complete
+        await copying
+        await equal(one, two)
+        [volume] = reads.volumes(two.server.store)
+        assert json.loads(volume.settings_json)["store"] == "file:///one"
+        assert "far_store" not in volume.settings_json
+        assert mirror.find(two.server.store).store.url == "file:///two"
+
+
+async def test_the_changelog_of_a_new_owner_tells_its_changes(tmp_path):
+    """Its versions are not its log indexes."""
+    async with sites(tmp_path, "away") as (_, copy):
+        await promote(copy)
+        peer, after = await copy.peer(), copy.server.store.index_applied
+        await peer.create(b"new")
+        async with channel(copy.admin, copy.credentials) as opened, asyncio.timeout(60):
+            stub = changelog_pb2_grpc.ChangelogStub(opened)
+            request = changelog_pb2.WatchRequest(volume="vol", after=after, once=True)
+            unchanged = [one.unchanged async for told in stub.Watch(request) for one in told.changes]
+        assert unchanged
+        assert not any(unchanged)
+
+
+async def test_a_mirror_says_that_its_source_is_silent(tmp_path, monkeypatch):
+    async with sites(tmp_path, "away") as (_, copy):
+        monkeypatch.setattr(follower, "_SILENT_MAX_S", 0.05)
+        await until(lambda: "silent for too long" in copy.server.leader_state.follower.source_report.trouble)
+
+
+async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor_reports(tmp_path, monkeypatch):
+    """Both would say that the mirror lacks nothing, while it gets none of the new changes."""
+    monkeypatch.setattr(progress_reports, "REPORT_S", 0.01)
+    async with serving(tmp_path / "home"):
+        pass
+    shutil.copytree(tmp_path / "home", tmp_path / "restored")
+    async with serving(tmp_path / "home", volume=False) as lost:
+        peer = await lost.peer()
+        for number in range(30):
+            await peer.create(b"%d" % number)
+        async with serving(tmp_path / "restored", volume=False) as source:
+            copied(lost, tmp_path / "away", address=source.admin)
+            async with serving(tmp_path / "away", volume=False) as copy:
+                await until(lambda: copy.server.leader_state.follower.source_report.needs_copy)
+                known = source.server.leader_state.followed_by
+                await until(lambda: all(one.silent_ms > 300 for one in known.described()))

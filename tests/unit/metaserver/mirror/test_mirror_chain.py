@@ -1,0 +1,157 @@
+"""A mirror whose records come through another mirror of the same source."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+
+import grpc
+import pytest
+
+from keelfs.core import machine
+from keelfs.core.cluster import forks, mirror
+from keelfs.metaserver.mirror import follower
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
+from tests.kit.real.tcp_proxy import Proxy
+from tests.kit.servers.mirrored import copied, equal, mirror_stub, promote
+from tests.kit.servers.stream_peer import channel, ino_of, serving
+from tests.kit.waiting import until
+
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
+
+
+async def readers(harness):
+    """How many others read the changelog of this server."""
+    async with channel(harness.admin, harness.credentials) as opened:
+        return (await changelog_pb2_grpc.ChangelogStub(opened).Stat(changelog_pb2.StatRequest())).readers
+
+
+@contextlib.asynccontextmanager
+async def chain(tmp_path, *, address=""):
+    """A source, a mirror of it, and a second mirror through the first; all have the same state. `address`: where the second
+    mirror looks for the source, if not at its real address."""
+    async with serving(tmp_path / "home") as source:
+        peer = await source.peer()
+        copied(source, tmp_path / "middle")
+        await peer.create(b"before")
+        async with serving(tmp_path / "middle", volume=False) as middle:
+            await equal(source, middle)
+            copied(middle, tmp_path / "last", address=address)
+            async with serving(tmp_path / "last", volume=False) as last:
+                await equal(source, last)
+                await until(lambda: readers(middle))
+                yield source, middle, last
+
+
+async def test_mounts_at_the_last_mirror_write_to_the_source(tmp_path):
+    async with chain(tmp_path) as (source, middle, last):
+        here, there = await last.peer(), await source.peer()
+        strong = await last.peer(consistency=meta_pb2.STRONG)
+        for number in range(30):
+            made = ino_of(await here.create(b"f%d" % number, exclusive=True))
+            assert ino_of(await there.lookup(b"f%d" % number)) == made
+            assert not (await here.lookup(b"f%d" % number)).errno
+            await there.create(b"g%d" % number)
+            assert not (await strong.lookup(b"g%d" % number)).errno
+        await equal(source, last)
+        assert (await readers(source), await readers(middle)) == (1, 1)
+        async with mirror_stub(last) as stub, mirror_stub(source) as home:
+            status = await stub.Status(changelog_pb2.MirrorStatusRequest())
+            assert (status.source, status.through, status.trouble) == (source.admin, middle.admin, "")
+            assert status.source_cluster == source.server.cluster_id
+            assert status.source_index <= source.server.store.index_applied  # in the source's numbers, not in the mirror's
+            known = {one.cluster: one.through for one in (await home.List(changelog_pb2.ListMirrorsRequest())).mirrors}
+            assert known == {middle.server.cluster_id: "", last.server.cluster_id: middle.admin}
+
+
+async def test_the_source_keeps_deleted_data_for_the_last_mirror(tmp_path):
+    async with chain(tmp_path) as (source, middle, last):
+        followed_by = source.server.leader_state.followed_by
+        await until(lambda: len(list(followed_by.progress())) == 2)
+        await last.close_peers()
+        await last.server.stop()
+        peer = await source.peer()
+        since_ns = machine.last_time(source.server.store)
+        for number in range(5):
+            await peer.create(b"f%d" % number)
+        await equal(source, middle)
+        reached = mirror.find(middle.server.store).index
+        await until(lambda: any(one.index >= reached for one in followed_by.progress()))  # the middle one has reported
+        assert followed_by.needed_ns() <= since_ns
+
+
+async def test_a_mirror_that_cannot_reach_the_source_reports_through_the_middle_one(tmp_path):
+    async with chain(tmp_path, address="127.0.0.1:1") as (source, middle, last):
+        peer = await source.peer()
+        await peer.create(b"f")
+        await equal(source, last)
+        wanted = mirror.find(last.server.store).index
+        known = source.server.leader_state.followed_by.progress
+        await until(lambda: {one.cluster: one.index for one in known()}.get(last.server.cluster_id, 0) >= wanted)
+        assert last.server.leader_state.reports.trouble  # of the source itself
+        request = changelog_pb2.ReportRequest(cluster="c", source="a:1", index=1, now_ns=1, of="another source")
+        async with mirror_stub(middle) as stub:
+            with pytest.raises(grpc.aio.AioRpcError, match="a mirror itself"):
+                await stub.Report(request)
+
+
+async def test_the_last_mirror_is_promoted_while_only_the_source_is_gone(tmp_path):
+    """The last mirror hears the middle one all the time, and must not take that for a sign of the source."""
+    async with chain(tmp_path) as (source, middle, last):
+        await source.close_peers()
+        await source.server.stop()
+        await until(lambda: last.server.leader_state.follower.source_report.trouble)
+        await until(lambda: readers(middle))
+        await promote(last)
+        await equal(last, middle)
+
+
+async def test_the_last_mirror_follows_the_source_while_the_middle_one_cannot(tmp_path, monkeypatch):
+    monkeypatch.setattr(follower, "ASIDE_S", 1.0)
+    async with chain(tmp_path) as (source, middle, last):
+        peer = await source.peer()
+        addresses = {"listen": middle.listen, "admin": middle.admin}
+        await middle.close_peers()
+        await middle.server.stop()
+        await peer.create(b"without it")
+        await equal(source, last)
+        assert await readers(source) == 1
+        with Proxy(int(source.admin.rpartition(":")[2])) as link:
+            copied(source, tmp_path / "again", address=f"127.0.0.1:{link.port}")
+            async with serving(tmp_path / "again", volume=False, **addresses) as again:
+                await until(lambda: readers(again))
+                await peer.create(b"with it")
+                await equal(source, last)
+                await asyncio.to_thread(link.off)
+                await peer.create(b"beside it")
+                await equal(source, last)
+
+
+async def test_the_middle_mirror_is_promoted_and_the_last_one_follows_it(tmp_path):
+    async with chain(tmp_path) as (source, middle, last):
+        here = await last.peer()
+        await here.create(b"f")
+        await equal(source, middle)
+        await source.close_peers()
+        await source.server.stop()
+        await promote(middle, force=True)
+        await equal(middle, last)
+        assert not mirror.find(last.server.store).through
+        await until(lambda: last.server.leader_state.source.cluster == middle.server.cluster_id)
+        back = await last.peer(session=here.attached.session, secret=here.attached.secret)
+        assert back.attached.resumed
+        back.seq = here.seq
+        assert ino_of(await back.create(b"again")) > forks.APART
+        assert not (await (await middle.peer()).lookup(b"again")).errno
+
+
+async def test_the_last_mirror_is_promoted_and_the_middle_one_follows_it(tmp_path):
+    async with chain(tmp_path) as (source, middle, last):
+        peer = await source.peer()
+        for number in range(20):
+            await peer.create(b"f%d" % number)
+        assert (await promote(last)).complete
+        assert (await peer.create(b"late")).errno == errno.EROFS
+        assert not (await (await last.peer()).lookup(b"f19")).errno
+        await equal(last, middle)

@@ -1,0 +1,194 @@
+"""A source, its mirror, and one that follows through that mirror, all real servers in this process, while any is restarted and
+the links to the source are cut, with changes under way everywhere. Checked against a model of one directory:
+
+ - each change happens once, wherever it was asked for;
+ - what a mount reads is what the directory was at one moment, which never goes back and is not before the mount's own changes;
+ - a strong read is the newest state;
+ - in the end the mirrors' states are the source's, byte for byte, and after the promotion of one both go on from there.
+
+KEELFS_MIRROR_SEED repeats a run's decisions, though not its moments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import changelog_pb2, meta_pb2
+from tests.kit.real.tcp_proxy import Proxy
+from tests.kit.servers.mirrored import copied, equal, mirror_stub
+from tests.kit.servers.stream_peer import Peer, serving
+from tests.kit.waiting import let_pass_async
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+DEADLINE_S = 60.0
+ROOT = 2
+
+
+class Site:
+    """A server that can be restarted where it was."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._addresses: dict[str, str] = {}
+        self._running = contextlib.AsyncExitStack()
+        self.harness: Any = None
+
+    async def start(self, *, volume: bool = False) -> None:
+        self.harness = await self._running.enter_async_context(serving(self._directory, volume=volume, **self._addresses))
+        self._addresses |= {"listen": self.harness.listen, "admin": self.harness.admin}
+
+    async def move_behind(self, clients: Proxy, admin: Proxy) -> None:
+        """Let other sites reach it through these links only."""
+        self._addresses |= {
+            "advertise_client": f"127.0.0.1:{clients.port}",
+            "advertise_admin": f"127.0.0.1:{admin.port}",
+        }
+        await self.stop()
+        await self.start()
+
+    async def stop(self) -> None:
+        await self._running.aclose()
+
+
+class Mount:
+    """A session: it attaches anew when its stream ends, and says again what had no answer."""
+
+    def __init__(self, site: Site, **attach: Any) -> None:
+        self.site = site
+        self.strong = "consistency" in attach
+        self.seen = 0  # the moment of the model that it has read, or made
+        self._attach = attach
+        self._peer: Peer | None = None
+        self._seq = 0
+
+    async def read(self, **op: Any) -> meta_pb2.Response:
+        return await self._ask(meta_pb2.Request(**op))
+
+    async def change(self, **op: Any) -> meta_pb2.Response:
+        self._seq += 1
+        return await self._ask(meta_pb2.Request(seq=self._seq, **op))
+
+    async def _ask(self, request: meta_pb2.Request) -> meta_pb2.Response:
+        async with asyncio.timeout(DEADLINE_S):
+            while True:
+                try:
+                    if self._peer is None:
+                        self._peer = await self.site.harness.peer(**self._attach)
+                        attached = self._peer.attached
+                        self._attach |= {"session": attached.session, "secret": attached.secret}
+                    return (await self._peer.ask([request]))[0]
+                except Disconnected:
+                    self._peer = None
+                    await let_pass_async(0.02, "between connections")
+
+
+class Model:
+    """The names in the root, now and at every moment before."""
+
+    def __init__(self) -> None:
+        self.moments: list[frozenset[bytes]] = [frozenset()]
+
+    async def change(self, mount: Mount, chance: random.Random) -> None:
+        """One at a time. Whoever reads meanwhile may see it or not."""
+        now, name = self.moments[-1], b"f%d" % chance.randrange(12)
+        wanted, at = 0, len(self.moments)
+        if name in now and chance.random() < 0.6:
+            self.moments.append(now - {name})
+            got = await mount.change(unlink=meta_pb2.Unlink(parent=ROOT, name=name))
+        else:
+            wanted = errno.EEXIST if name in now else 0
+            self.moments.append(now | {name})
+            got = await mount.change(create=meta_pb2.Create(parent=ROOT, name=name, mode=0o644, exclusive=True))
+        assert got.errno == wanted, (name, got)
+        mount.seen = at
+
+    async def look(self, mount: Mount) -> None:
+        newest = len(self.moments) - 1
+        got = await mount.read(readdir=meta_pb2.ReadDir(ino=ROOT))
+        assert not got.errno, got
+        names = frozenset(entry.name for entry in got.entries)
+        since = newest if mount.strong else mount.seen
+        found = next((at for at in range(since, len(self.moments)) if self.moments[at] == names), None)
+        assert found is not None, f"{sorted(names)} was not the directory at any moment since {since} of {newest}"
+        mount.seen = found
+
+
+async def test_whatever_breaks_between_a_source_and_its_mirror(tmp_path: Path) -> None:
+    seed = int(os.environ.get("KEELFS_MIRROR_SEED") or random.SystemRandom().randrange(10**6))
+    print(f"KEELFS_MIRROR_SEED={seed}")
+    await run(tmp_path, random.Random(seed), 20)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(40))
+async def test_whatever_breaks_for_long(tmp_path: Path, seed: int) -> None:
+    print(f"KEELFS_MIRROR_SEED={seed}")
+    await run(tmp_path, random.Random(seed), 150)
+
+
+async def run(tmp_path: Path, chance: random.Random, steps: int) -> None:
+    source, copy, far = Site(tmp_path / "home"), Site(tmp_path / "away"), Site(tmp_path / "far")
+    try:
+        await work(source, copy, far, tmp_path, chance, steps)
+    finally:
+        await far.stop()
+        await copy.stop()
+        await source.stop()
+
+
+async def work(source: Site, copy: Site, far: Site, tmp_path: Path, chance: random.Random, steps: int) -> None:
+    model = Model()
+    await source.start(volume=True)
+    ports = [int(address.rpartition(":")[2]) for address in (source.harness.listen, source.harness.admin)]
+    with Proxy(ports[0]) as clients, Proxy(ports[1]) as link:
+        await source.move_behind(clients, link)
+        copied(source.harness, tmp_path / "away", address=f"127.0.0.1:{link.port}")
+        await copy.start()
+        await equal(source.harness, copy.harness)
+        copied(copy.harness, tmp_path / "far")
+        await far.start()
+        mounts = [Mount(source), Mount(copy), Mount(copy), Mount(far)]
+        mounts += [Mount(site, consistency=meta_pb2.STRONG) for site in (copy, far)]
+        for mount in mounts:
+            await model.change(mount, chance)
+        for _ in range(steps):
+            mount = chance.choice(mounts)
+            changing = asyncio.create_task(model.change(mount, chance))
+            await let_pass_async(chance.random() * 0.005, "the fault hits any step of the change")
+            match chance.randrange(12):
+                case 0:
+                    await source.stop()
+                    await source.start()
+                case 1:
+                    await copy.stop()
+                    await copy.start()
+                case 2:
+                    await far.stop()
+                    await far.start()
+                case 3:
+                    await asyncio.to_thread(link.off)
+                    await asyncio.to_thread(clients.off)
+                    others = [one for one in mounts if one is not mount and not one.strong]
+                    await model.look(chance.choice(others))
+                    await asyncio.to_thread(clients.on)
+                    await asyncio.to_thread(link.on)
+            await changing
+            for one in mounts:
+                await model.look(one)
+        for site in (copy, far):
+            await equal(source.harness, site.harness)
+        await source.stop()
+        async with mirror_stub(copy.harness) as stub:
+            await stub.Promote(changelog_pb2.PromoteRequest(force=True))
+        for one in mounts[1:]:
+            await model.change(one, chance)
+            await model.look(one)

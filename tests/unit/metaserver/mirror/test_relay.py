@@ -1,0 +1,156 @@
+"""Mounts at a mirror: their changes are made once, at the source, and become visible to them; reads do not need the source."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+
+import pytest
+
+from keelfs.core import keys
+from keelfs.metaserver.mirror import forwarded_session
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import meta_pb2
+from keelfs.protos.meta_pb2 import End
+from tests.kit.real.tcp_proxy import Proxy
+from tests.kit.servers.mirrored import copied, equal, promote, sites
+from tests.kit.servers.stream_peer import ino_of, serving
+from tests.kit.stores.object_servers import free_port
+from tests.kit.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+async def test_a_change_at_a_mirror_is_made_at_the_source_and_seen_at_both(tmp_path):
+    async with sites(tmp_path, "away") as (source, copy):
+        there, here = await source.peer(), await copy.peer()
+        for number in range(20):
+            made = await here.create(b"f%d" % number)
+            assert ino_of(await here.lookup(b"f%d" % number)) == ino_of(made)  # at once, without waiting for anything
+            assert ino_of(await there.lookup(b"f%d" % number)) == ino_of(made)
+        assert (await here.unlink(b"nothing")).errno == errno.ENOENT
+        await there.unlink(b"f3")
+        await here.until(lambda: any(note.inval_entry.name == b"f3" for note in here.notes))
+        await equal(source, copy)
+
+
+async def test_a_change_that_is_sent_again_on_another_stream_happened_once(tmp_path):
+    async with sites(tmp_path, "away") as (_, copy):
+        here = await copy.peer()
+        first = await here.create(b"f", exclusive=True)
+        again = await copy.peer(session=here.attached.session, secret=here.attached.secret)
+        assert again.attached.resumed
+        second = await again.change(
+            seq=here.seq, create=meta_pb2.Create(parent=here.root, name=b"f", mode=0o644, exclusive=True)
+        )
+        assert ino_of(first) == ino_of(second)
+        assert (await here.ending())[1] == "replaced"
+        with pytest.raises(Disconnected, match="the secret is not"):
+            await copy.peer(session=here.attached.session, secret=b"guessed")
+
+
+async def test_locks_are_the_sources(tmp_path):
+    def lock(ino, **more):
+        return meta_pb2.SetLock(ino=ino, owner=1, type=1, last=9, pid=1, **more)
+
+    async with sites(tmp_path, "away") as (source, copy):
+        there, here = await source.peer(), await copy.peer()
+        ino = ino_of(await there.create(b"f"))
+        assert not (await there.change(set_lock=lock(ino))).errno
+        assert (await here.change(set_lock=lock(ino))).errno == errno.EAGAIN
+        assert (await here.change(set_lock=lock(ino, wait=True))).count == 1
+        await there.close()
+        async with source.admin_stub():
+            source.server.leader_state.sessions.get(there.attached.session).last_contact_s -= 1000
+        await here.until(lambda: any(note.lock_granted.seq == here.seq for note in here.notes))
+
+
+async def test_a_file_that_is_open_at_a_mirror_outlives_its_name(tmp_path):
+    async with sites(tmp_path, "away") as (source, copy):
+        there, here = await source.peer(), await copy.peer()
+        ino = ino_of(await there.create(b"f"))
+        await there.send(meta_pb2.ClientFrame(released=[ino]))
+        await until(lambda: copy.server.store.get(keys.inode(ino)))
+        assert not (await here.read(open=meta_pb2.Open(ino=ino))).errno
+        await until(lambda: source.server.leader_state.tables.open_files.held(ino))
+        await there.unlink(b"f")
+        await there.create(b"later")
+        await until(lambda: copy.server.leader_state.is_mirror)
+        await equal(source, copy)
+        assert not (await here.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
+        await here.send(meta_pb2.ClientFrame(released=[ino]))
+        await until(lambda: not copy.server.store.get(keys.inode(ino)))
+
+
+async def test_without_the_source_mounts_read_and_their_changes_wait(tmp_path, monkeypatch):
+    monkeypatch.setattr(forwarded_session, "CONFIRM_S", 0.3)
+    home, away = tmp_path / "home", tmp_path / "away"
+    async with serving(home) as source:
+        address = {"listen": source.listen, "admin": source.admin}
+        await (await source.peer()).create(b"f")
+        copied(source, away)
+        async with serving(away, volume=False) as copy:
+            await equal(source, copy)
+            here = await copy.peer()
+            assert not (await here.create(b"mine")).errno
+            await source.close_peers()
+            await source.server.stop()
+            assert (await here.ending())[:2] == (End.UNAVAILABLE, "source-away")
+            again = await copy.peer(session=here.attached.session, secret=here.attached.secret)
+            strong = await copy.peer(session=here.attached.session, secret=here.attached.secret, consistency=meta_pb2.STRONG)
+            new = await copy.peer()
+            for peer in (again, new):
+                assert not (await peer.lookup(b"mine")).errno
+            assert (await new.create(b"no")).errno == errno.EROFS
+            assert (await strong.lookup(b"mine")).errno == errno.ETIMEDOUT
+            waiting = asyncio.create_task(again.create(b"waits"))
+            async with serving(home, volume=False, **address):
+                assert (await again.ending())[1] == "source-back"
+                assert (await new.ending())[1] == "session-expired"
+                with pytest.raises(Disconnected):
+                    await waiting
+                last = await copy.peer(session=here.attached.session, secret=here.attached.secret)
+                assert not (await last.change(seq=2, create=meta_pb2.Create(parent=last.root, name=b"waits"))).errno
+                assert not (await last.lookup(b"waits")).errno
+
+
+async def test_a_source_that_falls_silent_is_given_up(tmp_path, monkeypatch):
+    """As after a power failure: the connection does not end, and nothing comes any more."""
+    monkeypatch.setattr(forwarded_session, "SILENT_MAX_S", 2)
+    port = free_port()
+    with Proxy(port) as link:
+        addresses = {"listen": f"127.0.0.1:{port}", "advertise_client": f"127.0.0.1:{link.port}"}
+        async with sites(tmp_path, "away", **addresses) as (_, copy):
+            here = await copy.peer()
+            with pytest.raises(TimeoutError):  # an idle source answers pings
+                await asyncio.wait_for(here.ending(), 2 * forwarded_session.SILENT_MAX_S)
+            link.muted = True
+            assert (await here.ending())[1] == "source-away"
+
+
+async def test_a_strong_read_has_what_the_source_has(tmp_path):
+    async with sites(tmp_path, "away") as (source, copy):
+        there, here = await source.peer(), await copy.peer(consistency=meta_pb2.STRONG)
+        for number in range(50):
+            made = await there.create(b"f%d" % number)
+            assert ino_of(await here.lookup(b"f%d" % number)) == ino_of(made)
+
+
+async def test_a_local_mount_needs_no_source_and_changes_nothing(tmp_path):
+    async with sites(tmp_path, "away") as (source, copy):
+        sessions = len(source.server.leader_state.sessions)
+        here = await copy.peer(consistency=meta_pb2.LOCAL)
+        assert (await here.create(b"f")).errno == errno.EROFS
+        assert len(source.server.leader_state.sessions) == sessions
+
+
+async def test_a_session_goes_on_after_a_promotion(tmp_path):
+    async with sites(tmp_path, "away") as (source, copy):
+        here = await copy.peer()
+        first = await here.create(b"f", exclusive=True)
+        await equal(source, copy)
+        await promote(copy, force=True)
+        again = await copy.peer(session=here.attached.session, secret=here.attached.secret)
+        second = await again.change(seq=1, create=meta_pb2.Create(parent=here.root, name=b"f", mode=0o644, exclusive=True))
+        assert ino_of(first) == ino_of(second)
+        assert not (await again.change(seq=2, mkdir=meta_pb2.MkDir(parent=here.root, name=b"d"))).errno

@@ -1,0 +1,371 @@
+"""The real client at proxies: how it chooses a node, moves, and keeps its connection."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from keelfs.client.session import cache_lease, dialer, placement, receiver
+from keelfs.client.session.connector import Connector
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
+from keelfs.client.session.timeouts import Timeouts
+from keelfs.client.volume_url import parse_address
+from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.metaserver.proxy import proxied_session, proxied_sessions
+from keelfs.metaserver.proxy.link import ProxyLink
+from keelfs.metaserver.proxy.proxied_session import ProxiedSession
+from keelfs.metaserver.serving import leader_activity
+from keelfs.metaserver.serving.attachments import Attachments
+from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.sessions import IDLE_S, AttachRefused
+from keelfs.protocol.client_stream import ClientStream, Disconnected
+from keelfs.protos import link_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import framed
+from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
+from keelfs.protos.report_pb2 import MountReport
+from tests.kit.logs import capture_logs
+from tests.kit.servers.stream_peer import DEADLINE_S
+from tests.kit.waiting import until
+from tests.unit.metaserver.proxy.proxied_client import client, look, patient, site, state_at
+from tests.unit.metaserver.proxy_site import Site
+
+__all__ = ["patient", "site"]  # fixtures
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+async def test_a_small_cluster_gets_no_proxies(site: Site) -> None:
+    async with client(site, site.followers[0], "auto") as meta:
+        assert str(meta.dialer.current) == site.leader.listen
+    assert not any(node.server._leadership.proxy_state for node in site.nodes)  # noqa: SLF001
+
+
+async def test_a_client_warns_if_its_preferred_node_is_unknown(site: Site) -> None:
+    for wish, warnings in ((site.leader.listen, 0), ("127.0.0.1:1", 1)):
+        with capture_logs() as logs:
+            async with client(site, site.leader, wish):
+                pass
+        assert sum("preferred node is unknown" in one["event"] for one in logs) == warnings
+
+
+async def test_in_a_large_cluster_a_new_client_leaves_the_leader_with_its_first_session(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(placement, "FEW", -1)
+    monkeypatch.setattr(placement, "CROWD", -1)
+    async with client(site, site.leader, "auto") as meta:
+        await look(meta)
+        [session] = [one for one in site.leader.server.leader_state.sessions if one.volume == meta.attachment.volume_id]
+        assert (session.id, meta.connector.reconnects) == (meta.session_id, 0)
+        assert [node.name for node in site.followers if node.listen == str(meta.dialer.current)] == [session.stream.proxy]
+
+
+async def test_an_attach_at_a_better_node_that_arrives_late_does_no_harm(site: Site, monkeypatch) -> None:
+    late: list[tuple[Any, ...]] = []
+
+    async def slow_proxies(*arguments: Any) -> Any:
+        if str(arguments[0]) == site.leader.listen:
+            return await open_stream(*arguments)
+        late.append(arguments)
+        raise StreamEnded(StreamEnd.LOST, "no answer", pending=True)
+
+    monkeypatch.setattr(placement, "FEW", -1)
+    monkeypatch.setattr(placement, "CROWD", -1)
+    monkeypatch.setattr(dialer, "open_stream", slow_proxies)
+    async with client(site, site.leader, "auto") as meta:
+        await look(meta)
+        monkeypatch.undo()
+        [attempt] = late
+        with pytest.raises(StreamEnded):
+            await open_stream(*attempt)
+        await look(meta)
+        assert (attempt[1].session, meta.connector.reconnects) == (meta.session_id, 0)
+
+
+async def test_a_client_moves_to_a_better_node_and_tells_the_old_one(site: Site) -> None:
+    old, new = site.followers
+    async with client(site, old, old.listen, review_s=0.02) as meta:
+        await look(meta)
+        [session] = state_at(old).tables.all_sessions()
+        stream = session.stream
+        meta.dialer.placement._named = parse_address(new.listen)  # noqa: SLF001
+        await until(lambda: str(meta.dialer.current) == new.listen, "the move")
+        await look(meta)
+        assert (meta.session_id, stream.lease_ends_s - session.last_contact_s) == (session.id, pytest.approx(1.0))
+
+
+@pytest.mark.parametrize("reason", ["no-volume", "denied"])
+async def test_the_refusal_of_a_proxy_is_not_final(site: Site, monkeypatch, reason: str) -> None:
+    """It may not have applied a new volume or grant yet."""
+    proxy, attach = site.followers[0], Attachments.attach
+    refuse = Mock(side_effect=AttachRefused(Ending(pb.End.NOT_FOUND, reason, "")))
+    monkeypatch.setattr(Attachments, "attach", lambda self, *rest: attach(self, *rest) if self._role.barrier else refuse())
+    monkeypatch.setattr(FramedListener, "_redirect", redirect := Mock())
+    async with client(site, proxy, proxy.listen) as meta:
+        assert (refuse.called, str(meta.dialer.current)) == (True, site.leader.listen)
+    redirect.assert_not_called()  # or the proxy would soon turn away the mounts that it can serve
+
+
+async def test_an_attach_that_a_proxy_has_refused_does_no_harm_at_the_leader(site: Site, monkeypatch) -> None:
+    """The proxy has lost its link to a frozen leader, which reads the attach later (tests.sim.coherence, seed 34)."""
+    proxy, late = site.followers[0], []
+
+    async def refused_once(address, attach, *rest):
+        if not late:
+            late.append((address, attach, DEADLINE_S, rest[1]))
+            raise StreamEnded(StreamEnd.LOST, "this node reaches no leader", verdict=True)
+        return await open_stream(address, attach, *rest)
+
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        monkeypatch.setattr(dialer, "open_stream", refused_once)
+        meta.connector.reconnect("a test")
+        await until(lambda: meta.connector.reconnects, "the stream at another node")
+        with pytest.raises(StreamEnded):
+            await open_stream(*late[0])
+        await look(meta)
+        assert meta.connector.reconnects == 1
+
+
+async def test_a_search_for_another_leader_does_not_replace_the_stream_at_the_same_one(site: Site, monkeypatch) -> None:
+    """It may have two names. The attach would close the files that the client has opened meanwhile."""
+    leader = parse_address(site.leader.listen)
+    async with client(site, site.leader, "leader") as meta:
+        await look(meta)
+        monkeypatch.setattr(dialer, "open_stream", lambda address, *rest: open_stream(leader, *rest))
+        with pytest.raises(dialer.NotFound, match="this attach is late"):
+            await meta.dialer.search(others_only=True)
+        await look(meta)
+        assert meta.connector.reconnects == 0
+
+
+async def test_a_client_at_a_proxy_gives_up_a_session_that_another_process_has_resumed(site: Site) -> None:
+    proxy = site.followers[0]
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        attach = meta.session.attach(meta.url.volume, b"", "another")
+        attach.any_node, attach.process, attach.search = True, 2**63, 1
+        stream, *_ = await open_stream(parse_address(proxy.listen), attach, DEADLINE_S, meta.dialer.access)
+        await until(lambda: meta.sender.error, "the client's end")
+        await stream.close()
+        assert "taken over" in str(meta.sender.error)
+
+
+async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monkeypatch) -> None:
+    """It has cached nothing, so its lease does not lapse."""
+    proxy = site.followers[0]
+    monkeypatch.setattr(ProxiedSession, "renew", lambda self, stream: True)
+    monkeypatch.setattr(cache_lease, "TRUSTED_S", 0.1)
+    async with client(site, proxy, proxy.listen) as meta:
+        await until(lambda: str(meta.dialer.current) != proxy.listen, "another node")
+
+
+@contextlib.asynccontextmanager
+async def resting(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[MetaClient, list[Any]]]:
+    """A client whose lease rests and is over, and the renewals that its proxy keeps back from then on."""
+    monkeypatch.setattr(placement, "CROWD", -1)
+    async with client(site, site.followers[0], site.followers[0].listen) as meta:
+        await look(meta)
+        await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
+        asked: list[Any] = []
+        renew, now_s = ProxiedSession.renew, cache_lease.lease_time() + TRUSTED_S
+        monkeypatch.setattr(ProxiedSession, "renew", lambda *both: not asked.append(partial(renew, *both)))
+        monkeypatch.setattr(receiver, "lease_time", lambda: now_s)
+        yield meta, asked
+
+
+@pytest.mark.parametrize("use", [look, lambda meta: meta.check_lease()])
+async def test_a_lease_that_rests_is_renewed_before_its_next_use(site: Site, monkeypatch, use) -> None:
+    async with resting(site, monkeypatch) as (meta, asked):
+        resets: list[str] = []
+        meta.events.reset.subscribe(resets.append)
+        meta.receiver._tick()  # noqa: SLF001
+        assert not meta.receiver.lease.is_renewing
+        waiting = asyncio.ensure_future(use(meta))
+        await until(lambda: asked, "the renewal")
+        assert not waiting.done()
+        asked[0]()
+        await asyncio.wait_for(waiting, DEADLINE_S)
+        assert (resets, meta.check_lease()) == ([], None)
+
+
+async def test_a_wait_for_a_renewal_ends_with_the_stream_and_without_caches(site: Site, monkeypatch) -> None:
+    async with resting(site, monkeypatch) as (meta, _):
+        resets: list[str] = []
+        meta.events.reset.subscribe(resets.append)
+        waiting = meta.check_lease()
+        asyncio.get_running_loop().call_soon(meta.connector.reconnect, "a test")
+        await waiting
+        assert resets
+
+
+async def test_a_lease_that_is_needed_does_not_rest(site: Site, monkeypatch) -> None:
+    async with resting(site, monkeypatch) as (meta, _):
+        meta.events.needs_lease.subscribe(lambda: True)
+        assert (meta.check_lease(), meta.connected) == (None, False)
+
+
+async def test_a_file_that_is_opened_after_a_rest_loses_its_pages_when_the_lease_lapses(site: Site, monkeypatch) -> None:
+    """A mapping sends no request, so only the timer can end it. That timer must not sleep on for the rest."""
+    monkeypatch.setattr(receiver, "_REST_S", 1000)
+    monkeypatch.setattr(receiver, "_RESTS_PER_TTL", 1e-3)
+    async with resting(site, monkeypatch) as (meta, asked):
+        resets: list[str] = []
+        meta.events.reset.subscribe(resets.append)
+        meta.receiver._tick()  # noqa: SLF001  # begins the rest
+        opening = asyncio.ensure_future(meta.check_lease())
+        await until(lambda: asked, "the renewal")
+        asked[0]()
+        await opening
+        meta.events.needs_lease.subscribe(lambda: True)
+        later_s = receiver.lease_time() + TRUSTED_S
+        monkeypatch.setattr(receiver, "lease_time", lambda: later_s)
+        await until(lambda: resets, "the caches to be dropped")
+
+
+async def test_a_proxy_passes_on_reports_with_news_and_few_others(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(proxied_session, "_REPORTS_PER_S", math.inf)
+    monkeypatch.setattr(proxied_session, "_IDLE_REPORTS_PER_S", 1e-6)
+    monkeypatch.setattr(leader_activity, "REPORT_GAP_S", 0)
+    monkeypatch.setattr(leader_activity, "REPORTS_PER_S", math.inf)
+    async with client(site, site.followers[0], site.followers[0].listen) as meta:
+        reports = site.leader.server.leader_state.sessions.get(meta.session_id).reports
+
+        async def shown(report: MountReport) -> int:
+            meta.sender.send_frame(pb.ClientFrame(report=report.SerializeToString()))
+            await meta.read(pb.Request(statfs=pb.StatFs(ino=meta.root)))  # follows the report to the leader
+            return reports.moment.uptime_ms
+
+        await look(meta)
+        assert await shown(MountReport(uptime_ms=1)) == 1
+        assert await shown(MountReport(uptime_ms=2, cpu_s=1, rss_bytes=1)) == 1
+        assert await shown(MountReport(uptime_ms=3, dirty_bytes=1)) == 3
+        monkeypatch.setattr(proxied_session, "_IDLE_REPORTS_PER_S", math.inf)
+        assert await shown(MountReport(uptime_ms=4, dirty_bytes=1)) == 4
+
+
+async def test_an_idle_mount_keeps_its_session_without_frames_of_its_own_to_the_leader(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(proxied_session, "_HEARTBEATS_PER_TTL", math.inf)
+    monkeypatch.setattr(ProxiedSession, "_send", Mock())
+    async with client(site, site.followers[0], site.followers[0].listen) as meta:
+        session = site.leader.server.leader_state.sessions.get(meta.session_id)
+        last_contact_s = session.last_contact_s
+        await until(lambda: session.used and session.last_contact_s > last_contact_s, "a heartbeat")
+        monkeypatch.undo()
+
+
+async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_failover(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(proxied_session, "_HEARTBEATS_PER_TTL", math.inf)
+    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
+    proxy, other = site.followers
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        [proxied] = state_at(proxy).tables.forwarded.values()
+        await until(lambda: not proxied.must_attach_at_once, "the first renewal")
+        await site.transfer_leadership(other)
+        session = (await until(lambda: other.server.leader_state, "the new leader")).sessions.get(meta.session_id)
+        session.last_contact_s = last_contact_s = session.last_contact_s - 1
+        await until(lambda: session.last_contact_s > last_contact_s, "a heartbeat")
+        assert session.awaited
+        await until(lambda: session.is_vouched, "the proxy to vouch")
+        session.last_contact_s -= 2 * IDLE_S
+        with pytest.raises(AttachRefused, match="at its limit"):  # a new mount must not take its place
+            other.server.leader_state.sessions._places._replaceable([session], "at its limit", True)  # noqa: SLF001
+
+
+async def test_the_mounts_of_a_silent_proxy_get_a_whole_time_to_live(site: Site) -> None:
+    """After a power loss, nothing closes its connection."""
+    async with client(site, site.followers[0], site.followers[0].listen) as meta:
+        state = site.leader.server.leader_state
+        session = state.sessions.get(meta.session_id)
+        assert session not in state.sessions.unproxied()
+        session.last_contact_s -= state.sessions.ttl_s
+        for link in tuple(state.downlinks.links):
+            end = link._end  # noqa: SLF001
+            end._close_if_silent()  # noqa: SLF001
+            assert link.is_open
+            end._lease_ends_s -= 2 * LEASE_S  # noqa: SLF001
+            end._close_if_silent()  # noqa: SLF001
+        assert state.sessions.silent_s(session) < state.sessions.ttl_s
+        assert session in state.sessions.unproxied()
+
+
+async def test_an_item_that_can_wait_shares_the_frame_of_the_next_one() -> None:
+    link, transport = ProxyLink(pytest.fail), Mock(is_closing=bool, get_write_buffer_size=int)
+    link.connection_made(transport)
+    transport.write.reset_mock()
+    link.send(id=1, can_wait=True)
+    await asyncio.sleep(0)
+    assert not transport.write.called
+    link.send(id=2)
+    await asyncio.sleep(0)
+    transport.write.assert_called_once_with(framed(link_pb2.LinkFrame(items=[{"id": 1}, {"id": 2}]).SerializeToString()))
+
+
+async def test_a_client_in_a_crowd_looks_for_a_better_node_less_often() -> None:
+    sleep = AsyncMock(side_effect=asyncio.CancelledError)
+    connector = Mock(_timeouts=Timeouts(review_s=30), _clock=Mock(sleep=sleep), _rng=Mock(uniform=lambda *_: 1))
+    connector._dialer.placement = placement.Placement(placement.AUTO, sessions=10 * placement.CROWD)  # noqa: SLF001
+    connector._dialer.stand_by = AsyncMock()  # noqa: SLF001
+    with pytest.raises(asyncio.CancelledError):
+        await Connector._review(connector)  # noqa: SLF001
+    sleep.assert_called_once_with(300)
+
+
+async def test_a_lease_rests_at_the_leader_too_and_changes_still_wait_for_it(site: Site, monkeypatch) -> None:
+    """A new leader has been a proxy, and keeps thousands of mounts for minutes."""
+    monkeypatch.setattr(placement, "CROWD", -1)
+    async with client(site, site.leader, placement.LEADER) as meta:
+        await look(meta)
+        stream = site.leader.server.leader_state.sessions.get(meta.session_id).stream
+        await until(lambda: stream.rests and not meta.receiver.lease.is_renewing, "the first renewal")
+        now_s = stream.lease_ends_s + 1
+        assert stream.awaited_until_s(now_s) > now_s
+
+
+async def test_a_lease_rests_for_only_a_part_of_a_short_time_to_live(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(placement, "CROWD", -1)
+    monkeypatch.setattr(receiver, "_REST_S", 1000)
+    monkeypatch.setattr(receiver, "_RESTS_PER_TTL", 1000)
+    async with client(site, site.leader, placement.LEADER) as meta:
+        session = site.leader.server.leader_state.sessions.get(meta.session_id)
+        await until(lambda: session.stream.rests, "the first renewal")
+        last_contact_s = session.last_contact_s
+        await until(lambda: session.last_contact_s > last_contact_s, "the next one")
+
+
+async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(placement, "CROWD", -1)
+    proxy, other = site.followers
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
+        [session] = state_at(proxy).tables.all_sessions()
+        monkeypatch.setattr(ProxiedSession, "hear", lambda self, frame: setattr(self.stream, "lease_ends_s", 0.0))
+        monkeypatch.setattr(ClientStream, "connect", None)
+        session.stream.lease_ends_s = 0.0
+        await site.transfer_leadership(other)
+        await until(lambda: meta.connector.reconnects, "the return on the same connection")
+
+
+@pytest.mark.parametrize("leads_next", [False, True])
+async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypatch, leads_next: bool) -> None:
+    proxy, other = site.followers
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        session, successor = meta.session_id, proxy if leads_next else other
+        # A client whose request waits for a second asks the other nodes, and that must not end it.
+        monkeypatch.setattr(ClientStream, "connect", AsyncMock(side_effect=Disconnected(cause=ConnectionRefusedError())))
+        await site.transfer_leadership(successor)
+        async with asyncio.timeout(DEADLINE_S):
+            await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
+        assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
+        if leads_next:  # no change waits out the lease of the stream at the proxy
+            assert session not in state_at(proxy).stream_handler._former  # noqa: SLF001

@@ -1,0 +1,281 @@
+"""Mounts at nodes that do not lead: real servers, replicators and certificates, and clients that send single frames."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import os
+from unittest.mock import AsyncMock
+
+import pytest
+
+from keelfs.metaserver.proxy import link
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.certificates import make_client
+from keelfs.tls.contexts import TlsFiles, contexts_of
+from tests.kit.servers.stream_peer import ino_of
+from tests.kit.waiting import until
+from tests.unit.metaserver.proxy_site import Mount, Raw, Site, leader_answers, nodes, site
+from tests.unit.metaserver.raft_nodes import grown
+
+__all__ = ["nodes", "site"]  # fixtures
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+async def test_a_follower_sends_other_clients_to_the_leader(site: Site) -> None:
+    with pytest.raises(Disconnected) as refused:
+        await site.followers[0].harness.stranger().attach(site.volume, acknowledges=True)
+    assert (refused.value.end.reason, refused.value.end.leader) == ("not-leader", site.leader.listen)
+
+
+async def test_reads_and_renewals_cost_the_leader_one_lease_for_a_directory(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = [await site.mount(site.followers[0]) for _ in range(2)]
+    assert (first.attached.proxied, first.attached.leader) == (True, site.leader.listen)
+    made = [ino_of(await first.create(b"f%d" % at)) for at in range(5)]
+    for one in (first, second):
+        await one.renew()
+    kinds = leader_answers(site, monkeypatch)
+    for one in (first, second):
+        assert [ino_of(await one.lookup(b"f%d" % at)) for at in range(5)] == made
+        await one.renew()
+    assert [kind for kind in kinds if kind != "close"] == ["share"]
+
+
+async def test_a_lookup_at_a_proxy_needs_another_lease_for_a_subdirectory_and_for_a_file_with_two_names(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    await author.create(b"plain")
+    await author.change(link=pb.Link(ino=ino_of(await author.create(b"two")), parent=await author.mkdir(b"d"), name=b"two"))
+    assert (await reader.lookup(b"n" * 4096)).errno == errno.ENAMETOOLONG
+    kinds = leader_answers(site, monkeypatch)
+    for shares, name in enumerate((b"plain", b"two", b"d")):
+        ino_of(await reader.lookup(name))
+        assert kinds.count("share") == shares
+
+
+@pytest.mark.parametrize("where", ["leader", "same proxy", "other proxy"])
+async def test_a_change_is_answered_when_the_mounts_of_a_proxy_have_dropped_the_old_state(site: Site, where: str) -> None:
+    """L9."""
+    reader = await site.mount(site.followers[0])
+    author = await site.mount({"leader": site.leader, "same proxy": site.followers[0], "other proxy": site.followers[1]}[where])
+    assert (await reader.lookup(b"f")).errno
+    reader.frozen = True
+    making = asyncio.create_task(author.create(b"f"))
+    await reader.until(lambda: reader.told("inval_entry"))
+    await author.read(statfs=pb.StatFs(ino=author.root))  # an answer that was due would have come before this one
+    assert not making.done()
+    reader.thaw()
+    assert ino_of(await making) == ino_of(await reader.lookup(b"f"))
+
+
+async def test_a_change_waits_for_a_mount_whose_lease_rests(site: Site) -> None:
+    proxy = site.followers[0]
+    author, reader = await site.mount(site.leader), await site.mount(proxy)
+    await reader.lookup(b"f")
+    await reader.send(pb.ClientFrame(renew=True, rests=True))
+    await reader.until(lambda: reader.renewals)
+    sessions = proxy.server._leadership.proxy_state.tables.all_sessions()  # noqa: SLF001
+    [stream] = [one.stream for one in sessions if one.id == reader.attached.session]
+    stream.lease_ends_s, reader.frozen = 0.0, True
+    making = asyncio.create_task(author.create(b"f"))
+    await reader.until(lambda: reader.told("inval_entry"))
+    await reader.read(statfs=pb.StatFs(ino=reader.root))  # behind the proxy's acknowledgement, if it has sent one
+    assert site.unfinished
+    reader.thaw()
+    ino_of(await making)
+
+
+async def test_a_slow_mount_delays_only_the_changes_of_what_it_has_cached(site: Site) -> None:
+    author, slow, quick = await site.mount(site.leader), *[await site.mount(site.followers[0]) for _ in range(2)]
+    one, other = await author.mkdir(b"one"), await author.mkdir(b"other")
+    await slow.lookup(b"f", one), await quick.lookup(b"f", other)
+    slow.frozen = True
+    delayed = asyncio.create_task(author.create(b"f", one))
+    await slow.until(lambda: slow.told("inval_entry"))
+    ino_of(await author.create(b"f", other))
+    assert not delayed.done()
+    slow.thaw()
+    ino_of(await delayed)
+
+
+@pytest.mark.parametrize("where", ["leader", "same proxy"])
+async def test_a_read_at_a_proxy_recalls_an_exclusive_lease_of_another_mount(site: Site, where: str) -> None:
+    reader = await site.mount(site.followers[0])
+    holder = await site.mount(site.leader if where == "leader" else site.followers[0], leases=True)
+    leased = await holder.mkdir(b"leased")
+    assert (await holder.lookup(b"f", leased)).errno
+    listing = await reader.read(readdir=pb.ReadDir(ino=reader.root, attrs=True))
+    assert [(one.name, one.attr) for one in listing.entries] == [(b"leased", b"")]
+    assert not holder.told("recall")
+    await reader.lookup(b"leased")
+    assert [one.ino for one in holder.told("recall")] == [leased]
+
+    assert (await holder.read(acquire_lease=pb.AcquireLease(ino=leased, entries_max=9))).HasField("lease")
+    assert leased in [one.ino for one in reader.told("inval_inode")]
+    await reader.lookup(b"f", leased)
+    assert [one.ino for one in holder.told("recall")] == [leased, leased]
+
+
+async def test_a_leaseholder_renews_at_the_leader_until_it_holds_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader revokes the leases of a session that it has not heard from."""
+    holder = await site.mount(site.followers[0], leases=True)
+    await holder.renew()
+    leased = await holder.mkdir(b"leased")
+    kinds = leader_answers(site, monkeypatch)
+    await holder.renew(), await holder.renew()
+    assert kinds.count("frame") == 2
+    await holder.ask([pb.Request(statfs=pb.StatFs(ino=holder.root))], returned=[leased])
+    await holder.renew()
+    kinds.clear()
+    await holder.renew()
+    assert "frame" not in kinds
+
+
+async def test_a_listing_at_a_proxy_omits_attributes_that_its_lease_does_not_cover(site: Site) -> None:
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    file, _ = ino_of(await author.create(b"linked")), await author.create(b"plain")
+    await author.change(link=pb.Link(ino=file, parent=await author.mkdir(b"d"), name=b"again"))
+    listing = await reader.read(readdir=pb.ReadDir(ino=reader.root, attrs=True))
+    assert [one.name for one in listing.entries if one.attr] == [b"plain"]
+    await reader.lookup(b"linked")
+    await author.change(setattr=pb.SetAttr(ino=file, valid=1, mode=0o600))
+    assert file in [one.ino for one in reader.told("inval_inode")]
+
+
+async def test_a_listing_by_name_at_a_proxy_recalls_the_directory_and_omits_the_same_attributes(site: Site) -> None:
+    holder, reader = await site.mount(site.leader, leases=True), await site.mount(site.followers[0])
+    leased = await holder.mkdir(b"leased")
+    await holder.create(b"a0", leased), await holder.mkdir(b"a", leased), await holder.create(b"a.txt", leased)
+    first = await reader.read(readdir=pb.ReadDir(ino=leased, attrs=True, from_name=b"", limit=2))
+    assert leased in [one.ino for one in holder.told("recall")]
+    rest = await reader.read(readdir=pb.ReadDir(ino=leased, attrs=True, from_name=first.next_name))
+    found = [(one.name, bool(one.attr)) for one in (*first.entries, *rest.entries)]
+    assert (found, first.eof, rest.eof) == ([(b"a.txt", True), (b"a", False), (b"a0", True)], False, True)
+
+
+async def test_a_file_that_the_leader_has_shown_is_watched_at_the_proxy(site: Site) -> None:
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    file = ino_of(await author.create(b"f"))
+    ino_of(await reader.read(open=pb.Open(ino=file)))
+    await author.change(setattr=pb.SetAttr(ino=file, valid=1, mode=0o600))
+    assert [one.ino for one in reader.told("inval_inode")] == [file]
+
+
+async def test_a_removed_file_is_kept_for_a_cached_open_at_a_proxy(site: Site) -> None:
+    """L6."""
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    file = ino_of(await author.create(b"f"))
+    await reader.lookup(b"f")
+    reader.holds_follow = True
+    await author.ask([pb.Request(seq=9, unlink=pb.Unlink(parent=author.root, name=b"f"))], released=[file])
+    assert site.leader.server.leader_state.tables.open_files.may_be_open(reader.attached.session, file)
+
+
+async def test_a_grant_holds_at_a_proxy_and_so_does_its_revocation(site: Site) -> None:
+    admin, proxy = await site.mount(site.leader), site.followers[0]
+    inside, secret = await admin.mkdir(b"inside"), ino_of(await admin.create(b"secret"))
+    certs = proxy.data.parent / "certs"
+    make_client(certs, "tenant")
+    grant = {"name": "tenant", "role": "mount", "volume": site.volume, "path": "inside", "mode": "read-only"}
+    async with site.leader.harness.admin_stub() as stub:
+        await stub.AddGrant(admin_pb2.AddGrantRequest(grant_json=json.dumps(grant)))
+        await admin.create(b"f", inside), await (await site.mount(proxy)).lookup(b"secret")  # the proxy has the grant now
+        tenant = Mount(proxy.listen, contexts_of(TlsFiles.of(certs, "tenant")).client())
+        await tenant.attach(site.volume, subdir=b"inside", acknowledges=True, any_node=True)
+        ino_of(await tenant.lookup(b"f"))
+        assert os.strerror((await tenant.read(getattr=pb.GetAttr(ino=secret))).errno) == "No such file or directory"
+        assert os.strerror((await tenant.create(b"g")).errno) == "Read-only file system"
+        await stub.RevokeGrant(admin_pb2.RevokeGrantRequest(name="tenant"))
+    assert (await tenant.ending())[1] == "denied"
+    await tenant.close()
+
+
+async def test_only_a_node_gets_a_link(site: Site) -> None:
+    """Its end could claim any identity."""
+    stranger = site.leader.harness.stranger()  # an administrator
+    await stranger.write(link.REQUEST)
+    assert "only from its cluster's nodes" in (await stranger.ending())[2]
+
+
+async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cache(site: Site) -> None:
+    proxy = site.followers[0]
+    mount = await site.mount(proxy)
+    [session] = [one for one in proxy.server._leadership.proxy_state.tables.all_sessions() if one.id == mount.attached.session]  # noqa: SLF001
+    stream = session.stream
+    await mount.send(pb.ClientFrame(leaves=True))
+    await mount.ending()
+    assert stream.lease_ends_s - session.last_contact_s == pytest.approx(1.0)
+
+
+async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(tmp_path, monkeypatch) -> None:
+    from keelfs.metaserver.proxy import proxied_sessions
+
+    monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
+    async with grown(tmp_path) as nodes:
+        site = Site(nodes, "vol")
+        await site.leader.harness.make_volume("other")
+        site.volume, (first, second) = "other", site.followers
+        idle = await site.mount(first)
+        raw, attach = await Raw().connect(first), pb.Attach(volume="other", protocol=1, acknowledges=True, any_node=True)
+        raw.send(attach=attach)
+        attached = await raw.next("attached", greeted=False)  # it has not renewed, so it may have leases
+        await idle.renew()
+        assert (await idle.lookup(b"f")).errno
+
+        await site.transfer_leadership(second)
+        end = await raw.next("end")
+        assert (end.reason, end.stays) == ("attach-again", True)
+        raw.send(renew=True)  # as if it had been on its way
+        attach.session, attach.secret = attached.session, attached.secret
+        raw.send(attach=attach)
+        assert (await raw.next("attached")).resumed
+
+        state = second.server.leader_state
+        await until(lambda: not state.leases.grace(attached.volume_id), "the end of the grace period")
+        assert state.sessions.get(idle.attached.session).awaited
+        assert not state.leases.is_late(idle.attached.session)  # it was vouched for, and not given up
+        await idle.renew()
+        author, idle.frozen = await site.mount(second), True
+        making = asyncio.create_task(author.create(b"f"))
+        await idle.until(lambda: idle.told("inval_entry"))
+        assert site.unfinished
+        idle.thaw()
+        assert ino_of(await making) == ino_of(await idle.lookup(b"f"))
+
+        with pytest.raises(Disconnected, match="attach-again"):
+            await idle.create(b"g")
+        raw.writer.transport.abort()
+
+
+async def test_without_a_leader_a_node_serves_snapshots_and_nothing_else(tmp_path, monkeypatch) -> None:
+    async with grown(tmp_path) as nodes:
+        site = Site(nodes, "other")
+        await site.leader.harness.make_volume("other")
+        author, proxy = await site.mount(site.leader), site.followers[0]
+        directory = await author.mkdir(b"d")
+        await author.create(b"f", directory)
+        assert not (await author.change(create_snapshot=pb.CreateSnapshot(ino=directory, name=b"s"))).errno
+        before, live = await site.mount(proxy, subdir=b"d@s"), await site.mount(proxy)
+        file = ino_of(await before.lookup(b"f"))
+        ino_of(await live.lookup(b"d"))
+
+        leader = site.leader
+        monkeypatch.setattr(leader.server, "_hand_over", AsyncMock())  # a successor would have the mounts attach again
+        await site.followers[1].stop(), await leader.stop()
+        waiting = asyncio.create_task(live.lookup(b"d"))
+        resumed = {"session": before.attached.session, "secret": before.attached.secret}
+        for attach in (None, {}, resumed):
+            one = before if attach is None else await site.mount(proxy, subdir=b"d@s", **attach)
+            await one.renew()
+            assert ino_of(await one.lookup(b"f")) == ino_of(await one.read(open=pb.Open(ino=file))) == file
+        with pytest.raises(Disconnected, match="not-leader"):
+            await proxy.harness.stranger().attach("other", acknowledges=True, any_node=True)
+        assert not waiting.done() or waiting.exception()
+        waiting.cancel()

@@ -1,0 +1,126 @@
+"""A cluster in this process whose followers serve mounts as proxies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from keelfs.metaserver.proxy import downlink
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import MAGIC, framed
+from tests.kit.servers.stream_peer import DEADLINE_S, ino_of
+from tests.kit.waiting import until
+from tests.unit.metaserver.mount_peer import MountPeer
+from tests.unit.metaserver.raft_nodes import Node, grown
+
+
+class Mount(MountPeer):
+    renewals = 0
+
+    def frame(self, frame: pb.ServerFrame) -> None:
+        super().frame(frame)
+        self.renewals += frame.renewed
+
+    async def renew(self) -> None:
+        before = self.renewals
+        await self.send(pb.ClientFrame(renew=True))
+        await self.until(lambda: self.renewals > before)
+
+    async def mkdir(self, name: bytes, parent: int = 0) -> int:
+        return ino_of(await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755)))
+
+    def told(self, what: str) -> list[Any]:
+        return [getattr(note, what) for note in self.notes if note.HasField(what)]
+
+
+class Site:
+    """A cluster, and a volume of one test."""
+
+    def __init__(self, nodes: list[Node], volume: str) -> None:
+        self.nodes, self.volume = nodes, volume
+
+    @property
+    def leader(self) -> Node:
+        return next(node for node in self.nodes if node.leads)
+
+    @property
+    def followers(self) -> list[Node]:
+        return [node for node in self.nodes if node.server is not None and not node.leads]
+
+    async def mount(self, node: Node, **attach: Any) -> Mount:
+        async def attached() -> Mount | None:  # the node may not have the volume yet, or no link
+            try:
+                return await node.harness.stranger(Mount).attach(self.volume, acknowledges=True, any_node=True, **attach)
+            except Disconnected as refused:
+                if refused.end is not None and refused.end.reason != "not-leader":
+                    raise
+                return None
+
+        return await until(attached, "an attach")
+
+    async def transfer_leadership(self, successor: Node) -> None:
+        async with self.leader.harness.admin_stub() as stub:
+            await stub.TransferLeadership(admin_pb2.MemberRequest(name=successor.name))
+
+    @property
+    def unfinished(self) -> int:
+        return self.leader.server.leader_state.tables.acknowledgements.unfinished
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def nodes(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[list[Node]]:
+    async with grown(tmp_path_factory.mktemp("proxies")) as made:
+        yield made
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def site(nodes: list[Node], request: pytest.FixtureRequest) -> AsyncIterator[Site]:
+    await until(lambda: any(node.leads for node in nodes), "a leader")
+    made = Site(nodes, f"v{abs(hash(request.node.name))}")
+    await made.leader.harness.make_volume(made.volume)
+    yield made
+    for node in nodes:
+        await node.harness.close_peers()
+
+
+def leader_answers(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The kinds of the items that the leader gets from now on, except renewals."""
+    kinds: list[str] = []
+    handlers = downlink._ITEMS  # noqa: SLF001
+
+    def counted(kind: str, handle: Callable[..., object], *given: object) -> None:
+        kinds.append(kind)
+        handle(*given)
+
+    for kind in handlers.keys() - {"confirm", "alive"}:
+        monkeypatch.setitem(handlers, kind, partial(counted, kind, handlers[kind]))
+    return kinds
+
+
+class Raw:
+    """A connection that outlasts its streams."""
+
+    async def connect(self, node: Node) -> Raw:
+        host, _, port = node.listen.rpartition(":")
+        self._reader, self.writer = await asyncio.open_connection(host, int(port), ssl=node.harness._contexts.client())  # noqa: SLF001
+        self.writer.write(MAGIC)
+        return self
+
+    def send(self, **frame: Any) -> None:
+        self.writer.write(framed(pb.ClientFrame(**frame).SerializeToString()))
+
+    async def next(self, field: str, *, greeted: bool = True) -> Any:
+        """The field of the next frame that has it. News, such as that of the members, may come at any time."""
+        async with asyncio.timeout(DEADLINE_S):
+            assert greeted or await self._reader.readexactly(len(MAGIC)) == MAGIC
+            while True:
+                size = int.from_bytes(await self._reader.readexactly(4))
+                if (frame := pb.ServerFrame.FromString(await self._reader.readexactly(size))).HasField(field):
+                    return getattr(frame, field)

@@ -1,0 +1,263 @@
+"""A state whose pages are on disk only: requests wait for them beside the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import resource
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bench import cold_state, filled_volume
+from keelfs.core import keys
+from keelfs.metaserver.serving import cold_requests
+from keelfs.metaserver.store import prefetcher
+from keelfs.metaserver.store.errors import WouldBlock
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.metaserver.store.prefetcher import Prefetcher
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.stream_peer import DEADLINE_S, Harness, Peer, ino_of, serving
+from tests.kit.waiting import until
+from tests.unit.metaserver.proxy_site import Site
+from tests.unit.metaserver.raft_nodes import digests, grown
+
+in_loop = pytest.mark.asyncio(loop_scope="session")
+DIRECTORIES, FILES = 12, 300
+
+
+def faults() -> int:
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+
+
+def evict(state: Path) -> None:
+    with open(state / "data.mdb", "rb", buffering=0) as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+        before = resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
+        file.read(1)
+        if resource.getrusage(resource.RUSAGE_THREAD).ru_inblock == before:
+            pytest.skip("the file system keeps its pages in memory")
+
+
+class Disk:
+    """Holds the threads back while it is stopped. `reads`: how many they have begun."""
+
+    def __init__(self) -> None:
+        self.goes, self.reads = threading.Event(), 0
+        self.goes.set()
+
+    def run(self, real: Callable[..., int], *arguments: Any) -> int:
+        self.reads += 1
+        assert self.goes.wait(DEADLINE_S)
+        return real(*arguments)
+
+
+@pytest.fixture
+def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
+    made = Disk()
+    monkeypatch.setattr(prefetcher, "_run", partial(made.run, prefetcher._run))  # noqa: SLF001
+    yield made
+    made.goes.set()
+
+
+@pytest.fixture(autouse=True)
+def _stays_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    """However slow the machine is."""
+    monkeypatch.setattr(prefetcher, "ON_PER_FAULT_S", prefetcher.ON_S)
+
+
+@asynccontextmanager
+async def cold(directory: Path) -> AsyncIterator[tuple[Harness, Peer, range]]:
+    """Also yields the numbers of the directories. Only the first of them was read."""
+    async with serving(directory):
+        pass
+    filled_volume.fill(directory, "vol", DIRECTORIES, FILES)
+    evict(directory / "state")
+    async with serving(directory, volume=False) as harness:
+        peer = await harness.peer()
+        first = ino_of(await peer.lookup(b"d0000000"))
+        assert not (await peer.lookup(b"f0000000", first)).errno
+        await until(lambda: harness.server.resources.prefetcher.is_on, "a page fault is noticed")
+        yield harness, peer, range(first, first + DIRECTORIES)
+
+
+@pytest.mark.parametrize(("count", "on_s"), [(1, 0.2), (50, 10), (10_000, 60)])
+def test_a_stray_page_fault_slows_the_node_only_briefly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, on_s: float
+) -> None:
+    monkeypatch.undo()
+    now_s, taken = 100.0, 0
+    monkeypatch.setattr(prefetcher, "monotonic", lambda: now_s)
+    monkeypatch.setattr(prefetcher, "_faults", lambda: taken)
+    with closing(LayeredStore.open(tmp_path)) as store, closing(Prefetcher(store)) as one:
+        one.start()
+        taken, seen = count, []
+        for after_s in (0, on_s * 0.9, on_s * 1.1):
+            now_s = 100 + after_s
+            seen.append(one.is_on)
+    assert seen == [True, True, False]
+
+
+def test_an_attempt_never_waits_for_the_disk(tmp_path: Path) -> None:
+    pairs = {b"I%05d" % number: bytes(9000 if number % 50 == 7 else 100) for number in range(600)}
+    with closing(LayeredStore.open(tmp_path)) as store:
+        for pair in pairs.items():
+            store.put(*pair)
+        store.mark_applied(1)
+        store.checkpoint()
+    gets = [(lambda txn, key=key: txn.get(key), value) for key, value in pairs.items()]
+    after = [list(pairs.items())[at:][:2] for at in range(len(pairs) - 1)]
+    scans = [(lambda txn, key=one[0]: next(txn.scan(b"I", key)), following) for one, following in after]
+    walks = [
+        (lambda txn, count=count: len(list(zip(range(count), txn.scan(b"I"), strict=False))), count) for count in range(99)
+    ]
+    for reads in (gets, scans, walks):
+        evict(tmp_path)
+        with closing(LayeredStore.open(tmp_path)) as store:
+            refused = 0
+            for read, expected in reads:
+                before = faults()
+                try:
+                    assert store.without_blocking(partial(read, store)) == expected
+                except WouldBlock:
+                    refused += 1
+                assert faults() == before
+                assert read(store) == expected
+            assert 0 < refused < len(reads) / 2
+            assert store.without_blocking(partial(reads[50][0], store)) == reads[50][1]
+
+
+@in_loop
+async def test_cached_names_are_answered_while_a_cold_read_waits(tmp_path: Path, disk: Disk) -> None:
+    async with cold(tmp_path) as (harness, peer, directories):
+        disk.goes.clear()
+        waiting = asyncio.ensure_future(peer.lookup(b"f0000150", directories[5]))
+        before = disk.reads
+        await until(lambda: disk.reads > before, "the prefetch")
+        assert not (await peer.lookup(b"f0000000", directories[0])).errno
+        assert not waiting.done()
+        disk.goes.set()
+        assert not (await waiting).errno
+        assert harness.server.resources.prefetcher.faults()["prefetch"]
+
+
+@in_loop
+async def test_a_listing_by_name_waits_for_its_own_pages(tmp_path: Path, disk: Disk) -> None:
+    async with cold(tmp_path) as (_, peer, directories):
+        asked = partial(pb.ReadDir, ino=directories[5], attrs=True, limit=1)
+        assert not (await peer.read(readdir=asked())).errno
+        before = disk.reads
+        page = await peer.read(readdir=asked(from_name=b"f0000250"))
+        assert [one.name for one in page.entries] == [b"f0000250"]
+        assert disk.reads > before
+
+
+@in_loop
+async def test_equal_listings_share_one_prefetch(tmp_path: Path, disk: Disk) -> None:
+    async with cold(tmp_path) as (harness, peer, directories):
+        peers, asked = [peer, await harness.peer()], pb.ReadDir(ino=directories[5], attrs=True)
+        disk.goes.clear()
+        before = disk.reads
+        pages = asyncio.gather(*[one.read(readdir=asked) for one in peers])
+        sessions = harness.server.leader_state.sessions
+        await until(lambda: all(sessions.get(one.attached.session).stream.in_flight for one in peers), "both requests")
+        disk.goes.set()
+        assert all(page.entries for page in await pages)
+        assert disk.reads == before + 1
+
+
+@in_loop
+async def test_threads_take_the_page_faults(tmp_path: Path) -> None:
+    async with cold(tmp_path) as (harness, peer, directories):
+
+        async def use(parent: int) -> None:
+            ino = ino_of(await peer.lookup(b"f0000151", parent))
+            answers = [
+                await peer.read(open=pb.Open(ino=ino, want_slices=True)),
+                await peer.read(readdir=pb.ReadDir(ino=parent, attrs=True, first_chunks=True, limit=60)),
+                await peer.read(getattr=pb.GetAttr(ino=ino + 100)),
+                await peer.create(b"f0000222x", parent),
+                await peer.unlink(b"f0000299", parent),
+            ]
+            assert not any(one.errno for one in answers)
+
+        await use(directories[0])  # with the pages of the program, and of the keys that all requests read
+        before = harness.server.resources.prefetcher.faults()
+        for parent in directories[2:10:2]:
+            await use(parent)
+        after = harness.server.resources.prefetcher.faults()
+        assert after["loop"] - before["loop"] < (after["prefetch"] - before["prefetch"]) / 5
+
+
+@in_loop
+async def test_changes_keep_their_order_behind_a_cold_one(tmp_path: Path, disk: Disk) -> None:
+    async with cold(tmp_path) as (harness, peer, directories):
+        other, before = await harness.peer(), disk.reads
+        disk.goes.clear()
+        move = pb.Rename(parent=directories[5], name=b"f0000150", parent2=peer.root, name2=b"moved")
+        moved = asyncio.ensure_future(peer.change(rename=move))
+        await until(lambda: disk.reads > before, "the prefetch")
+        removed = asyncio.ensure_future(peer.unlink(b"moved"))
+        for _ in range(3):
+            assert not (await other.lookup(b"f0000000", directories[0])).errno
+        assert not moved.done()
+        disk.goes.set()
+        assert [(await moved).errno, (await removed).errno] == [0, 0]
+
+
+@in_loop
+async def test_nobody_sees_half_of_an_entry_that_waits(tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with cold(tmp_path) as (harness, peer, directories):
+        assert not (await peer.create(b"first")).errno
+        monkeypatch.setattr(cold_requests, "_ROWS", {})  # so the applier meets the cold page
+        store, before = harness.server.store, disk.reads
+        disk.goes.clear()
+        create, unlink = (
+            pb.Create(parent=peer.root, name=b"new", mode=0o644),
+            pb.Unlink(parent=directories[5], name=b"f0000150"),
+        )
+        both = asyncio.ensure_future(peer.ask([pb.Request(seq=2, create=create), pb.Request(seq=3, unlink=unlink)]))
+        await until(lambda: disk.reads > before, "the prefetch")
+        assert not (await peer.lookup(b"f0000000", directories[0])).errno
+        assert store.get(keys.dentry(peer.root, b"new")) is None
+        assert not both.done()
+        disk.goes.set()
+        assert [one.errno for one in await both] == [0, 0]
+        assert [key for key, _ in store.scan(keys.dentries(peer.root))].count(keys.dentry(peer.root, b"new")) == 1
+
+
+@in_loop
+async def test_nodes_agree_whichever_of_them_has_waited(tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with grown(tmp_path, ("n1", "n2")) as nodes:
+        for waits in nodes:
+
+            def attempt(self: Prefetcher, work: Callable[[], object]) -> None:
+                work()
+                raise WouldBlock
+
+            chosen, before = waits.server.resources.prefetcher, disk.reads
+            monkeypatch.setattr(Prefetcher, "attempt", attempt)
+            monkeypatch.setattr(Prefetcher, "is_on", property(lambda self, chosen=chosen: self is chosen))
+            peer = await Site(nodes, "vol").mount(nodes[1])
+            made = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=waits.name.encode(), mode=0o755)))
+            assert ino_of(await peer.create(b"f", made)) == ino_of(await peer.lookup(b"f", made))
+            assert disk.reads > before
+        assert len(await digests(nodes)) == 1
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs cgroups")
+def test_a_state_four_times_as_large_as_the_page_cache(tmp_path: Path) -> None:
+    """Counts, because times mean nothing on a busy machine. `python -m bench.cold_state` checks those."""
+    rows, _ = cold_state.measure(tmp_path, int(2_000_000 * float(os.environ.get("KEELFS_SCALE", "1"))), 4, 1000)
+    print(cold_state.table(rows))
+    waited = {(row.load, row.prefetches): row.loop_faults / row.cold_per_s for row in rows if row.cold_per_s}
+    for load in ("lookups", "listings", "renames"):
+        assert waited[load, True] < waited[load, False] / 10, load

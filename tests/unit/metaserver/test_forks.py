@@ -1,0 +1,245 @@
+"""States that go back or fork: no number is used twice, and only the cluster that owns the store accepts writes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+import shutil
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.admin.node import cluster_view, image_download, node_directory
+from keelfs.admin.node.bucket_keys import BucketKeys
+from keelfs.admin.node.free_ports import free_port_pair
+from keelfs.admin.node.node_settings import complete
+from keelfs.admin.stores import store_owner
+from keelfs.admin_client import AdminClient, admin
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import cancel_all
+from keelfs.client.data import owner_watch
+from keelfs.client.data.volume_store import VolumeStore
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.config import own_certificates
+from keelfs.core.cluster import forks
+from keelfs.core.entry import SLICE_IDS
+from keelfs.metaserver.replica import distances
+from keelfs.objects import ownership
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
+from tests.kit.waiting import until
+
+pytestmark = pytest.mark.usefixtures("short_grace")
+
+N1 = complete(name="n1", listen="127.0.0.1:100")
+COUNT = 1 << 16
+
+
+@pytest.fixture(autouse=True)
+def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.metaserver.data.store_watch.INTERVAL_S", 0.02)
+    monkeypatch.setattr(owner_watch, "INTERVAL_S", 0.02)
+    monkeypatch.setattr(owner_watch, "REPORTING_S", 0.02)
+
+
+async def ask(site: Harness, call: Callable[[AdminClient], Any]) -> Any:
+    with admin(site.admin) as client:
+        return await asyncio.to_thread(call, client)
+
+
+async def take_ownership(site: Harness) -> None:
+    await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol"), store_owner.Effort.FORCED))
+
+
+@asynccontextmanager
+async def original(home: Path, **config: Any) -> AsyncIterator[Harness]:
+    """A server with a volume that owns its store."""
+    (home / "objects").mkdir()
+    async with serving(home / "first", volume=False, **config) as site:
+        await site.make_volume(store=f"file://{home}/objects")
+        await take_ownership(site)
+        yield site
+
+
+async def save(site: Harness, file: Path) -> None:
+    await ask(site, lambda client: image_download.download(client.save_image(), file))
+
+
+@asynccontextmanager
+async def node(data: Path) -> AsyncIterator[Harness]:
+    async with serving(data, volume=False, name="n1", peer_listen="127.0.0.1:0") as site:
+        await until(lambda: site.server.leader_state)
+        yield site
+
+
+@asynccontextmanager
+async def restored(file: Path, data: Path) -> AsyncIterator[Harness]:
+    await asyncio.to_thread(node_directory.restore, file, data, N1)
+    async with node(data) as site:
+        yield site
+
+
+async def numbers(site: Harness) -> tuple[int, int, int]:
+    """The first of COUNT slice numbers, an inode number and a session number."""
+    peer = await site.peer()
+    allocated = await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=COUNT))
+    return allocated.first, ino_of(await peer.create(b"%d" % allocated.first)), peer.attached.session
+
+
+def require_distinct(*used: tuple[int, int, int]) -> None:
+    slices, inodes, sessions = (sorted(kind) for kind in zip(*used, strict=True))
+    assert all(after - before >= COUNT for before, after in itertools.pairwise(slices))
+    assert len(set(inodes)) == len(set(sessions)) == len(used)
+
+
+async def test_the_note_of_an_earlier_server_does_not_mislead_the_clients_of_a_test(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    address = f"127.0.0.1:{free_port_pair()}"
+    own_certificates.of_node("earlier")
+    own_certificates.remember([address], own_certificates.own_note())
+    async with serving(tmp_path / "data", volume=False, admin=address) as site:
+        assert not (await ask(site, lambda client: client.status())).sessions
+
+
+async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Path) -> None:
+    async with original(tmp_path) as site:
+        await site.peer()
+        await save(site, tmp_path / "monday")
+        used = [await numbers(site)]
+    for name in ("a", "b"):
+        async with restored(tmp_path / "monday", tmp_path / name) as site:
+            assert not (await ask(site, lambda client: client.status())).sessions  # their allocated numbers may have been used
+            used.append(await numbers(site))
+    shutil.copytree(tmp_path / "b", tmp_path / "survivor")
+    await asyncio.to_thread(node_directory.go_alone, tmp_path / "survivor")
+    for name in ("b", "survivor"):
+        async with node(tmp_path / name) as site:
+            used.append(await numbers(site))
+    require_distinct(*used)
+
+
+async def test_an_adoption_skips_the_numbers_of_the_former_owner_without_any_luck(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(distances, "spread", lambda: 0)
+    async with original(tmp_path) as site:
+        await save(site, tmp_path / "monday")
+        firsts = [(await numbers(site))[0]]
+    for name in "abc":
+        async with restored(tmp_path / "monday", tmp_path / name) as site:
+            await take_ownership(site)
+            firsts.append((await numbers(site))[0])
+    assert all(after - before > distances.APART // 2 for before, after in itertools.pairwise(firsts))
+
+
+async def test_a_copy_of_a_data_directory_allocates_other_slices_than_the_original(tmp_path: Path) -> None:
+    async with original(tmp_path):
+        pass
+    shutil.copytree(tmp_path / "first", tmp_path / "copy")
+    firsts = []
+    for name in ("first", "copy"):
+        async with serving(tmp_path / name, volume=False) as site:
+            firsts.append((await numbers(site))[0])
+            assert (await numbers(site))[0] == firsts[-1] + COUNT  # once for each start
+    assert min(firsts) > forks.RESTART
+    assert firsts[0] != firsts[1]
+
+
+def adopt(home: Path) -> None:
+    with closing(open_store(f"file://{home}/objects")) as store:
+        ownership.write(store, "vol", ownership.Owner("other", "another uuid", "vol"))
+
+
+async def is_refused(peer: Peer) -> bool:
+    return (await peer.create(b"%d" % time.monotonic_ns())).errno == errno.EROFS
+
+
+async def problems(site: Harness) -> str:
+    view = await asyncio.to_thread(cluster_view.look, [site.admin], admin)
+    return "\n".join(one.text for one in cluster_view.judge(view).problems)
+
+
+async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_takes_it_back(tmp_path: Path) -> None:
+    async with original(tmp_path, buckets=BucketKeys()) as site:
+        await site.make_volume("other")
+        peer, neighbour = await site.peer(), await site.peer(volume="other")
+        await peer.create(b"kept")
+        adopt(tmp_path)
+        await until(lambda: is_refused(peer))
+        assert "its store belongs to volume 'vol' of cluster 'other'" in (await peer.unlink(b"kept")).detail
+        assert "volume 'vol' accepts no writes" in await problems(site)
+        assert not (await peer.lookup(b"kept")).errno
+        assert not await is_refused(neighbour)
+    async with serving(tmp_path / "first", volume=False) as site:  # a leader that cannot read the store knows it too
+        peer = await site.peer()
+        assert await is_refused(peer)
+        await take_ownership(site)
+        assert not await is_refused(peer)
+        assert "accepts no writes" not in await problems(site)
+
+
+@pytest.mark.parametrize("trouble", ["gone", "garbled"])
+async def test_a_store_in_trouble_is_not_lost(tmp_path: Path, trouble: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    looks, owners = [], BucketKeys.of_volume
+    monkeypatch.setattr(BucketKeys, "of_volume", lambda *arguments: looks.append(0) or owners(*arguments))
+    async with original(tmp_path, buckets=BucketKeys()) as site:
+        if trouble == "gone":
+            shutil.rmtree(tmp_path / "objects")
+        else:
+            (tmp_path / "objects" / ownership.record_key("vol")).write_text("<html>")
+        peer = await site.peer()
+        await until(lambda: len(looks) > 3)
+        assert not await is_refused(peer)
+
+
+def test_the_record_in_a_previous_store_is_not_read_while_the_store_is_away(tmp_path: Path) -> None:
+    (tmp_path / "objects").mkdir()
+    adopt(tmp_path)
+    with closing(VolumeStore(VolumeSettings(f"file://{tmp_path}/away", previous_store=f"file://{tmp_path}/objects"))) as store:
+        assert owner_watch.read_owners(store, ["vol"], ownership.OwnerId("own", "uuid")) == []
+
+
+async def test_a_false_report_bars_only_its_own_session(tmp_path: Path) -> None:
+    async with original(tmp_path) as site:
+        liar, innocent = await site.peer(), await site.peer()
+        await liar.read(report_owner=pb.StoreOwner(cluster="other", name="vol"))
+        assert await is_refused(liar)
+        assert not await is_refused(innocent)
+        await liar.read(report_owner=pb.StoreOwner())
+        assert not await is_refused(liar)
+
+
+async def test_a_mount_notices_a_lost_store_if_the_servers_have_no_keys(tmp_path: Path) -> None:
+    async def can_write() -> bool:
+        made = pb.MkDir(parent=meta.root, name=b"%d" % time.monotonic_ns(), mode=0o755)
+        try:
+            return bool(await meta.change(pb.Request(mkdir=made)))
+        except FsError as error:
+            return error.errno != errno.EROFS
+
+    async def cannot_write() -> bool:
+        return not await can_write()
+
+    async with original(tmp_path) as site:
+        meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{site.listen}/vol"), "test")
+        with closing(VolumeStore(meta.settings)) as store:
+            watch = asyncio.create_task(owner_watch.watch_owner(meta, store, "vol"))
+            try:
+                adopt(tmp_path)
+                await until(cannot_write)
+                assert f"reported by session {meta.session_id}" in await problems(site)
+                await take_ownership(site)
+                await until(can_write)
+            finally:
+                await cancel_all([watch])
+                await meta.close()

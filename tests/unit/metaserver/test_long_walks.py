@@ -1,0 +1,159 @@
+"""What the leader does about deep trees and files with names in many directories."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from keelfs.core import entry as ops
+from keelfs.core import keys, reads
+from keelfs.core.access.grant import Grant, Role
+from keelfs.core.inode import ancestors
+from keelfs.core.space import quotas
+from keelfs.core.tree import tree_removal
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.background import recharger
+from keelfs.metaserver.lease.headroom import HeadroomKeeper
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.limits.work import WORK_MAX, Work
+from keelfs.metaserver.mirror import follower
+from keelfs.metaserver.replica.writes import WriteLimits, Writes
+from tests.kit.waiting import until
+from tests.unit.metaserver.instant_log import Bench, SlowLog
+
+ROOT = ops.ROOT
+
+
+class Scene(Bench):
+    async def do(self, *operations):
+        results = await asyncio.gather(*[self.change(self.session, op) for op in operations])
+        assert not any(result.errno for result in results)
+        return [result.inode.ino for result in results]
+
+    async def chain(self, parent, levels):
+        for _ in range(levels):
+            [parent] = await self.do(ops.MkDir(parent, b"d", 0o755, 0, ROOT))
+        return parent
+
+    async def spread(self, count):
+        root = self.volume.root
+        places = await self.do(*[ops.MkDir(root, b"%d" % number, 0o755, 0, ROOT) for number in range(count)])
+        [file] = await self.do(ops.Create(places[0], b"f", 0o644, 0, True, ROOT))
+        await self.do(*[ops.Link(file, place, b"f", ROOT) for place in places[1:]])
+        return file, places
+
+
+@pytest.fixture
+async def scene():
+    made = Scene()
+    await made.make_volume()
+    made.session = await made.open_session()
+    return made
+
+
+def item(op):
+    return ops.Item(1, 1, 0, op)
+
+
+def creates(parent, count):
+    return [ops.Create(parent, b"f%d" % number, 0o644, 0, True, ROOT) for number in range(count)]
+
+
+def largest_entry(scene, made):
+    return max(Counter([reads.getattr(scene.store, ino).version for ino in made]).values())
+
+
+async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
+    root = scene.volume.root
+    bottom = await scene.chain(root, 400)
+    [high] = await scene.do(ops.MkDir(root, b"high", 0o755, 0, ROOT))
+    assert largest_entry(scene, await scene.do(*creates(root, 300))) == 300
+    made = await scene.do(ops.Rename(root, b"high", bottom, b"high", 0, ROOT), *creates(high, 300))
+    assert largest_entry(scene, made) < 60, "the state did not show yet how deep they are"
+    deep, shallow = [scene.writes.work_of(item(*creates(parent, 1)), 0) for parent in (high, root)]
+    assert (deep > 100, shallow) == (True, 0)
+
+
+async def test_a_lone_change_counts_as_soon_as_others_follow_it(scene):
+    root = scene.volume.root
+    bottom = await scene.chain(root, 400)
+    [high] = await scene.do(ops.MkDir(root, b"high", 0o755, 0, ROOT))
+    log = SlowLog()
+    writes = Writes(log, scene.store, lambda: 1, limits=WriteLimits(entries_in_progress=4))
+    for operations in ([ops.Rename(root, b"high", bottom, b"high", 0, ROOT)], creates(high, 300), creates(root, 1)):
+        for op in operations:
+            writes.submit(item(op), b"", lambda _: None)
+        await asyncio.sleep(0)
+    [lone, following] = [len(hint.items) for _, hint, _ in log.proposed]
+    assert lone == 1 < following < 60
+
+
+async def test_the_steps_of_a_run_count_with_their_directories(scene):
+    bottom = await scene.chain(scene.volume.root, 400)
+    shallow, deep = [
+        Work(scene.store).add(item(ops.Run(tuple(creates(one, 2)), (0, 0)))) for one in (scene.volume.root, bottom)
+    ]
+    assert (shallow, deep > 200) == (0, True)
+
+
+async def test_a_chain_of_directories_that_are_not_applied_yet_is_work(scene):
+    work = Work(scene.store)
+    for ino in range(1000, 1300):
+        work.add(item(ops.MkDir(ino, b"d", 0o755, 0, ROOT, ino + 1)))
+    assert work.units > WORK_MAX
+
+
+async def test_runs_in_a_deep_directory_count_for_their_accounts_and_for_each_step(scene):
+    """Unlike a single change, a run shares no accounts with the rest of its entry."""
+
+    def further(op):
+        work = Work(scene.store)
+        work.add(item(op))
+        return work.add(item(op))
+
+    bottom = await scene.chain(scene.volume.root, 100)
+    unlink, file = ops.Unlink(bottom, b"f", ROOT), ops.CreateFile(bottom, b"f", 0o644, 0, ROOT, 0, 0, 0, 0)
+    assert min(further(ops.Run((unlink,), (0,))), further(file)) > 5 * further(unlink)
+    assert further(ops.Run((unlink,) * 200, (0,) * 200)) > 200 * further(unlink)
+    assert further(ops.Run((file,) * 200, (0,) * 200)) < 2 * further(file)
+
+
+async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
+    def entries(parent):
+        sources = [ops.Entry(1, 0, (item(op),)) for op in creates(parent, 100)]
+        return list(follower.grouped(scene.store, [ops.MirrorRecord(0, b"", b"x", one, ()) for one in sources]))
+
+    assert len(entries(scene.volume.root)) == 1
+    assert max(map(len, entries(await scene.chain(scene.volume.root, 400)))) < 10
+
+
+async def test_names_that_are_not_applied_yet_count_for_a_change_of_the_file(scene):
+    file, places = await scene.spread(1)
+    earlier = Work(scene.store)
+    for number in range(1000):
+        earlier.add(item(ops.Link(file, places[0], b"%d" % number, ROOT)))
+    assert Work(scene.store, [earlier]).add(item(ops.Fallocate(file, 0, 0, 1))) > WORK_MAX
+
+
+async def test_a_file_in_thousands_of_directories(scene, monkeypatch):
+    file, places = await scene.spread(ancestors.REACH + 100)
+    store, volume = scene.store, scene.volume
+    await scene.do(ops.Fallocate(file, 0, 0, 1))
+    assert store.get(keys.backlog(file)) is not None
+    assert HeadroomKeeper(store).scope(volume.id, places) == ()
+    assert tree_removal.among(store, volume.id, [file]) == []
+
+    subtree = Subtree(store, Grant("team", Role.MOUNT, "vol", b"x"), reads.getattr(store, places[-1]))
+    inode = reads.getattr(store, file)
+    assert not subtree.contains(inode)
+    assert subtree.work <= ancestors.REACH + 2
+    assert subtree.may_enter(places[-1]), "as for a lookup"
+    assert subtree.contains(inode)
+
+    monkeypatch.setattr(recharger, "PAUSE_S", 0)
+    task = asyncio.create_task(recharger.run(store, scene.writes, LeaseTable(store, None, scene.clock)))
+    await until(lambda: store.get(keys.backlog(file)) is None)
+    task.cancel()
+    assert quotas.of_directory(store, volume.root).bytes == 4096 * len(places)

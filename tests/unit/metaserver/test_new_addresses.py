@@ -1,0 +1,157 @@
+"""Nodes get new addresses or are replaced. The other nodes, mounts and mirrors must find them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+
+import grpc
+import pytest
+
+from keelfs.admin.node import cluster_view, reconnecting
+from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin.node.problems import ProblemKind
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.node_note import NodeNote, Whereabouts
+from keelfs.client.session.timeouts import Timeouts
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.cluster import mirror
+from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.raft import membership
+from keelfs.raft.membership import Addresses, Member
+from tests.kit.servers.mirrored import copied, equal, mirror_stub
+from tests.kit.servers.stream_peer import serving
+from tests.kit.waiting import until
+from tests.unit.metaserver.raft_nodes import digests, grown
+
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
+
+
+def put_at(node, addresses=None):
+    node.listen, node.admin, node.peer = addresses or (f"127.0.0.1:{port}" for port in free_ports(3, 1))
+    node.harness.listen, node.harness.admin = node.listen, node.admin
+
+
+def is_recorded(nodes):
+    return all([*node.server.resources.members()] == [one.member for one in nodes] for node in nodes)
+
+
+def files_of_admin(root):
+    return ClientTlsFiles(*(root / "certs" / name for name in ("ca.crt", "admin.crt", "admin.key")))
+
+
+async def test_only_the_members_own_disk_can_give_it_an_address_and_only_a_usable_one():
+    before, there = membership.initial(Member("n1", "disk", "a:1", "a:2", "a:3")), Addresses("b:1", "[::1]:2", "b:3")
+    assert membership.move(before, {("n1", "disk"): there}).members == (Member("n1", "disk", *there),)
+    assert membership.move(before, {("n1", "other disk"): there, ("n2", "disk"): there}) == before
+    for useless in ("", "0.0.0.0:1", "[::]:1", "b:0", "b", "b,c:1", "b" * 300 + ":1"):
+        assert membership.move(before, {("n1", "disk"): there._replace(client=useless)}) == before
+
+
+async def test_one_node_that_moves_needs_no_help_and_all_need_one_command_that_status_names(tmp_path):
+    def connect(address):
+        return contextlib.closing(AdminClient(address, 10.0, tls=files_of_admin(tmp_path)))
+
+    async with grown(tmp_path) as nodes:
+        await nodes[2].stop()
+        put_at(nodes[2])
+        await nodes[2].start()
+        await until(lambda: is_recorded(nodes), "the leader records the address")
+
+        cluster_id = nodes[0].server.cluster_id
+        for node in sorted(nodes, key=lambda one: one.leads):
+            await node.stop()
+        formerly = (nodes[1].listen, nodes[1].admin, nodes[1].peer)
+        for node in nodes:
+            put_at(node)
+        put_at(nodes[0], (*formerly[:2], nodes[0].peer))  # n1 answers where n2 is expected
+        for node in nodes:
+            await node.start()
+        addresses = [node.admin for node in nodes]
+        problems = cluster_view.judge(await asyncio.to_thread(cluster_view.look, addresses, connect)).problems
+        assert [one.kind for one in problems] == [ProblemKind.NO_LEADER, *[ProblemKind.NODE_MOVED] * 3]
+        assert {one.advice for one in problems} == {f"run `keelfs cluster reconnect {','.join(n.listen for n in nodes)}`"}
+
+        with pytest.raises(ClientError, match=r"has no leader; n2: node n1 has this address now; n3: .* address of each"):
+            await asyncio.to_thread(reconnecting.reconnect, addresses[:1], connect, 0.0)
+        view = await asyncio.to_thread(reconnecting.reconnect, addresses, connect, 60.0)
+        assert view.cluster_id == cluster_id
+        await until(lambda: is_recorded(nodes) and any(node.leads for node in nodes), "all nodes know")
+        assert not (await (await next(node for node in nodes if node.leads).harness.peer()).lookup(b"old")).errno
+        assert len(await digests(nodes)) == 1
+
+
+async def test_a_mount_and_a_mirror_outlive_all_nodes_that_they_were_given(tmp_path):
+    async with grown(tmp_path, ("n1", "n2")) as (old, new), contextlib.AsyncExitStack() as stack:
+        copied(old.harness, tmp_path / "mirror")
+        copy = await stack.enter_async_context(serving(tmp_path / "mirror", volume=False, tls=new.tls))
+        url, tls = VolumeUrl.parse(f"keel://{old.listen}/vol"), files_of_admin(tmp_path).context()
+        note = NodeNote(tmp_path / "state/note.json", url)
+        running = await MetaClient.connect(url, "running", access=ConnectionSecurity(tls, note=note))
+        stack.push_async_callback(running.close)
+        session = running.session_id
+        await until(lambda: new.admin in mirror.find(copy.server.store).source, "the mirror knows both nodes")
+        async with old.harness.admin_stub() as stub:
+            await stub.RemoveMember(admin_pb2.MemberRequest(name="n1"))
+        await old.stop()
+        await until(lambda: note.read().nodes == (new.listen,), "the running mount notes the remaining node")
+        assert running.session_id == session
+
+        with pytest.raises(ClientError, match="name the present ones"):
+            await MetaClient.connect(url, "without a note", access=ConnectionSecurity(tls))
+        await (await MetaClient.connect(url, "again", access=ConnectionSecurity(tls, note=NodeNote(note.path, url)))).close()
+        note.remove_if_needless()
+        assert note.path.exists()
+        assert not (await (await new.harness.peer()).create(b"new")).errno
+        await until(lambda: mirror.find(copy.server.store).source == new.admin, "the mirror forgets the old node")
+        await equal(new.harness, copy)
+
+
+async def test_a_running_mount_takes_new_addresses_from_its_note_but_never_another_cluster(tmp_path):
+    async with contextlib.AsyncExitStack() as stack:
+        stranger = await stack.enter_async_context(serving(tmp_path / "stranger"))
+        async with serving(tmp_path / "home") as before:
+            url = VolumeUrl.parse(f"keel://{before.listen}/vol")
+            note = NodeNote(tmp_path / "note.json", url)
+            running = await MetaClient.connect(url, "running", access=ConnectionSecurity(note=note))
+            stack.push_async_callback(running.close)
+            session, (cluster, _) = running.session_id, await until(lambda: note.read().nodes and note.read())
+
+        other = NodeNote(tmp_path / "other.json", url)
+        other.keep(Whereabouts(cluster, (stranger.listen,)))
+        await until(lambda: other.read().nodes)
+        with pytest.raises(ClientError, match="another cluster has this address"):
+            await MetaClient.connect(url, "misled", access=ConnectionSecurity(note=other), timeouts=Timeouts(election_s=0))
+
+        async with serving(tmp_path / "home", volume=False) as after:
+            note.path.write_text(json.dumps(json.loads(note.path.read_text()) | {"nodes": [stranger.listen, after.listen]}))
+            await until(lambda: running.connected, "the mount is back")
+            assert running.session_id == session
+            await running.close()
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"nodes": "a"}', '{"url": "keel://b:1/v", "cluster": "c", "nodes": ["a"]}'])
+async def test_a_damaged_note_or_that_of_another_url_says_nothing(tmp_path, text):
+    (tmp_path / "note").write_text(text)
+    assert NodeNote(tmp_path / "note", VolumeUrl.parse("keel://a:1/v")).read() == Whereabouts()
+
+
+async def test_a_mirror_is_told_the_new_addresses_of_its_source_and_takes_no_other_cluster_for_it(tmp_path):
+    async with serving(tmp_path / "home") as before:
+        copied(before, tmp_path / "mirror")
+    async with (
+        serving(tmp_path / "home", volume=False) as source,
+        serving(tmp_path / "stranger") as stranger,
+        serving(tmp_path / "mirror", volume=False) as copy,
+        mirror_stub(copy) as stub,
+    ):
+        await until(lambda: "keelfs mirror follow" in copy.server.leader_state.follower.source_report.trouble)
+        with pytest.raises(grpc.aio.AioRpcError, match="has not replaced"):
+            await stub.Follow(changelog_pb2.FollowOwnerRequest(source=stranger.admin))
+        await stub.Follow(changelog_pb2.FollowOwnerRequest(source=source.admin))
+        assert not (await (await source.peer()).create(b"new")).errno
+        await equal(source, copy)

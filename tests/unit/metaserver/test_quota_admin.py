@@ -1,0 +1,284 @@
+"""Quotas and summaries over the admin port, and what clients see of them on theirs."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+
+import grpc
+import pytest
+
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
+from keelfs.protos import admin_pb2, meta_pb2
+from tests.kit.servers.stream_peer import ino_of, serving
+from tests.unit.metaserver.admin_calls import refused
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+Code = grpc.StatusCode
+DAY = 24 * 3600
+
+
+def whose(**fields):
+    return admin_pb2.QuotaRequest(volume="vol", **fields)
+
+
+async def mkdir(peer, name, parent=0):
+    return ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=parent or peer.root, name=name, mode=0o755)))
+
+
+async def write(peer, name, size, parent=0):
+    ino = ino_of(await peer.create(name, parent=parent))
+    number = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=1))).first
+    piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=number, size=size, len=size)
+    return await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))
+
+
+async def test_limits_are_changed_one_by_one(tmp_path):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        inner = await mkdir(peer, b"in ner", await mkdir(peer, b"d"))
+        await write(peer, b"f", 5000, inner)
+        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(path=b"d/in ner"), bytes=1 << 20))
+        assert (made.path, made.number, made.bytes_used, made.files, made.dirs) == (b"/d/in ner", inner, 8192, 1, 0)
+        assert (made.limits.bytes, made.limits.inodes, made.limits.grace_s) == (1 << 20, 0, 7 * DAY)
+        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=inner), inodes=7, grace_s=60))
+        assert (made.limits.bytes, made.limits.inodes, made.limits.grace_s) == (1 << 20, 7, 60)
+        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=inner), bytes=0))
+        assert (made.limits.bytes, made.limits.inodes) == (0, 7)
+        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=inner), unset=True))
+        assert not made.HasField("limits")
+        assert made == await stub.GetQuota(whose(path=b"/d/in ner/"))
+
+
+async def test_refusals_say_what_is_wrong(tmp_path):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        file = ino_of(await peer.create(b"f"))
+        await harness.make_volume("second")
+        for request, why in (
+            (whose(number=file), (Code.INVALID_ARGUMENT, "not-a-directory", errno.ENOTDIR)),
+            (whose(path=b"none"), (Code.NOT_FOUND, "refused", errno.ENOENT)),
+            (whose(kind=1, number=1 << 32), (Code.INVALID_ARGUMENT, "bad-owner", errno.EINVAL)),
+            (whose(kind=3), (Code.INVALID_ARGUMENT, "bad-owner", errno.EINVAL)),
+            (admin_pb2.QuotaRequest(volume="second", number=peer.root), (Code.NOT_FOUND, "other-volume", errno.ENOENT)),
+        ):
+            assert await refused(stub.GetQuota(request)) == why, request
+        above = admin_pb2.SetQuotaRequest(whose=whose(), bytes=5, soft_bytes=6)
+        assert await refused(stub.SetQuota(above)) == (Code.INVALID_ARGUMENT, "refused", errno.EINVAL)
+
+
+async def test_everything_with_limits_is_listed_page_by_page(tmp_path, monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.replica.quota_accounts.PAGE", 3)
+    monkeypatch.setattr("keelfs.metaserver.replica.directory_paths.PAGE", 2)
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        folders = [await mkdir(peer, b"d%d" % at) for at in range(8)]
+        inner = await mkdir(peer, b"x", folders[5])
+        for number in (*folders[:7], inner, peer.root):
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=number), inodes=100))
+        for number in (5, 6, 2**32 - 1):
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(kind=1, number=number), bytes=1 << 30))
+
+        async def listed(everybody):
+            pages = stub.ListQuotas(admin_pb2.ListQuotasRequest(volume="vol", all=everybody))
+            return [quota async for page in pages for quota in page.quotas]
+
+        found = await listed(everybody=False)
+        assert {one.path for one in found if not one.kind} == {b"/", b"/d5/x", *(b"/d%d" % at for at in range(7))}
+        assert [one.number for one in found if one.kind] == [5, 6, 2**32 - 1]
+        everybody = await listed(everybody=True)
+        assert [(one.kind, one.number) for one in everybody if one.kind] == [(1, 0), (1, 5), (1, 6), (1, 2**32 - 1), (2, 0)]
+
+
+async def test_a_tree_that_is_being_removed_has_no_path(tmp_path):
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer()
+        inner = await mkdir(peer, b"inner", await mkdir(peer, b"outer"))
+        store = harness.server.store
+        assert await DirectoryPaths(store).of([inner, peer.root]) == {inner: b"/outer/inner", peer.root: b"/"}
+        removed = await mkdir(peer, b"removed")
+        await peer.change(rmdir=meta_pb2.RmDir(parent=peer.root, name=b"removed"))
+        assert await DirectoryPaths(store).of([removed, 999]) == {removed: b"", 999: b""}
+
+
+async def test_a_summary_shows_the_largest_and_the_rest_as_one(tmp_path, monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.admin.summaries.PAGE", 3)
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        big = await mkdir(peer, b"big")
+        for at in range(6):
+            await write(peer, b"f%d" % at, 4096 * (at + 1), big)
+        await write(peer, b"small", 1)
+        await mkdir(peer, b"empty")
+
+        async def summary(**fields):
+            reply = await stub.Summary(admin_pb2.SummaryRequest(volume="vol", **fields))
+            return [(node.parent, node.name, node.type, node.bytes // 4096, node.files, node.dirs) for node in reply.nodes]
+
+        assert await summary() == [(0, b"", 4, 22, 7, 2)]
+        assert await summary(depth=2, entries=2) == [
+            (0, b"", 4, 22, 7, 2),
+            (0, b"big", 4, 21, 6, 0),
+            (0, b"small", 8, 1, 1, 0),
+            (0, b"", 0, 0, 0, 1),  # `empty` itself
+            (1, b"f5", 8, 6, 1, 0),
+            (1, b"f4", 8, 5, 1, 0),
+            (1, b"", 0, 10, 4, 0),
+        ]
+        assert await summary(path=b"small", depth=3, entries=3) == [(0, b"", 8, 1, 1, 0)]
+        too_much = stub.Summary(admin_pb2.SummaryRequest(volume="vol", depth=17))
+        assert await refused(too_much) == (Code.INVALID_ARGUMENT, "too-much", errno.EINVAL)
+
+
+async def test_a_summary_of_the_root_leaves_out_the_trash(tmp_path):
+    async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
+        await harness.make_volume(trash_days=1)
+        peer = await harness.peer()
+        await write(peer, b"f", 5000)
+
+        async def names():
+            reply = await stub.Summary(admin_pb2.SummaryRequest(volume="vol", depth=1, entries=5))
+            assert reply.nodes[0].bytes == sum(node.bytes for node in reply.nodes[1:])
+            return [(node.name, node.bytes) for node in reply.nodes[1:]]
+
+        assert await names() == [(b"f", 8192)]
+        await peer.change(unlink=meta_pb2.Unlink(parent=peer.root, name=b"f"))
+        assert await names() == []
+
+
+async def test_statfs_is_that_of_the_tightest_limit(tmp_path):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        outer = await mkdir(peer, b"outer")
+        inner = await mkdir(peer, b"inner", outer)
+        await write(peer, b"f", 4096, inner)
+        await write(peer, b"g", 40960, outer)
+        file = ino_of(await peer.lookup(b"f", inner))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=outer), bytes=65536, inodes=100))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=inner), bytes=1 << 20, inodes=5))
+
+        async def statfs(ino):
+            found = (await peer.read(statfs=meta_pb2.StatFs(ino=ino))).statfs
+            return found.bytes_total, found.bytes_used, found.inodes_total, found.inodes_used
+
+        assert await statfs(peer.root) == (0, 45056, 0, 5)
+        assert await statfs(outer) == (65536, 45056, 100, 3)
+        assert await statfs(inner) == await statfs(file) == (65536, 45056, 5, 1)  # the outer one leaves less
+        removed = await mkdir(peer, b"removed", inner)
+        await peer.read(open=meta_pb2.Open(ino=removed))
+        assert not (await peer.change(rmdir=meta_pb2.RmDir(parent=inner, name=b"removed"))).errno
+        assert await statfs(removed) == (0, 45056, 0, 6)  # somebody's working directory: it is nowhere
+
+
+async def test_attributes_that_the_server_computes(tmp_path):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        folder = await mkdir(peer, b"d")
+        await mkdir(peer, b"e", folder)
+        await write(peer, b"f", 5000, folder)
+
+        async def get(name, ino=folder, **cred):
+            asked = meta_pb2.GetXattr(ino=ino, name=name, cred=meta_pb2.Cred(**cred))
+            found = await peer.read(getxattr=asked)
+            return found.data or found.errno
+
+        assert [await get(b"keel." + name) for name in (b"rsize", b"rfiles", b"rdirs")] == [b"8192", b"1", b"1"]
+        assert await get(b"keel.quota") == errno.ENODATA
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=folder), soft_inodes=9, grace_s=60))
+        assert await get(b"keel.quota") == b"soft_inodes=9 grace_s=60"
+        assert await get(b"keel.other") == errno.EOPNOTSUPP
+        assert await get(b"keel.rsize", ino_of(await peer.lookup(b"f", folder))) == errno.ENODATA
+        await peer.change(setattr=meta_pb2.SetAttr(ino=folder, valid=1, mode=0o700))
+        assert await get(b"keel.rsize", uid=5, gid=5, enforce=True) == errno.EACCES
+        assert not (await peer.read(listxattr=meta_pb2.ListXattr(ino=folder))).data
+
+
+async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path, monkeypatch):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        folder = await mkdir(peer, b"d")
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=folder), soft_bytes=4096, grace_s=1000))
+        await write(peer, b"f", 4096, folder)
+        leader_state = harness.server.leader_state
+        survey = leader_state.limit_survey
+        await survey.look()
+        assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
+        await write(peer, b"g", 1, folder)
+        await survey.look()
+        (told,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
+        assert (told.volume, told.path, told.bytes_used) == ("vol", b"/d", 8192)
+        assert 900 < told.grace_left_s <= 1000
+        monkeypatch.setattr(harness.server.resources.time, "shift_s", lambda: 86_400)  # the cluster was down for a day
+        (shifted,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
+        assert shifted.since_ns == (await stub.GetQuota(whose(number=folder))).since_ns
+        await peer.unlink(b"g", folder)  # at once, without another look
+        assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
+
+
+async def test_a_session_hears_of_limits_and_keeps_its_reservation_until_it_comes_back(tmp_path):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer, other = await harness.peer(), await harness.peer()
+        assert not peer.attached.limited
+        await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"capacity_bytes":40960}'))
+        await peer.until(lambda: any(note.HasField("limits_changed") for note in peer.notes))
+        assert peer.notes[-1].limits_changed.limited
+        assert (await harness.peer()).attached.limited
+        ino = ino_of(await peer.create(b"f"))
+
+        async def reserve(who, least):
+            found = await who.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, least=least, wanted=least))
+            return found.errno or found.count
+
+        assert await reserve(peer, 32768) == 32768
+        assert await reserve(other, 32768) == errno.EAGAIN
+        await peer.until(lambda: any(note.HasField("quota_wanted") for note in peer.notes))
+        back = await harness.peer(session=peer.attached.session, secret=peer.attached.secret)
+        assert back.attached.limited
+        assert await reserve(other, 32768) == 32768
+
+
+async def test_a_commit_that_is_refused_before_the_log_keeps_its_reservation(tmp_path):
+    async with serving(tmp_path, volume=False) as harness:
+        await harness.make_volume(capacity_bytes=1 << 20)
+        peer = await harness.peer()
+        leader_state = harness.server.leader_state
+        ino = ino_of(await peer.create(b"f"))
+        pool = (await peer.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, least=4096, wanted=4096))).first
+        piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=1, size=4096, len=4096)
+        commit = meta_pb2.CommitSlices(ino=ino, slices=[piece], pool=pool, reserved_bytes=4096)
+        leader_state.writes.set_space_short("the test says so")
+        assert (await peer.change(commit_slices=commit)).errno == errno.ENOSPC
+        assert not (await peer.change(seq=peer.seq, setattr=meta_pb2.SetAttr(ino=ino, valid=1, mode=0o600))).errno
+        assert leader_state.tables.reservations.held == 4096
+
+
+async def test_clients_hear_when_the_last_limit_on_bytes_is_gone(tmp_path):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        survey = harness.server.leader_state.limit_survey
+        for more, limited in (({"inodes": 7}, None), ({"bytes": 1 << 20}, True), ({"bytes": 0}, False)):
+            peer.notes.clear()
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(kind=1, number=5), **more))
+            await survey.look()
+            await peer.create(b"f")  # its answer comes after what was to be told
+            told = [note.limits_changed.limited for note in peer.notes if note.HasField("limits_changed")]
+            assert (told[-1] if told else None) is limited
+            assert (await harness.peer()).attached.limited is bool(limited)
+
+
+async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.replica.directory_paths._LIMITED_DEPTH_MAX", 3)
+    async with serving(tmp_path) as harness:
+        peer, store, name = await harness.peer(), harness.server.store, b"n" * 255
+        chain = [peer.root]
+        for _ in range(17):
+            chain.append(await mkdir(peer, name, chain[-1]))
+        for depth, limits in ((16, {}), (3, {"entries_max": 100})):
+            found = [await DirectoryPaths(store, **limits).of([ino]) for ino in chain[depth : depth + 2]]
+            assert found == [{chain[depth]: (b"/" + name) * depth}, {chain[depth + 1]: b""}]
+        monkeypatch.setattr("keelfs.base.paced.STEP_S", -1)
+        search, turns = asyncio.create_task(DirectoryPaths(store).of(chain[-1:])), 0
+        while not search.done():
+            turns += 1
+            await asyncio.sleep(0)
+        assert turns > len(chain)

@@ -1,0 +1,190 @@
+"""delete_assignments.py: leases on the delete queue, with clocks of the test's."""
+
+from __future__ import annotations
+
+import errno
+import tracemalloc
+from types import SimpleNamespace
+
+import pytest
+
+from keelfs.core import codec, keys
+from keelfs.core import entry as ops
+from keelfs.core.entry import Item, Result
+from keelfs.core.model import StateSettings
+from keelfs.core.reads import PendingDeletion
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.session.delete_assignments import ASSIGNMENT_S, SCAN_MAX, UNDELETED_FREE, Deletes
+from tests.kit.servers.bare_stream import bare_stream
+
+
+class Queue:
+    def __init__(self, *slices):
+        self.slices = list(slices)
+        self.now_s = 1000.0
+        self.log_s = 1000.0  # the newest time in the log
+
+    def log_ns(self):
+        return int(self.log_s * 1e9)
+
+    def needed_ns(self):
+        return None
+
+    def to_delete(self, after):
+        return iter([slice_ for slice_ in self.slices if slice_.slice > after])
+
+    def deletes(self, delay_s=30.0):
+        return Deletes(self, lambda: self.now_s, delay_s=delay_s)
+
+    def pass_time(self, deletes, seconds):
+        """An entry a second, by a clock that is right."""
+        for _ in range(seconds):
+            self.now_s += 1
+            self.log_s += 1
+            deletes.announce(())
+
+
+def pending_deletion(number, volume=1, at_s=0.0):
+    return PendingDeletion(number, 4096, volume, int(at_s * 1e9))
+
+
+def numbers(slices):
+    return [slice_.slice for slice_ in slices]
+
+
+def test_only_old_slices_of_the_own_volume_are_given_out():
+    queue = Queue(
+        pending_deletion(1), pending_deletion(2, volume=2), pending_deletion(3, at_s=1005.0), pending_deletion(4, at_s=1000.0)
+    )
+    deletes = queue.deletes()
+    queue.pass_time(deletes, 29)
+    assert not deletes.assign(7, 1, 10)
+    queue.pass_time(deletes, 1)
+    assert numbers(deletes.assign(7, 1, 10)) == [1, 4]
+    queue.pass_time(deletes, 7)
+    assert numbers(deletes.assign(8, 1, 10)) == [3]
+
+
+def test_a_new_leader_gives_nothing_out_before_it_has_waited_itself():
+    queue = Queue(pending_deletion(1, at_s=0.0))
+    deletes = queue.deletes()
+    queue.now_s += 29.9
+    assert not deletes.assign(7, 1, 10)
+    queue.now_s += 0.1
+    assert numbers(deletes.assign(7, 1, 10)) == [1]
+
+
+@pytest.mark.parametrize("jump_s", [3600.0, -3600.0])
+def test_a_clock_that_jumps_cuts_no_reader_short(jump_s):
+    queue = Queue(pending_deletion(1, at_s=1000.0))
+    deletes = queue.deletes()
+    queue.pass_time(deletes, 5)
+    queue.log_s = max(queue.log_s, queue.log_s + jump_s)  # what writes.py makes of it
+    queue.slices.append(pending_deletion(2, at_s=queue.log_s))
+    deletes.announce(())
+    queue.now_s += 24
+    assert not deletes.assign(7, 1, 10)
+    queue.now_s += 1
+    assert numbers(deletes.assign(7, 1, 10)) == [1]
+    queue.now_s += 5
+    assert numbers(deletes.assign(7, 1, 10)) == [2]
+
+
+def test_slices_that_a_mirror_may_still_read_are_not_assigned():
+    queue = Queue(pending_deletion(1, at_s=900.0), pending_deletion(2, at_s=950.0))
+    needed_s = [900]
+    queue.needed_ns = lambda: needed_s[0] and int(needed_s[0] * 1e9)
+    deletes = queue.deletes()
+    queue.pass_time(deletes, 40)
+    assert numbers(deletes.assign(7, 1, 10)) == [1]
+    needed_s[0] = None
+    assert numbers(deletes.assign(7, 1, 10)) == [2]
+
+
+def test_an_idle_log_holds_nothing_back_for_ever():
+    queue = Queue(pending_deletion(1, at_s=1003.0))
+    deletes = queue.deletes()
+    queue.pass_time(deletes, 3)
+    queue.now_s += 30
+    assert numbers(deletes.assign(7, 1, 10)) == [1]
+
+
+def test_the_memory_of_the_logs_progress_is_bounded():
+    queue = Queue()
+    deletes = queue.deletes()
+    tracemalloc.start()
+    try:
+        for _ in range(10_000):
+            queue.now_s += 0.01
+            queue.log_s += 0.01
+            deletes.announce(())
+        assert tracemalloc.get_traced_memory()[0] < 20_000
+    finally:
+        tracemalloc.stop()
+
+
+def test_assigned_slices_are_available_again_when_the_assignment_lapses():
+    queue = Queue(*map(pending_deletion, range(1, 6)))
+    deletes = queue.deletes(delay_s=0)
+    assert numbers(deletes.assign(7, 1, 2)) == [1, 2]
+    assert numbers(deletes.assign(8, 1, 2)) == [3, 4]
+    queue.now_s += ASSIGNMENT_S - 1
+    assert numbers(deletes.assign(9, 1, 0)) == [5]
+    queue.now_s += 1
+    assert numbers(deletes.assign(9, 1, 10)) == [1, 2, 3, 4]
+
+
+def test_a_session_that_ends_gives_back_its_assignments():
+    deletes = Queue(*map(pending_deletion, range(1, 4))).deletes(delay_s=0)
+    deletes.assign(7, 1, 2)
+    deletes.assign(8, 1, 1)
+    deletes.drop_session(SimpleNamespace(id=7))
+    assert deletes.assigned == 1
+    assert numbers(deletes.assign(9, 1, 10)) == [1, 2]
+
+
+def test_assignments_of_deleted_slices_are_dropped():
+    deletes = Queue(*map(pending_deletion, range(1, 4))).deletes(delay_s=0)
+    deletes.assign(7, 1, 3)
+    Observers(deletes).notify([Item(7, 1, 0, ops.FinishDeletes((1, 3)))], [Result()])
+    assert deletes.assigned == 1
+
+
+def test_one_connected_session_of_a_volume_is_told_and_they_take_turns():
+    deletes = Queue(pending_deletion(1), pending_deletion(2)).deletes(delay_s=0)
+
+    def session(number, volume=1, connected=True):
+        return SimpleNamespace(id=number, volume=volume, stream=bare_stream() if connected else None)
+
+    sessions = [session(1), session(2, connected=False), session(3), session(4, volume=2)]
+    told = []
+    for _ in range(3):
+        deletes.announce(sessions)
+        for one in sessions:
+            if one.stream:
+                told += [(one.id, note.deletes_waiting.slices) for note in one.stream.frame.notifications]
+                one.stream.gather()
+    assert told == [(1, 2), (3, 2), (1, 2)]
+
+
+def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
+    count = UNDELETED_FREE + SCAN_MAX
+    queue = Queue(*map(pending_deletion, range(1, count)), pending_deletion(count + 1, volume=2))
+    deletes = queue.deletes(delay_s=0)
+    state = {keys.ledger(number): codec.encode_ledger_of(0, 0, StateSettings(1 << 20, 0, 0)) for number in (1, 2)}
+    queue.pass_time(deletes, count // SCAN_MAX + 1)
+    assert (deletes.refusal(1, state).errno, deletes.refusal(2, state)) == (errno.ENOSPC, None)
+    assert numbers(deletes.assign(7, 2, 10)) == [count + 1]
+    queue.slices.clear()
+    queue.pass_time(deletes, 1)
+    assert deletes.refusal(1, state) is None
+
+
+def test_an_identity_cannot_take_the_whole_queue(monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.session.delete_assignments.IDENTITY_ASSIGNED_MAX", 4)
+    queue = Queue(*map(pending_deletion, range(1, 10)), pending_deletion(10, volume=2))
+    deletes = queue.deletes()
+    queue.pass_time(deletes, 30)
+    assert [len(deletes.assign(session, 1, 3, "greedy")) for session in (1, 2, 3)] == [3, 1, 0]
+    assert numbers(deletes.assign(4, 2, 3, "greedy")) == [10]
+    assert numbers(deletes.assign(5, 1, 9, "other")) == [5, 6, 7, 8]

@@ -1,0 +1,496 @@
+"""metaserver/lease behind real streams: who gets a lease, which requests of others recall it, and how it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.client.operations import FATTR_UID
+from keelfs.core import entry as ops
+from keelfs.core import footprint, reads
+from keelfs.core.tree import directory
+from keelfs.metaserver.lease import lessor
+from keelfs.metaserver.lease.table import EVERYTHING, REPORT
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc
+from keelfs.protos import meta_pb2 as pb
+from tests.kit import acl_text
+from tests.kit.servers.stream_peer import Harness, channel, ino_of, serving
+from tests.kit.waiting import until
+from tests.unit.metaserver.leased_scene import Mount, Scene, mount, scene
+
+USER = pb.Cred(uid=0, gid=0, enforce=True)
+
+
+# --- granting ---------------------------------------------------------------------------------------------------------------
+
+
+async def test_only_a_client_that_asks_for_leases_gets_one(tmp_path: Path) -> None:
+    async with serving(tmp_path) as harness:
+        for attach, expected in [({}, True), ({"leases": False}, False), ({"acknowledges": False}, False)]:
+            peer = await mount(harness, **attach)
+            _, leased = await peer.mkdir(b"d%d" % peer.attached.session)
+            assert leased == expected, attach
+
+
+async def test_what_a_mount_made_under_a_lease_is_leased_without_a_message(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        request = pb.Request(seq=50, at_ns=1, mkdir=pb.MkDir(parent=one.leased, name=b"below", mode=0o755))
+        (made,) = await one.mine.ask([request])
+        assert not made.errno
+        assert not made.HasField("lease")
+        assert one.table.holds(one.mine.attached.session, ino_of(made))
+
+
+async def test_a_directory_with_an_inherited_acl_is_leased(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        value = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
+        wanted = pb.SetXattr(ino=one.other, name=acl_text.DEFAULT.encode(), value=value)
+        assert not (await one.theirs.change(setxattr=wanted)).errno
+        assert (await one.mine.mkdir(b"heir", one.other))[1] is True
+
+
+async def test_a_limit_for_a_user_recalls_the_leases_and_a_tight_limit_allows_none(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        async with one.harness.admin_stub() as stub:
+            whose = admin_pb2.QuotaRequest(volume="vol", kind=ops.QUOTA_USER, number=1000)
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, inodes=100))
+        assert EVERYTHING in one.mine.recalled
+        await one.harness.make_volume("small", capacity_inodes=1000)
+        limited = await mount(one.harness, volume="small")
+        assert (await limited.mkdir(b"d"))[1] is False
+
+
+async def test_a_nearly_full_disk_grants_no_leases(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        writes = one.harness.server.leader_state.writes
+        request = pb.MkDir(parent=one.mine.root, name=b"d", mode=0o755)
+        writes.set_space_short("a test says so")
+        assert (await one.mine.change(mkdir=request)).errno == errno.ENOSPC
+        writes.set_space_short(None)
+        assert (await one.mine.mkdir(b"d"))[1] is True
+
+
+async def test_a_nearly_full_disk_recalls_leases_and_accepts_what_a_mount_has_answered_for(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        leader_state = one.harness.server.leader_state
+        one.mine.frozen = True
+        leader_state.space_short("a test says so")
+        await one.mine.until(lambda: one.mine.recalled == [EVERYTHING])
+        late = pb.Create(parent=one.leased, name=b"late", mode=0o644)
+        assert not (await one.mine.change(create=late, at_ns=1)).errno
+        assert (await one.mine.create(b"new", one.leased)).errno == errno.ENOSPC
+
+
+async def test_a_mount_of_a_subdirectory_waits_until_it_is_returned(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        inside = await mount(one.harness, subdir=b"leased")
+        assert inside.root == one.leased
+        assert one.mine.recalled == [one.leased]
+
+
+async def test_a_survey_that_ends_while_a_limit_is_set_allows_no_lease(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        leader_state, volume = one.harness.server.leader_state, one.mine.attached.volume_id
+        async with leader_state.leasing.suspended(volume):
+            await leader_state.limit_survey.look()
+            assert (await one.mine.mkdir(b"meanwhile"))[1] is False
+        assert (await one.mine.mkdir(b"later"))[1] is True
+
+
+async def test_a_mkdir_that_is_sent_again_does_not_lease_what_others_have_seen(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        again = {"seq": one.mine.seq - 1}
+        await one.theirs.lookup(b"leased")
+        assert (await one.mine.mkdir(b"leased", **again)) == (one.leased, False)
+        assert not len(one.table)
+
+
+async def test_a_directory_that_another_mount_uses_before_the_mkdir_is_answered_is_not_leased(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        one.theirs.frozen = True  # has the root in its cache, so the answer waits for it
+        await one.theirs.read(readdir=pb.ReadDir(ino=one.theirs.root, attrs=True))
+        third = await mount(one.harness)
+        one.mine.frozen = True
+        making = asyncio.create_task(one.mine.mkdir(b"new"))
+        await until(lambda: len(one.table) == 2)
+        found = await third.lookup(b"new")
+        await one.theirs.send(pb.ClientFrame(acknowledged=1000))
+        assert await making == (ino_of(found), False)
+        assert not one.mine.recalled
+
+
+# --- recalling --------------------------------------------------------------------------------------------------------------
+
+MUST_RECALL: dict[str, Callable[[Scene], dict[str, Any]]] = {
+    "lookup": lambda s: {"lookup": pb.Lookup(parent=s.theirs.root, name=b"leased")},
+    "lookup in it": lambda s: {"lookup": pb.Lookup(parent=s.leased, name=b"x")},
+    "getattr": lambda s: {"getattr": pb.GetAttr(ino=s.leased)},
+    "getattr below it": lambda s: {"getattr": pb.GetAttr(ino=s.below)},
+    "commit below it": lambda s: {"commit_slices": pb.CommitSlices(ino=s.below)},
+    "access": lambda s: {"access": pb.Access(ino=s.leased, mask=1)},
+    "readdir": lambda s: {"readdir": pb.ReadDir(ino=s.leased)},
+    "listxattr": lambda s: {"listxattr": pb.ListXattr(ino=s.leased)},
+    "getxattr": lambda s: {"getxattr": pb.GetXattr(ino=s.leased, name=b"user.x")},
+    "open": lambda s: {"open": pb.Open(ino=s.leased)},
+    "resolve": lambda s: {"resolve": pb.ResolvePath(**{"from": s.theirs.root}, path=b"leased")},
+    "create": lambda s: {"create": pb.Create(parent=s.leased, name=b"x", mode=0o644)},
+    "mkdir": lambda s: {"mkdir": pb.MkDir(parent=s.leased, name=b"x", mode=0o755)},
+    "tmpfile": lambda s: {"tmpfile": pb.TmpFile(parent=s.leased, mode=0o644)},
+    "unlink": lambda s: {"unlink": pb.Unlink(parent=s.leased, name=b"x")},
+    "rmdir": lambda s: {"rmdir": pb.RmDir(parent=s.theirs.root, name=b"leased")},
+    "link": lambda s: {"link": pb.Link(ino=s.other, parent=s.leased, name=b"x")},
+    "rename": lambda s: {"rename": pb.Rename(parent=s.theirs.root, name=b"leased", parent2=s.other, name2=b"x")},
+    "rename onto it": lambda s: {"rename": pb.Rename(parent=s.mine.root, name=b"other", parent2=s.mine.root, name2=b"leased")},
+    "rename into it": lambda s: {"rename": pb.Rename(parent=s.theirs.root, name=b"other", parent2=s.leased, name2=b"x")},
+    "setattr": lambda s: {"setattr": pb.SetAttr(ino=s.leased, valid=1, mode=0o700)},
+    "setxattr": lambda s: {"setxattr": pb.SetXattr(ino=s.leased, name=b"user.x", value=b"x")},
+    "repack": lambda s: {"repack": pb.Repack(inodes=[s.other, s.below], chunks=[0, 0])},
+    "set_flags": lambda s: {"set_flags": pb.SetFlags(ino=s.leased, flags=0x40)},
+    "clone": lambda s: {"clone": pb.Clone(ino=s.leased, parent=s.theirs.root, name=b"copy", cred=USER)},
+}
+MUST_NOT: dict[str, Callable[[Scene], dict[str, Any]]] = {
+    "getattr of the parent": lambda s: {"getattr": pb.GetAttr(ino=s.theirs.root)},
+    "lookup of another": lambda s: {"lookup": pb.Lookup(parent=s.theirs.root, name=b"other")},
+    "lookup of nothing": lambda s: {"lookup": pb.Lookup(parent=s.theirs.root, name=b"nothing")},
+    "create": lambda s: {"create": pb.Create(parent=s.theirs.root, name=b"new", mode=0o644)},
+    "mkdir of the name": lambda s: {"mkdir": pb.MkDir(parent=s.theirs.root, name=b"leased", mode=0o755)},
+    "rename beside it": lambda s: {"rename": pb.Rename(parent=s.theirs.root, name=b"file", parent2=s.other, name2=b"f")},
+    "setattr of the parent": lambda s: {"setattr": pb.SetAttr(ino=s.theirs.root, valid=1, mode=0o700)},
+}
+
+
+@pytest.fixture
+async def held(tmp_path: Path) -> AsyncIterator[Scene]:
+    async with scene(tmp_path) as made:
+        yield made
+
+
+async def ask(peer: Mount, operation: dict[str, Any]) -> pb.Response:
+    (kind,) = operation
+    is_read = kind not in wire.CHANGES
+    return await (peer.read(**operation) if is_read else peer.change(**operation))
+
+
+@pytest.mark.parametrize("what", MUST_RECALL)
+async def test_a_request_that_reaches_the_directory_waits_until_it_is_returned(held: Scene, what: str) -> None:
+    held.mine.frozen = True
+    asking = asyncio.create_task(ask(held.theirs, MUST_RECALL[what](held)))
+    await held.mine.until(lambda: held.mine.recalled == [held.leased])
+    await held.theirs.read(getattr=pb.GetAttr(ino=held.other))  # goes past it
+    assert not asking.done()
+    await held.mine.send(pb.ClientFrame(acknowledged=1000, returned=[held.leased]))
+    held.mine.frozen = False
+    await asking
+    assert not len(held.table)
+
+
+@pytest.mark.parametrize("what", MUST_NOT)
+async def test_a_request_beside_the_directory_recalls_nothing(held: Scene, what: str) -> None:
+    await ask(held.theirs, MUST_NOT[what](held))
+    assert len(held.table) == 1
+    assert not held.mine.recalled
+
+
+async def test_a_listing_leaves_out_the_attributes_of_what_others_hold(held: Scene) -> None:
+    for peer, known in ((held.theirs, False), (held.mine, True)):
+        listed = await peer.read(readdir=pb.ReadDir(ino=peer.root, attrs=True))
+        assert {one.name: bool(one.attr) for one in listed.entries} == {b"other": True, b"file": True, b"leased": known}
+    assert not held.mine.recalled
+
+
+async def test_a_session_of_another_volume_recalls_nothing(held: Scene) -> None:
+    await held.harness.make_volume("foreign")
+    stranger = await mount(held.harness, volume="foreign")
+    assert (await stranger.read(getattr=pb.GetAttr(ino=held.leased))).errno == errno.ENOENT
+    assert not held.mine.recalled
+
+
+async def test_a_planned_failover_waits_for_the_changes_of_leaseholders(held: Scene) -> None:
+    held.mine.frozen = True
+    owner = changelog_pb2.StandingReply(epoch=1, cluster="the mirror", source="mirror:7421")
+    async with channel(held.harness.admin, None) as opened:
+        request = changelog_pb2.ReplaceRequest(cluster=held.mine.attached.cluster, owner=owner)
+        replacing = changelog_pb2_grpc.MirrorStub(opened).Replace(request)
+        await held.mine.until(lambda: EVERYTHING in held.mine.recalled)
+        assert not (await held.mine.change(at_ns=1, create=pb.Create(parent=held.leased, name=b"last", mode=0o644))).errno
+        await held.mine.send(pb.ClientFrame(returned=[EVERYTHING]))
+        await replacing
+    assert (await held.mine.create(b"later")).errno == errno.EROFS
+
+
+async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
+    for what in MUST_RECALL.values():
+        if "clone" not in (operation := what(held)):
+            await ask(held.mine, operation)
+    assert not held.mine.recalled
+
+
+# --- ends -------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A fifth of a second, and not five."""
+    for module in ("leader.leasing", "lease.table", "serving.session_streams"):
+        monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
+
+
+async def test_a_holder_that_does_not_answer_loses_the_directory(short_lease: None, held: Scene) -> None:
+    held.mine.frozen = True
+    assert ino_of(await held.theirs.lookup(b"leased")) == held.leased
+    assert not len(held.table)
+
+
+async def test_a_holder_that_does_not_answer_delays_others_once(short_lease: None, held: Scene) -> None:
+    await held.mine.mkdir(b"second")
+    held.mine.frozen = True
+    await held.theirs.lookup(b"leased")
+    assert not len(held.table)
+
+
+async def late_changes(held: Scene, meanwhile: dict[str, Any]) -> tuple[Mount, list[pb.Request]]:
+    """The holder has changed its file and made another one, but was cut off. It is back after another mount's request."""
+    attached, at_ns = held.mine.attached, time.time_ns()
+    await held.mine.close()
+    assert not (await ask(held.theirs, meanwhile)).errno
+    back = held.harness.stranger(Mount)
+    back.frozen = True
+    await back.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
+    chmod = pb.Request(seq=100, at_ns=at_ns, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o600))
+    chmod.before = b"%x" % 0o100644
+    return back, [
+        chmod,
+        pb.Request(seq=101, after=100, at_ns=at_ns, create=pb.Create(parent=held.leased, name=b"after", mode=0o644)),
+    ]
+
+
+@pytest.mark.parametrize("what", ["getattr below it", "create"])
+async def test_late_changes_count_if_they_overwrite_nothing(short_lease: None, held: Scene, what: str) -> None:
+    back, late = await late_changes(held, MUST_RECALL[what](held))
+    await back.send_requests(*late)
+    await until(lambda: directory.find(held.harness.server.store, held.leased, b"after"))
+
+
+@pytest.mark.parametrize("what", ["chmod", "unlink"])
+async def test_a_late_change_that_would_overwrite_another_is_refused(short_lease: None, held: Scene, what: str) -> None:
+    """Invariant L4. The change after it is not applied either."""
+    chmod, unlink = pb.SetAttr(ino=held.below, valid=1, mode=0o640), pb.Unlink(parent=held.leased, name=b"a file")
+    back, late = await late_changes(held, {"setattr": chmod} if what == "chmod" else {"unlink": unlink})
+    assert [one.errno for one in await back.ask(late)] == [errno.EIO, errno.ECANCELED]
+    assert (await held.theirs.lookup(b"after", held.leased)).errno == errno.ENOENT
+
+
+@pytest.mark.parametrize(("new_owner", "code", "mode"), [(0, 0, 0o600), (7, errno.EPERM, 0o644)])
+async def test_a_late_chmod_needs_the_owner_that_the_mount_has_checked(
+    short_lease: None, held: Scene, new_owner: int, code: int, mode: int
+) -> None:
+    """Otherwise a former owner could open a file to everybody after it was given away."""
+    back, (chmod, _) = await late_changes(held, {"setattr": pb.SetAttr(ino=held.below, valid=FATTR_UID, uid=new_owner)})
+    chmod.setattr.checked.uid = 0
+    assert [one.errno for one in await back.ask([chmod])] == [code]
+    assert reads.getattr(held.harness.server.store, held.below).mode & 0o777 == mode
+
+
+async def test_nothing_is_applied_after_a_journaled_change_that_fails(held: Scene) -> None:
+    """`ln f x && rm f` in one log entry: without the link, the unlink would remove the file's only name."""
+    await held.mine.create(b"x", held.leased)
+    link = pb.Request(seq=100, at_ns=1, link=pb.Link(ino=held.below, parent=held.leased, name=b"x"))
+    unlink = pb.Request(seq=101, after=100, at_ns=1, unlink=pb.Unlink(parent=held.leased, name=b"a file"))
+    assert [one.errno for one in await held.mine.ask([link, unlink])] == [errno.EEXIST, errno.ECANCELED]
+    assert ino_of(await held.theirs.lookup(b"a file", held.leased)) == held.below
+
+
+async def test_a_late_change_does_not_hide_a_conflict_from_the_next_one(short_lease: None, held: Scene) -> None:
+    back, (chmod, create) = await late_changes(held, MUST_RECALL["setattr"](held))
+    create.after = 0
+    await back.send_requests(create)
+    await until(lambda: directory.find(held.harness.server.store, held.leased, b"after"))
+    chmod.setattr.ino = held.leased
+    chmod.before = b"%x" % 0o40711
+    assert (await back.ask([chmod]))[0].errno == errno.EIO
+
+
+def in_one_turn(harness: Harness, *sent: tuple[Mount, pb.Request]) -> None:
+    """The leader gets these requests before it applies any of them."""
+    leader = harness.server.leader_state
+    for peer, request in sent:
+        session = leader.sessions.get(peer.attached.session)
+        leader.stream_handler.take(
+            session, session.stream, pb.ClientFrame(requests=[request.SerializeToString()]).SerializeToString()
+        )
+
+
+async def test_a_late_change_conflicts_with_one_that_is_not_applied_yet(short_lease: None, held: Scene) -> None:
+    back, (chmod, _) = await late_changes(held, MUST_RECALL["getattr"](held))
+    newer = pb.Request(seq=100, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o640))
+    in_one_turn(held.harness, (held.theirs, newer), (back, chmod))
+    await until(lambda: reads.getattr(held.harness.server.store, held.below).mode == 0o100640)
+    assert (await back.ask([chmod]))[0].errno == errno.EIO
+
+
+async def test_no_lease_is_granted_while_a_late_change_is_not_applied(tmp_path: Path, short_lease: None) -> None:
+    async with scene(tmp_path) as one:
+        mine = one.mine.attached
+    async with serving(tmp_path, volume=False) as harness:
+        other, back = await mount(harness), harness.stranger(Mount)
+        await other.lookup(b"leased")
+        back.frozen = True
+        await back.attach(session=mine.session, secret=mine.secret, leases=True, acknowledges=True)
+        late = pb.Request(seq=100, at_ns=time.time_ns(), create=pb.Create(parent=one.leased, name=b"late", mode=0o644))
+        in_one_turn(harness, (back, late), (other, pb.Request(acquire_lease=pb.AcquireLease(ino=one.leased, entries_max=9))))
+        assert not len(harness.server.leader_state.leases)
+
+
+async def test_a_file_that_an_absent_holder_may_have_open_is_kept_until_it_is_back(short_lease: None, held: Scene) -> None:
+    open_files, attached = held.harness.server.leader_state.tables.open_files, held.mine.attached
+    await held.mine.send(pb.ClientFrame(released=[held.below]))
+    await until(lambda: not open_files.held(held.below))
+    await held.mine.close()
+    await held.theirs.unlink(b"a file", held.leased)
+    assert open_files.held(held.below)
+    await mount(held.harness, session=attached.session, secret=attached.secret)
+    assert not open_files.held(held.below)
+
+
+async def test_requests_for_leases_get_only_a_share_of_the_time(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lessor, "SHARE", 1e-9)
+    answers = await held.mine.ask([pb.Request(acquire_lease=pb.AcquireLease(ino=held.mine.root)) for _ in range(2)])
+    assert ["too many leases" in one.detail for one in answers] == [False, True]
+
+
+async def test_no_mount_gets_a_large_directory_whole(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Collecting it would stop the leader for up to 0.3 s."""
+    monkeypatch.setattr(footprint, "WHOLE_ENTRIES_MAX", 0)
+    [answer] = await held.mine.ask([pb.Request(acquire_lease=pb.AcquireLease(ino=held.mine.root, entries_max=9))])
+    assert (answer.errno, answer.detail) == (errno.EAGAIN, "the directory has more than 0 entries")
+
+
+async def test_a_timestamp_does_not_get_a_change_past_the_lease_of_another(held: Scene) -> None:
+    late = pb.Request(seq=100, at_ns=1, create=pb.Create(parent=held.leased, name=b"x", mode=0o644))
+    assert (await held.theirs.ask([late]))[0].errno == errno.EAGAIN
+    assert (await held.mine.lookup(b"x", held.leased)).errno == errno.ENOENT
+
+
+async def test_a_clone_waits_for_reports_and_recalls_nothing_else(held: Scene) -> None:
+    assert not (await held.theirs.change(clone=pb.Clone(ino=held.other, parent=held.theirs.root, name=b"c", cred=USER))).errno
+    assert held.mine.recalled == [REPORT]
+
+
+async def test_each_report_is_waited_for(held: Scene) -> None:
+    """The first answer may lack what was changed before the second question."""
+    held.mine.frozen = True
+    first, second = [asyncio.create_task(held.table.reported()) for _ in range(2)]
+    await held.mine.until(lambda: held.mine.recalled == [REPORT])
+    await held.mine.send(pb.ClientFrame(returned=[REPORT]))
+    await first
+    await held.mine.until(lambda: held.mine.recalled == [REPORT, REPORT])
+    assert not second.done()
+    await held.mine.send(pb.ClientFrame(returned=[REPORT]))
+    await second
+
+
+async def test_nobody_waits_for_leases_when_the_leadership_ends(held: Scene) -> None:
+    held.mine.frozen = True
+    waiting = asyncio.create_task(held.table.answered(held.table.everything(held.mine.attached.volume_id)))
+    await held.mine.until(lambda: held.mine.recalled)
+    held.table.end()
+    await waiting
+
+
+async def test_a_holder_that_reconnects_is_asked_again(held: Scene) -> None:
+    held.mine.frozen = True
+    asking = asyncio.create_task(held.theirs.lookup(b"leased"))
+    await held.mine.until(lambda: held.mine.recalled)
+    await held.mine.close()
+    attached = held.mine.attached
+    await mount(held.harness, session=attached.session, secret=attached.secret)
+    assert ino_of(await asking) == held.leased
+
+
+async def test_the_leases_of_a_session_end_with_it(held: Scene) -> None:
+    held.mine.frozen = True
+    asking = asyncio.create_task(held.theirs.lookup(b"leased"))
+    await held.mine.until(lambda: held.mine.recalled)
+    await held.mine.send(pb.ClientFrame(detach=True))
+    assert ino_of(await asking) == held.leased
+    assert not len(held.table)
+
+
+async def test_a_new_leader_waits_for_the_reports_of_the_others(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        mine, theirs = one.mine.attached, one.theirs.attached
+    async with serving(tmp_path, volume=False) as harness:
+        asking = await mount(harness, session=theirs.session, secret=theirs.secret, leases=False)
+        answer = asyncio.create_task(asking.lookup(b"leased"))
+        holder = harness.stranger(Mount)
+        holder.frozen = True
+        await holder.attach(session=mine.session, secret=mine.secret, leases=True, acknowledges=True)
+        await holder.until(lambda: EVERYTHING in holder.recalled)
+        assert not (await holder.create(b"late", one.leased)).errno
+        assert not answer.done()
+        await holder.send(pb.ClientFrame(returned=[EVERYTHING]))
+        assert ino_of(await answer) == one.leased
+
+
+async def test_a_new_leader_renews_reservations_before_it_grants_new_ones(tmp_path: Path) -> None:
+    """The first mount to come back took the quota for which another one had accepted data, and that one's `fsync` failed."""
+    async with scene(tmp_path) as one:
+        mine, theirs = one.mine.attached, one.theirs.attached
+        await one.harness.server.leader_state.writes.call(ops.SetVolume(mine.volume_id, '{"capacity_bytes": 1048576}'))
+    async with serving(tmp_path, volume=False) as harness:
+        everything = {"ino": one.below, "least": 1 << 20, "wanted": 1 << 20}
+        first, second = harness.stranger(Mount), harness.stranger(Mount)
+        for back, attached in ((first, theirs), (second, mine)):
+            back.frozen = True
+            await back.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
+        new = asyncio.create_task(first.read(reserve_quota=pb.ReserveQuota(**everything)))
+        assert (await second.read(reserve_quota=pb.ReserveQuota(**everything, renews=True))).count > 1 << 19
+        await second.send(pb.ClientFrame(returned=[EVERYTHING]))
+        assert not (await new).count
+
+
+async def test_mounts_that_report_to_a_new_leader_do_not_wait_for_each_other(tmp_path: Path) -> None:
+    """Each reports when its journal is applied. So journals must not wait for the grace period."""
+    async with scene(tmp_path) as one:
+        mine = one.mine.attached
+    async with serving(tmp_path, volume=False) as harness:
+        holder = await mount(harness, session=mine.session, secret=mine.secret)
+        late = pb.Create(parent=one.leased, name=b"late", mode=0o644)
+        assert not (await holder.change(seq=100, at_ns=1, create=late)).errno
+        assert harness.server.leader_state.leases.grace(mine.volume_id, mine.session)
+
+
+async def test_a_repeated_mkdir_does_not_hide_the_leases_of_others(held: Scene) -> None:
+    """Counted twice, it made the leader believe that nobody else held anything."""
+    await held.mine.mkdir(b"leased", seq=1)
+    await held.mine.send(pb.ClientFrame(returned=[held.leased]))
+    third = await mount(held.harness)
+    ino, _ = await third.mkdir(b"third")
+    await held.mine.lookup(b"third")
+    assert third.recalled == [ino]
+
+
+async def test_a_new_leader_does_not_wait_long_for_those_that_are_gone(tmp_path: Path, short_lease: None) -> None:
+    async with scene(tmp_path) as one:
+        theirs = one.theirs.attached
+    async with serving(tmp_path, volume=False) as harness:
+        asking = await mount(harness, session=theirs.session, secret=theirs.secret, leases=False)
+        assert ino_of(await asking.lookup(b"leased")) == one.leased
+
+
+def test_every_request_that_names_an_inode_has_a_footprint() -> None:
+    """Otherwise it would pass by leases. The exceptions show nothing that a lease covers, or have their own check."""
+    numbers = {"ino", "ino2", "inodes", "parent", "parent2"}
+    operations = pb.Request.DESCRIPTOR.oneofs_by_name["op"].fields
+    naming = {one.name for one in operations if numbers & set(one.message_type.fields_by_name)}
+    immutable = {"file_urls", "read_block", "read_digests"}  # of a slice; the inode only proves the right to it
+    snapshots = {"create_snapshot", "list_snapshots", "list_changed"}  # they wait for the reports of leaseholders instead
+    snapshots |= {"schedule_snapshots"}  # the leader waits when it creates one
+    assert naming - footprint.FIELDS.keys() == {"statfs", "note_reads", "acquire_lease", "check_copy"} | immutable | snapshots

@@ -1,0 +1,221 @@
+"""open_files.py and orphans.py: open orphans stay, others are removed, in bounded steps."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.core.errors import FsError
+from keelfs.metaserver.background.orphans import CHUNKS_PER_REAP, Orphans
+from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.raft.errors import OutcomeUnknown
+from tests.kit.waiting import until
+from tests.unit.metaserver.instant_log import Bench, settle
+
+
+@given(st.lists(st.tuples(st.sampled_from(["add", "release", "drop", "replace"]), st.integers(1, 3), st.integers(1, 4))))
+def test_holds_are_a_set_of_pairs(steps):
+    model, freed = set(), []
+    holds = OpenFiles()
+    holds.on_free = freed.append
+    for step, session, ino in steps:
+        before = {held for _, held in model}
+        freed.clear()
+        match step:
+            case "add":
+                holds.add(session, ino)
+                model.add((session, ino))
+            case "release":
+                holds.release(session, [ino, 99])
+                model.discard((session, ino))
+            case "drop":
+                holds.drop_session(session)
+                model = {pair for pair in model if pair[0] != session}
+            case "replace":
+                holds.attach(session, {ino})
+                holds.confirm(session)
+                model = {pair for pair in model if pair[0] != session} | {(session, ino)}
+        now = {held for _, held in model}
+        assert set(freed) == before - now
+        assert all(holds.held(one) == (one in now) for one in range(1, 5))
+        assert all(holds.count_of_inode(one) == sum(held == one for _, held in model) for one in range(1, 5))
+        assert all(holds.count_of_session(one) == sum(who == one for who, _ in model) for one in range(1, 4))
+
+
+class Parts:
+    def __init__(self, bench):
+        self.bench = bench
+        self.holds = OpenFiles()
+        self.orphans = Orphans(bench.store, bench.writes, self.holds)
+        bench.state.observers.add(self.orphans)
+
+    def exists(self, ino):
+        try:
+            return bool(reads.getattr(self.bench.store, ino))
+        except FsError:
+            return False
+
+    @property
+    def reaps(self):
+        return [op.inodes for op in self.bench.log.applied if isinstance(op, ops.Reap)]
+
+
+@asynccontextmanager
+async def running(grace=False):
+    bench = Bench()
+    await bench.make_volume()
+    parts = Parts(bench)
+    parts.session = await bench.open_session()
+    if not grace:
+        parts.orphans.end_grace()
+    task = asyncio.create_task(parts.orphans.run())
+    try:
+        yield parts
+    finally:
+        task.cancel()
+
+
+async def make(parts, name):
+    root = parts.bench.volume.root
+    result = await parts.bench.change(parts.session, ops.Create(root, name, 0o644, 0, True, ops.ROOT))
+    assert not result.errno
+    return result.inode.ino
+
+
+async def unlink(parts, name):
+    result = await parts.bench.change(parts.session, ops.Unlink(parts.bench.volume.root, name, ops.ROOT))
+    assert not result.errno
+
+
+async def test_a_free_orphan_is_reaped():
+    async with running() as parts:
+        ino = await make(parts, b"f")
+        await unlink(parts, b"f")
+        await settle(lambda: not parts.exists(ino))
+        await settle(lambda: not parts.orphans.count)
+        assert not parts.orphans.is_reaping(ino)
+
+
+async def test_a_held_orphan_waits_for_its_last_holder():
+    async with running() as parts:
+        ino = await make(parts, b"f")
+        parts.holds.add(parts.session, ino)
+        parts.holds.add(77, ino)
+        await unlink(parts, b"f")
+        parts.holds.release(parts.session, [ino])
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert parts.exists(ino)
+        assert not parts.reaps
+        parts.holds.drop_session(77)
+        await settle(lambda: not parts.exists(ino))
+
+
+async def test_what_could_be_opened_is_not_reaped():
+    """An open may be answered at any turn of the loop between the removal and the Reap."""
+    refused = 0
+    for turn in range(30):
+        async with running() as parts:
+            ino = await make(parts, b"f")
+            removing = asyncio.create_task(unlink(parts, b"f"))
+            for _ in range(turn):
+                await asyncio.sleep(0)
+            if parts.orphans.is_reaping(ino) or not parts.exists(ino):
+                refused += 1
+            else:
+                parts.holds.add(parts.session, ino)
+            await removing
+            for _ in range(30):
+                await asyncio.sleep(0)
+            assert parts.exists(ino) == parts.holds.held(ino), f"opened at turn {turn}"
+    assert 0 < refused < 30
+
+
+async def test_nothing_is_reaped_in_the_grace_after_a_start():
+    async with running(grace=True) as parts:
+        held, free = await make(parts, b"held"), await make(parts, b"free")
+        await unlink(parts, b"held")
+        await unlink(parts, b"free")
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert not parts.reaps
+        parts.holds.add(parts.session, held)
+        parts.orphans.end_grace()
+        await settle(lambda: not parts.exists(free))
+        assert parts.exists(held)
+
+
+async def test_orphans_of_the_state_are_known_at_the_start():
+    async with running(grace=True) as parts:
+        ino = await make(parts, b"f")
+        await unlink(parts, b"f")
+        fresh = Parts(parts.bench)
+        fresh.orphans.load(reads.orphans(parts.bench.store))
+        assert fresh.orphans.count == 1
+        fresh.orphans.end_grace()
+        task = asyncio.create_task(fresh.orphans.run())
+        await settle(lambda: not parts.exists(ino))
+        task.cancel()
+
+
+async def test_a_removed_directory_is_reaped_too():
+    async with running() as parts:
+        root = parts.bench.volume.root
+        await parts.bench.change(parts.session, ops.MkDir(root, b"d", 0o755, 0, ops.ROOT))
+        assert not (await parts.bench.change(parts.session, ops.RmDir(root, b"d", ops.ROOT))).errno
+        await settle(lambda: not parts.orphans.count)
+        assert not list(reads.orphans(parts.bench.store))
+
+
+async def test_a_large_file_goes_in_steps_and_is_closed_to_all_meanwhile():
+    async with running(grace=True) as parts:
+        ino = await make(parts, b"f")
+        allocation = await parts.bench.change(parts.session, ops.AllocateIds(ops.SLICE_IDS, 1000))
+        count = CHUNKS_PER_REAP + 10
+        for start in range(0, count, 100):
+            pieces = tuple(
+                ops.NewSlice(chunk, 0, allocation.first + chunk, 4096, 0, 4096)
+                for chunk in range(start, min(start + 100, count))
+            )
+            assert not (await parts.bench.change(parts.session, ops.CommitSlices(ino, pieces, 0, False))).errno
+        await unlink(parts, b"f")
+        parts.orphans.end_grace()
+        await settle(lambda: len(parts.reaps) == 1)
+        assert parts.orphans.is_reaping(ino)
+        await settle(lambda: not parts.exists(ino))
+        assert parts.reaps == [(ino,), (ino,)]
+
+
+async def test_reaping_waits_out_a_log_that_fails():
+    async with running() as parts:
+        ino = await make(parts, b"f")
+        parts.holds.add(parts.session, ino)
+        await unlink(parts, b"f")
+        parts.bench.log.error = OutcomeUnknown("disk gone")
+        parts.holds.release(parts.session, [ino])
+        await settle(lambda: parts.orphans.is_reaping(ino))
+        await until(lambda: parts.bench.log.failures)
+        assert parts.exists(ino)
+        assert parts.orphans.count == 1
+        parts.bench.log.error = None
+        await until(lambda: not parts.exists(ino))
+
+
+async def test_very_many_open_files_come_and_go_in_steps_and_none_is_freed_early(monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.session.open_files._STEP", 2)
+    freed = []
+    holds = OpenFiles()
+    holds.on_free = freed.append
+    holds.attach(1, set(range(10)))
+    assert all(holds.held(ino) and holds.is_open_elsewhere(2, ino) for ino in range(10))
+    holds.drop_session(1)
+    holds.add(1, 3)
+    holds.add(2, 9)
+    assert not freed
+    await until(lambda: len(holds) == 2)
+    assert {ino for ino in range(10) if holds.held(ino)} == {3, 9} == set(range(10)) - set(freed)

@@ -1,0 +1,105 @@
+"""Real replicators under real servers, with certificates: a single node grows into a cluster, a session outlives its leader."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+
+import grpc
+import pytest
+
+from keelfs.core.access import grant_table
+from keelfs.metaserver.config import ServerError
+from keelfs.metaserver.limits.watchdog import WATCHDOG
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import admin_pb2, admin_pb2_grpc, meta_pb2
+from keelfs.tls.certificates import make_ca, make_client, make_node
+from keelfs.tls.contexts import TlsFiles
+from tests.kit.servers.endless_reads import make_endless
+from tests.kit.servers.stream_peer import Peer, channel, ino_of
+from tests.kit.waiting import until
+from tests.unit.metaserver.admin_calls import line
+from tests.unit.metaserver.raft_nodes import digests, grown
+
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
+
+
+async def test_a_session_outlives_its_leader_and_every_op_happens_once(tmp_path):
+    async with grown(tmp_path) as nodes:
+        first, others = nodes[0], nodes[1:]
+        peer = await first.harness.peer()
+        assert sorted(peer.attached.addresses) == sorted(node.listen for node in nodes)
+        assert not (await peer.lookup(b"old")).errno  # what the single node made
+        create = meta_pb2.Create(parent=peer.root, name=b"f", mode=0o644, exclusive=True)
+        made = await peer.change(create=create)
+        assert len(await digests(nodes)) == 1
+
+        await first.stop()  # hands over
+        await until(lambda: any(node.leads for node in others), "another node leads")
+        leader = next(node for node in others if node.leads)
+        back = await leader.harness.peer(session=peer.attached.session, secret=peer.attached.secret)
+        assert back.attached.resumed
+        assert ino_of(await back.change(seq=peer.seq, create=create)) == ino_of(made)
+        back.seq = peer.seq
+        assert not (await back.create(b"g")).errno
+
+        await first.start()
+        assert len(await digests(nodes)) == 1
+        async with first.harness.admin_stub() as stub:  # a follower now
+            assert (await stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol"))).inodes_used == 4
+            pieces = [piece async for piece in stub.SaveImage(admin_pb2.SaveImageRequest()) if piece.data]
+            assert sum(len(piece.data) for piece in pieces) == pieces[0].size
+        assert not [path for path in (first.data / "images").rglob("*") if path.is_file()]
+
+
+async def test_a_directory_does_not_start_under_another_name(tmp_path):
+    async with grown(tmp_path, ("n1",)) as (node,):
+        await node.stop()
+        make_node(tmp_path / "certs", "n2", ["127.0.0.1"])
+        node.name, node.tls = "n2", TlsFiles.of(tmp_path / "certs", "n2")
+        with pytest.raises(ServerError, match="is node 'n1' of its cluster, not 'n2'"):
+            await node.start()
+
+
+async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
+    async with grown(tmp_path, ("n1",)) as (node,):
+        make_ca(tmp_path / "other")
+        make_client(tmp_path / "other", "admin")
+        ca = (tmp_path / "certs" / "ca.crt").read_bytes()
+        stranger = [(tmp_path / "other" / name).read_bytes() for name in ("admin.key", "admin.crt")]
+        for credentials in (None, grpc.ssl_channel_credentials(ca), grpc.ssl_channel_credentials(ca, *stranger)):
+            async with channel(node.admin, credentials) as opened:
+                with pytest.raises(grpc.aio.AioRpcError) as caught:
+                    await admin_pb2_grpc.AdminStub(opened).Status(admin_pb2.StatusRequest(), timeout=10)
+                assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
+        context = ssl.create_default_context(cafile=str(tmp_path / "certs" / "ca.crt"))
+        peer = Peer(node.listen, context)  # the handshake succeeds, because a token may follow
+        with pytest.raises(Disconnected, match="neither a KeelFS certificate nor a token"):
+            await peer.attach()
+        await peer.close()
+
+
+async def test_a_removed_node_loses_the_grant_that_it_had_for_mirrors(tmp_path):
+    async with grown(tmp_path, ("n1", "n2")) as (first, _), line(first.harness) as call:
+        await call.ok("Mirror.Report", cluster="far", source="127.0.0.1:1")
+        assert grant_table.of_name(first.server.store, "node:n2")
+        await call.ok("Admin.RemoveMember", name="n2", force=True)
+        await call.ok("Mirror.Report", cluster="far", source="127.0.0.1:1")
+        assert not grant_table.of_name(first.server.store, "node:n2")
+
+
+async def test_a_request_that_has_stalled_a_leader_is_not_carried_to_the_next_one(tmp_path, monkeypatch):
+    tried = make_endless(monkeypatch)
+    async with grown(tmp_path) as nodes:
+        peer = await nodes[0].harness.peer()
+        monkeypatch.setattr(nodes[0].server.leader_state.supervision, "_expire", lambda _: asyncio.sleep(0))  # as if deposed
+        with WATCHDOG.watching():
+            await peer.send_requests(meta_pb2.Request(id=7, readlink=meta_pb2.ReadLink(ino=peer.root)))
+            await peer.ending()
+        await until(lambda: all(node.server.resources.stalls.listed() for node in nodes), "every node knows")
+        await nodes[0].stop()
+        await until(lambda: any(node.leads for node in nodes), "another leader")
+        leader = next(node for node in nodes if node.leads)
+        with pytest.raises(Disconnected, match="has stalled the leader") as refused:
+            await leader.harness.peer(session=peer.attached.session, secret=peer.attached.secret)
+        assert (refused.value.end.request, len(tried)) == (7, 1)

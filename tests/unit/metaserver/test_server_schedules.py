@@ -1,0 +1,224 @@
+"""The leader executes the schedules of snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import grpc
+import pytest
+import pytest_asyncio
+
+from keelfs.core import entry as ops
+from keelfs.core import invariants, keys
+from keelfs.core.snapshots import catalog
+from keelfs.core.snapshots.schedule import UNDO
+from keelfs.metaserver.admin import status
+from keelfs.metaserver.background import schedules
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.mirrored import equal, promote, sites
+from tests.kit.servers.scraping import scrape
+from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
+from tests.kit.waiting import until
+from tests.unit.metaserver.fake_cluster import cluster
+
+HOUR = 3600 * 10**9
+
+
+class Scene:
+    """The directory /d, and a task whose time the test advances."""
+
+    def __init__(self, harness: Harness, peer: Peer, ino: int) -> None:
+        self.harness, self.peer, self.ino = harness, peer, ino
+        self.store, self.leader, self.volume = harness.server.store, harness.server.leader_state, peer.attached.volume_id
+        self.now_ns = self.leader.writes.now_ns
+        self.call = self.leader.writes.call
+        self.task = schedules.Schedules(self.store, self, self.leader.leases, Mock(wall_ns=lambda: self.now_ns))  # type: ignore[arg-type]
+        self.leader.background.schedules = self.task  # type: ignore[misc]  # for the status and the metrics
+
+    async def keep(self, hourly: int, ino: int = 0) -> int:
+        return (await self.peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=ino or self.ino, hourly=hourly))).errno
+
+    async def later(self, hours: int = 3) -> list[catalog.Snapshot]:
+        self.now_ns += hours * HOUR
+        await self.task.round()
+        return catalog.of_directory(self.store, self.volume, self.ino)
+
+    async def rename(self, name: bytes, name2: bytes) -> None:
+        root = self.peer.root
+        assert not (await self.peer.change(rename=pb.Rename(parent=root, name=name, parent2=root, name2=name2))).errno
+
+
+@pytest_asyncio.fixture
+async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer()
+        made = Scene(harness, peer, ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755))))
+        assert not await made.keep(1)
+        yield made
+
+
+async def test_a_schedule_follows_its_directory_and_skips_a_mounted_snapshot(
+    scene: Scene, caplog: pytest.LogCaptureFixture
+) -> None:
+    (first,) = await scene.later(0)
+    assert (first.path, first.period, await scene.later(0)) == (b"/d", "hourly", [first])
+    await scene.harness.peer(subdir=b"d@" + first.name)
+    await scene.rename(b"d", b"e")
+    second = (await scene.later())[-1]
+    await scene.later()
+    kept = await scene.later()
+    assert [one.path for one in kept] == [b"/d", b"/e", b"/e"]
+    assert second not in kept
+    assert "schedules failed" not in caplog.text
+    assert not await scene.keep(0)
+    assert await scene.later() == kept
+
+
+async def test_a_schedule_pauses_in_the_trash(scene: Scene) -> None:
+    await scene.harness.make_volume("bin", trash_days=1)
+    scene.peer = peer = await scene.harness.peer(volume="bin")
+    scene.ino = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755)))
+    scene.volume = peer.attached.volume_id
+    assert not await scene.keep(1)
+    kept = await scene.later()
+    assert not (await scene.call(ops.RemoveTree(peer.root, b"d", False, ops.ROOT))).errno
+    assert (await scene.later(), len(kept)) == (kept, 1)
+    assert scene.store.get(keys.schedule(scene.volume, scene.ino)) is not None
+
+
+async def test_a_schedule_ends_with_its_directory_or_its_volume(scene: Scene) -> None:
+    kept = await scene.later()
+    assert not await scene.keep(1, scene.peer.root)
+    assert not (await scene.peer.change(rmdir=pb.RmDir(parent=scene.peer.root, name=b"d"))).errno
+    await until(lambda: scene.store.get(keys.inode(scene.ino)) is None)
+    assert invariants.check(scene.store) == []
+    assert await scene.later(7 * 24 - 4) == kept
+    hold = ops.HoldSnapshot(scene.volume, kept[0].number, "job", False, ops.ROOT)
+    await scene.call(hold)
+    assert len(await scene.later()) == 1
+    await scene.call(ops.HoldSnapshot(scene.volume, hold.number, "job", True, ops.ROOT))
+    assert await scene.later() == await scene.later() == []
+    assert [key for key, _ in scene.store.scan(keys.SCHEDULE)] == [keys.schedule(scene.volume, scene.peer.root)]
+    while (await scene.call(ops.DestroyVolume(scene.volume, 100))).count:
+        await scene.later()
+    assert not [*scene.store.scan(keys.SCHEDULE), *scene.store.scan(keys.SNAPSHOT)]
+
+
+async def test_a_failing_schedule_warns_and_waits_while_others_go_on(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+    assert not await scene.keep(1, scene.peer.root)
+    ino_of(await scene.peer.create(b".snapshots"))
+    assert [await scene.keep(1, scene.peer.root), await scene.keep(1001)] == [errno.EEXIST, errno.EINVAL]
+    assert len(await scene.later(0)) == len(await scene.later(0)) == 1
+    assert caplog.text.count("snapshot schedules failed") == 1
+    server = scene.harness.server
+    (told,) = (await status.reply(server.resources, server._leadership, brief=True)).schedules_overdue  # noqa: SLF001
+    assert f"inode {scene.peer.root}: " in told
+    assert ".snapshots" in told
+    await scene.later()
+    scene.leader.writes._clock_ns = lambda: scene.now_ns  # noqa: SLF001
+    found = await scrape(server)
+    assert (found.values("keelfs_snapshot_schedule_overdue_seconds"), found.values("keelfs_snapshots")) == ([3 * 3600], [2])
+    await scene.rename(b".snapshots", b"other")
+    await scene.later()
+    assert not scene.leader.background.schedules.overdue
+    assert catalog.of_directory(scene.store, scene.volume, scene.peer.root)
+
+
+async def test_only_undo_snapshots_without_a_hold_expire(scene: Scene) -> None:
+    assert not await scene.keep(0)
+    for name, period in ((b"before-restore-mine", ""), (b"before-restore-1", UNDO), (b"before-restore-2", UNDO)):
+        made = await scene.peer.change(create_snapshot=pb.CreateSnapshot(ino=scene.ino, name=name, period=period))
+    await scene.call(ops.HoldSnapshot(scene.volume, made.first, "job", False, ops.ROOT))
+    assert len(await scene.later(7 * 24 - 1)) == 3
+    assert [one.name for one in await scene.later()] == [b"before-restore-mine", b"before-restore-2"]
+
+
+async def test_a_snapshot_waits_for_leaseholders(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked, answered = asyncio.Event(), asyncio.Event()
+
+    async def reported(*_: object) -> None:
+        asked.set()
+        await answered.wait()
+
+    monkeypatch.setattr(type(scene.leader.leases), "reported", reported)
+    turn = asyncio.create_task(scene.later())
+    await until(asked.is_set)
+    assert not catalog.of_directory(scene.store, scene.volume, scene.ino)
+    answered.set()
+    assert len(await turn) == 1
+
+
+async def test_the_leader_starts_the_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedules, "INTERVAL_S", 0.01)
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer()
+        assert not (await peer.change(schedule_snapshots=pb.ScheduleSnapshots(ino=peer.root, daily=1, weekly=1))).errno
+        await until(lambda: len(list(harness.server.store.scan(keys.SNAPSHOT))) == 2)
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+async def test_a_new_leader_creates_what_the_old_one_had_begun_exactly_once(tmp_path: Path, is_logged: bool) -> None:
+    async with cluster(tmp_path) as nodes:
+        peer = await nodes["n1"].peer()
+        old = Scene(nodes["n1"], peer, peer.root)
+        assert not await old.keep(2)
+        await peer.send(pb.ClientFrame(detach=True))
+        await peer.ending()
+        nodes.log.quorum = False
+        turn = asyncio.create_task(old.later(0))
+        await until(lambda: nodes.log.pending)
+        nodes.log.quorum = True
+        nodes.log.lead("n2", keep=is_logged)
+        assert len(await turn) == is_logged
+        new = Scene(nodes["n2"], peer, peer.root)
+        (first,) = await new.later(0)
+        assert (await new.later())[0] == first
+
+
+async def test_a_mirror_leaves_schedules_and_backups_to_its_source_until_it_is_promoted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: list[schedules.Schedules] = []
+
+    async def run(task: schedules.Schedules) -> None:
+        started.append(task)
+        await asyncio.Event().wait()
+
+    async def back_up(harness: Harness) -> int:
+        """Returns the number of the backups' snapshots."""
+        async with harness.admin_stub() as stub:
+            made = await stub.RunBackup(admin_pb2.RunBackupRequest(volume="vol"))
+        assert made.name
+        volume = peer.attached.volume_id
+        return len(list(catalog.numbers(harness.server.store, volume, peer.root, catalog.Scope.BACKUP)))
+
+    monkeypatch.setattr(schedules.Schedules, "run", run)
+    async with sites(tmp_path, "away") as (source, copy):
+        peer = await source.peer()
+        old = Scene(source, peer, ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d", mode=0o755))))
+        assert not await old.keep(1)
+        await peer.send(pb.ClientFrame(detach=True))
+        await peer.ending()
+        (first,) = await old.later(0)
+        (tmp_path / "backups").mkdir()
+        async with source.admin_stub() as stub:
+            await stub.SetBackups(admin_pb2.SetBackupsRequest(store=f"file://{tmp_path}/backups", secret=bytes(32)))
+        assert await back_up(source) == 1
+        with pytest.raises(grpc.aio.AioRpcError, match="mirror"):
+            await back_up(copy)
+        await equal(source, copy)
+        assert len(started) == 1
+        await promote(copy)
+        await until(lambda: len(started) == 2)
+        assert await old.later() == [first]
+        new = Scene(copy, peer, old.ino)
+        assert await new.later(0) == [first]
+        assert [one.number > first.number for one in await new.later()] == [False, True]
+        assert first not in await new.later()
+        assert await back_up(copy) == 2
+        assert invariants.check(new.store) == []

@@ -1,0 +1,198 @@
+"""Shared leases at the leader: who gets a renewal, and how long a change waits for mounts that do not answer."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import time
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from keelfs.client.operations import FATTR_SIZE
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.serving import session_streams
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.lease_times import LEASE_S
+from tests.kit.servers.stream_peer import Peer, ino_of, serving
+from tests.kit.waiting import until
+from tests.unit.metaserver.fake_cluster import cluster
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+class Reader(Peer):
+    """Acknowledges invalidations, unless it is silent."""
+
+    silent = False
+
+    def frame(self, frame: pb.ServerFrame) -> None:
+        super().frame(frame)
+        if frame.renewed:
+            self.order.append("renewed")
+        if frame.notice and not self.silent:
+            self._stream.write(pb.ClientFrame(acknowledged=frame.notice).SerializeToString())
+
+
+async def reader(harness, **attach) -> Reader:
+    """A session that has looked "f" up."""
+    one = await harness.stranger(Reader).attach(acknowledges=True, **attach)
+    await one.lookup(b"f")
+    return one
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The leaders' clock stands still, except where the test sets `now_s`."""
+    made, begin = SimpleNamespace(now_s=time.monotonic()), LeaderState.__init__
+    monkeypatch.setattr(
+        LeaderState, "__init__", lambda it, has, **rest: begin(it, replace(has, clock=lambda: made.now_s), **rest)
+    )
+    return made
+
+
+async def test_a_leader_without_a_majority_renews_no_lease(tmp_path):
+    async with cluster(tmp_path) as nodes:
+        one = await reader(nodes["n1"])
+        await one.send(pb.ClientFrame(renew=True))
+        await one.until(lambda: "renewed" in one.order)
+        nodes.log.quorum = False
+        await one.send(pb.ClientFrame(renew=True))
+        await until(lambda: nodes.leader_state("n1").barrier.rounds, "the leader to ask the others")
+        nodes.log.lead("n2")
+        await one.ending()
+        assert one.order.count("renewed") == 1
+
+
+async def test_a_lease_outlasts_a_broken_connection(tmp_path, monkeypatch):
+    """The mount may not have noticed, and answers from its caches."""
+    monkeypatch.setattr(session_streams, "LEASE_S", 1.3)
+    async with serving(tmp_path) as harness:
+        author = await harness.peer()
+        began_s = time.monotonic()
+        await (await reader(harness)).close()
+        ino_of(await author.create(b"f"))
+        assert time.monotonic() - began_s >= 1.29
+
+
+async def test_a_mount_that_is_back_is_not_waited_for_until_its_old_lease_ends(tmp_path, monkeypatch):
+    monkeypatch.setattr(session_streams, "LEASE_S", 1000)
+    monkeypatch.setattr(session_streams, "CACHED_S", 0.01)
+    async with serving(tmp_path) as harness:
+        author, gone = await harness.peer(), await reader(harness)
+        await gone.close()
+        making = asyncio.create_task(author.create(b"f"))
+        back = await reader(harness, session=gone.attached.session, secret=gone.attached.secret)
+        assert not making.done()
+        await back.send(pb.ClientFrame(renew=True))
+        ino_of(await making)
+
+
+async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(tmp_path, monkeypatch):
+    monkeypatch.setattr(session_streams, "LEASE_S", 1000)
+    async with serving(tmp_path) as harness:
+        author = await harness.peer()
+        cut = pb.SetAttr(ino=ino_of(await author.create(b"f")), valid=FATTR_SIZE, size=5)
+        assert not (await author.change(setattr=cut)).unacknowledged
+        other = await reader(harness)
+        other.silent = True
+        assert (await author.change(setattr=cut)).unacknowledged
+        assert (await author.change(setattr=cut, seq=author.seq)).unacknowledged, "also when it is sent again"
+        waiting = asyncio.create_task(author.read(await_acknowledged=pb.AwaitAcknowledged(seq=author.seq)))
+        for _ in range(2):
+            await author.lookup(b"f")
+        assert not waiting.done()
+        await other.send(pb.ClientFrame(acknowledged=2))
+        assert not (await waiting).errno
+
+
+async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_some_are_silent(tmp_path, clock):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    async with serving(tmp_path) as harness:
+        author = await harness.peer()
+        await author.create(b"f")
+        readers = [one for _ in range(40) for one in await asyncio.gather(*(reader(harness) for _ in range(25)))]
+        for one in readers[::10]:
+            one.silent = True
+        for one in readers[::20]:
+            await one.close()
+        answering = [one for one in readers if not one.silent]
+        removing = asyncio.create_task(author.unlink(b"f"))
+        # The leader also announces the number of sessions, at any moment.
+        await until(lambda: all(any(note.HasField("inval_entry") for note in one.notes) for one in answering), "invalidations")
+        assert all(found.errno for found in await asyncio.gather(*(one.lookup(b"f") for one in answering)))
+        assert not removing.done()
+        clock.now_s += LEASE_S
+        assert not (await removing).errno
+        await asyncio.gather(*(one.lookup(b"f") for one in answering))  # they keep their streams
+        ino_of(await author.create(b"f"))  # and the silent ones are not waited for again
+
+
+async def test_a_change_waits_for_the_lease_of_a_silent_mount(tmp_path, clock):
+    async with serving(tmp_path) as harness:
+        author, silent = await harness.peer(), await reader(harness)
+        silent.silent = True
+        making = asyncio.create_task(author.create(b"f"))
+        await until(lambda: silent.notes, "the invalidation")
+        clock.now_s += LEASE_S - 1
+        harness.server.leader_state.tables.acknowledgements.look()
+        assert harness.server.leader_state.tables.acknowledgements.unfinished
+        clock.now_s += 1
+        ino_of(await making)
+
+
+async def test_a_new_leader_waits_as_long_as_the_old_one_has_promised(tmp_path, clock):
+    """L1."""
+    async with cluster(tmp_path) as nodes:
+        gone = (await reader(nodes["n1"])).attached
+        nodes.log.lead("n2")
+        await until(lambda: nodes.leader_state("n2"))
+        state = nodes.leader_state("n2")
+        for step_s, is_awaited in ((LEASE_S - 1, True), (1, False)):
+            clock.now_s += step_s
+            await state.sessions.sweep()
+            state.leases.look()
+            assert bool(state.leases.grace(gone.volume_id)) == is_awaited
+
+
+async def test_an_attach_that_is_repeated_gets_the_same_session(tmp_path):
+    async with serving(tmp_path) as harness:
+        first, again = [(await harness.peer(acknowledges=True, new_secret=b"s" * 32)).attached for _ in range(2)]
+        assert (again.session, again.secret) == (first.session, first.secret)
+        assert (await harness.peer(session=first.session, secret=first.secret)).attached.resumed
+
+
+async def test_a_request_wakes_up_once_while_all_but_one_session_return(tmp_path, clock):
+    async with cluster(tmp_path) as nodes:
+        mounts = [(await reader(nodes["n1"])).attached for _ in range(5)]
+        nodes.log.lead("n2")
+        await nodes["n2"].peer()
+        leases, volume, woken = nodes.leader_state("n2").leases, mounts[0].volume_id, []
+        leases.wait(leases.grace(volume), lambda: woken.append(leases.grace(volume)))
+        for one in reversed(mounts[1:]):
+            leases.drop_session(one.session)
+        assert woken == [[(mounts[0].session, pb.Recall.EVERYTHING)]]
+        assert not leases.grace(volume, mounts[0].session)
+
+
+async def test_after_a_failover_a_change_of_contents_still_waits_for_a_mount_that_is_not_back(tmp_path):
+    async with cluster(tmp_path) as nodes:
+        author = await nodes["n1"].peer()
+        await reader(nodes["n1"])
+        nodes.log.lead("n2")
+        back = await nodes["n2"].peer(session=author.attached.session, secret=author.attached.secret)
+        await back.send_requests(pb.Request(id=99, await_acknowledged=pb.AwaitAcknowledged(seq=1)))
+        await back.read(confirm=pb.Confirm())
+        assert "r99" not in back.order
+
+
+async def test_info_and_status_show_shared_leases(tmp_path):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        await (await harness.peer(client="author")).create(b"f")
+        await reader(harness, client="reader")
+        await harness.peer(client="idle")
+        info = await stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"f", at_leader=True))
+        assert (info.shared_by, info.shared_with) == (2, ["author", "reader"])
+        assert (await stub.Status(admin_pb2.StatusRequest())).inodes_shared == 1

@@ -1,0 +1,228 @@
+"""What KeelFS says about a bucket's own policies, and uploads to a bucket with an object lock."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import threading
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from unittest import mock
+from urllib.parse import urlsplit
+
+import pytest
+
+from keelfs.admin.stores import mirror_store
+from keelfs.admin.stores.moving import move
+from keelfs.admin.volume.formatting import check_store
+from keelfs.base.errors import ClientError
+from keelfs.cli.commands import backup
+from keelfs.objects import policies
+from keelfs.objects.cloud.store import CloudStore
+from keelfs.objects.cloud.url_client import UrlClient
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.protos import admin_pb2
+from tests.kit.stores.fake_store import Call, FakeStore, certificates, google_key
+
+Connect = Callable[[str], CloudStore]
+
+NOT_SET = {
+    "lifecycle": "NoSuchLifecycleConfiguration",
+    "policy": "NoSuchBucketPolicy",
+    "object-lock": "ObjectLockConfigurationNotFoundError",
+    "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
+}
+EXPIRES = "<Expiration><Days>30</Days></Expiration>"
+VERSIONS = "<V><Status>Enabled</Status></V>"
+OLD_VERSIONS_END = "<NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>"
+EXPIRY = 'expiry-date="Fri, 21 Dec 2040 00:00:00 GMT", rule-id="tidy"'
+
+
+def configure(fake: FakeStore, answers: dict[str, str]) -> str:
+    """Returns the URL of a store below `top/`."""
+
+    def fault(call: Call) -> None:
+        what = urlsplit(call.path).query.removesuffix("=")
+        if what in answers:
+            call.reply(200, answers[what].encode())
+        elif what in NOT_SET:
+            call.refuse(404, NOT_SET[what])
+
+    fake.fault = fault
+    return f"s3://bucket/top?endpoint={fake.endpoint}"
+
+
+def rule(action: str, where: str = "<Filter/>", status: str = "Enabled") -> dict[str, str]:
+    return {"lifecycle": f"<L><Rule><ID>tidy</ID><Status>{status}</Status>{where}{action}</Rule></L>"}
+
+
+def below(prefix: str) -> str:
+    return f"<Filter><Prefix>{prefix}</Prefix></Filter>"
+
+
+def moves(to: str) -> str:
+    return f"<Transition><Days>9</Days><StorageClass>{to}</StorageClass></Transition>"
+
+
+def public(resource: str, **more: object) -> dict[str, str]:
+    statement = {"Effect": "Allow", "Principal": {"AWS": ["*"]}, "Resource": f"arn:aws:s3:::bucket/{resource}", **more}
+    return {"policy": json.dumps({"Statement": statement})}
+
+
+#: What the bucket answers; whether the only finding is fatal, and a part of its text.
+CASES: list[tuple[dict[str, str], tuple[bool, str] | None]] = [
+    ({}, None),
+    (rule(EXPIRES), (True, "rule 'tidy' of s3://bucket deletes KeelFS's objects after 30 days")),
+    (rule("<Expiration><Date>2040-01-02T00:00:00Z</Date></Expiration>"), (True, "from 2040-01-02 on")),
+    (rule(EXPIRES, "<Prefix>to</Prefix>"), (True, "a prefix outside top/")),
+    (rule(EXPIRES, "<Prefix>logs/</Prefix>"), None),
+    (rule(EXPIRES, below("top/main/chunks/7")), (True, "deletes")),
+    (rule(EXPIRES, below("top/_backups/")), (True, "deletes")),
+    (rule(EXPIRES, below("top/logs/")), None),
+    (
+        rule(EXPIRES, "<Filter><And><Prefix>top/</Prefix><ObjectSizeLessThan>9</ObjectSizeLessThan></And></Filter>"),
+        (True, "deletes"),
+    ),
+    (rule(EXPIRES, "<Filter><Tag><Key>a</Key><Value>b</Value></Tag></Filter>"), None),
+    (rule(EXPIRES, status="Disabled"), None),
+    (rule("<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>"), None),
+    (rule(moves("GLACIER")), (True, "to GLACIER after 9 days")),
+    (rule(moves("GLACIER_IR")), None),
+    (rule(moves("TAPE")), (False, "'TAPE'")),
+    ({"versioning": VERSIONS}, (False, '"NoncurrentDays": 7')),
+    ({"versioning": VERSIONS, **rule(OLD_VERSIONS_END)}, None),
+    ({"object-lock": "<O><Rule><DefaultRetention><Days>5</Days></DefaultRetention></Rule></O>"}, (False, "for 5 days")),
+    (public("*"), (False, "everybody")),
+    (public("website/*"), None),
+    (public("*", Condition={"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}), None),
+    (public("*", Condition={"Bool": {"aws:SecureTransport": "true"}}), (False, "everybody")),
+    ({**public("*"), "publicAccessBlock": "<P><RestrictPublicBuckets>true</RestrictPublicBuckets></P>"}, None),
+    (
+        {"acl": "<A><AccessControlList><Grant><Grantee><URI>x/global/AllUsers</URI></Grantee></Grant></AccessControlList></A>"},
+        (False, "IgnorePublicAcls"),
+    ),
+    (rule("<Expiration><Days>many</Days></Expiration>"), (False, "unknown")),
+    ({"policy": "[1]"}, (False, "unknown")),
+    ({"lifecycle": "<a>" * (2 << 20)}, (False, "unknown")),
+]
+
+
+def test_only_policies_that_reach_the_objects_are_reported(fake: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    import boto3
+
+    session = boto3.Session()
+    monkeypatch.setattr(boto3, "Session", lambda: session)  # each one parses the description of S3 again
+    for answers, expected in CASES:
+        found = policies.check(configure(fake, answers), prefixes=["main"])
+        assert len(found) == bool(expected), (found, str(answers)[:300])
+        assert expected is None or (found[0].is_fatal == expected[0] and expected[1] in found[0].text), found
+    assert {seen[0] for seen in fake.seen} == {"GET"}
+
+
+def test_a_rule_for_one_volume_is_found_by_its_objects(fake: FakeStore, connect: Connect) -> None:
+    url = configure(fake, rule(EXPIRES, below("top/ma")))
+    connect(url).put("main/shared/owner", [b"{}"])
+    assert [one.is_fatal for one in policies.check(url)] == [True]
+
+
+def test_keys_that_may_not_read_the_policies_still_learn_of_an_expiry(fake: FakeStore, connect: Connect) -> None:
+    def fault(call: Call) -> None:
+        if call.path.endswith("=") and "list-type" not in call.path:
+            call.refuse(403, "AccessDenied")
+        elif expires and "/chunks/" in call.key and call.command in ("PUT", "HEAD"):
+            call.reply(200, headers={"x-amz-expiration": EXPIRY})
+
+    url, expires, fake.fault, said = f"s3://bucket?endpoint={fake.endpoint}", False, fault, list[str]()
+    connect(url).put("old/chunks/0/0/1_0_1", [b"x"])
+    policies.require(url, ["main"], said.append)
+    (warning,) = said
+    assert "are unknown: lifecycle rules" in warning
+    assert "s3:GetLifecycleConfiguration" in warning
+    expires = True
+    with pytest.raises(ClientError, match=r"a lifecycle rule will delete .*tidy"):
+        check_store(url, "main")
+    assert [(one.is_fatal, one.is_unknown) for one in policies.check(url)] == [(True, False), (False, True)]
+
+
+def test_backups_do_not_go_to_an_empty_bucket_that_announces_an_expiry(fake: FakeStore) -> None:
+    def fault(call: Call) -> None:
+        if call.path.endswith("=") and "list-type" not in call.path:
+            call.refuse(403, "AccessDenied")
+        elif call.key.startswith("_backups/") and call.command == "PUT":
+            call.reply(200, headers={"x-amz-expiration": EXPIRY})
+
+    fake.fault = fault
+    with mock.patch.object(backup, "asked"), pytest.raises(ClientError, match="a lifecycle rule will delete"):
+        backup.setup(store=f"s3://bucket?endpoint={fake.endpoint}")
+
+
+def test_neither_a_mirror_nor_a_move_takes_a_bucket_that_deletes(fake: FakeStore, tmp_path: Path) -> None:
+    url, client = configure(fake, rule(EXPIRES)), mock.Mock()
+    client.kept_for_backups.return_value = 0
+    client.volume.return_value = admin_pb2.Volume(name="main", settings_json=json.dumps({"store": f"file://{tmp_path}"}))
+    with pytest.raises(ClientError, match="lifecycle rule"):
+        mirror_store.take_ownership(url, "m", [], adopt=False)
+    with pytest.raises(ClientError, match="lifecycle rule"):
+        move(client, "main", url, print)
+    client.set_volume.assert_not_called()
+
+
+def test_a_store_that_hangs_is_unknown(fake: FakeStore) -> None:
+    go_on = threading.Event()
+    fake.fault = lambda call: (go_on.wait(60), call.refuse(403, "AccessDenied"))
+    (found,) = policies.check(f"s3://bucket?endpoint={fake.endpoint}", limit_s=0.05)
+    go_on.set()
+    for thread in threading.enumerate():
+        if thread.name == "policies":
+            thread.join()
+    assert found.is_unknown
+    assert "has not answered" in found.text
+
+
+def test_other_clouds_are_said_to_be_unchecked(fake: FakeStore, tmp_path: Path) -> None:
+    keys = (("GOOGLE_SERVICE_ACCOUNT_KEY", google_key(fake.endpoint)),)
+    (found,) = policies.check(f"gs://bucket?endpoint={fake.endpoint}", keys)
+    assert found.is_unknown
+    assert "does not read the lifecycle rules" in found.text
+    assert policies.check(f"file://{tmp_path}/none") == []
+
+
+def locked(call: Call) -> None:
+    """As S3 with a default retention."""
+    md5 = base64.b64encode(hashlib.md5(call.body).digest()).decode()
+    has_checksum = call.headers["Content-MD5"] == md5 or any(one.lower().startswith("x-amz-checksum-") for one in call.headers)
+    if call.command == "PUT" and not has_checksum:
+        call.refuse(400, "InvalidRequest")
+
+
+def test_uploads_to_a_bucket_with_an_object_lock_have_a_checksum_and_stay_fast(fake: FakeStore, connect: Connect) -> None:
+    fake.fault = locked
+    store = connect(f"s3://bucket?endpoint={fake.endpoint}")
+    store.probe()
+    store.put("x", [b"x"])
+    fake.seen.clear()
+    store.put("y", [b"y"])
+    assert [seen[:3] for seen in fake.seen] == [("PUT", "y", True)]
+
+
+def test_presigned_uploads_have_an_md5_only_if_the_bucket_wants_it(
+    fake: FakeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority, certificate = certificates(tmp_path)
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(authority))
+    with FakeStore(certificate).running() as secure, closing(UrlClient()) as client:
+
+        def upload() -> list[bool]:
+            secure.seen.clear()
+            client.put(f"{secure.endpoint}/bucket/x", "x", [b"x"], {"content-length": "1"})
+            return ["content-md5" in seen[3] for seen in secure.seen]
+
+        secure.fault = lambda call: call.refuse(400, "InvalidRequest")  # for another reason
+        with pytest.raises(ObjectStoreError):
+            upload()
+        secure.fault = lambda call: None
+        assert upload() == [False]
+        secure.fault = locked
+        assert (upload(), upload()) == ([False, True], [True])

@@ -1,0 +1,259 @@
+"""Where the credentials of each cloud come from, and what happens when they change."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
+
+from keelfs.admin.node import bucket_keys
+from keelfs.cli.commands.volume import _sources
+from keelfs.client.blocks.url_source import Urls
+from keelfs.client.data.presigned import PresignedStore
+from keelfs.core.data import sources
+from keelfs.csi.node import credentials as node
+from keelfs.csi.node.mount_pod import _variables
+from keelfs.csi.secret import Secret
+from keelfs.metaserver.buckets import Block
+from keelfs.objects.cloud import connection
+from keelfs.objects.cloud.account import BucketRequest
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.connection import BucketConnection
+from keelfs.objects.cloud.store import CloudStore
+from keelfs.objects.object_store import KEYS_VARIABLE, KeysRefused, NoCredentials, ObjectStoreError, StoreUrlError, once
+from keelfs.objects.volume_settings import VolumeSettings
+from tests.kit.stores.fake_store import Call, FakeStore, google_key
+from tests.kit.stores.object_servers import KEY, SECRET
+
+Connect = Callable[[str], CloudStore]
+
+
+@pytest.fixture
+def rotate(fake: FakeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], object]:
+    """Writes a key to the only place that has one."""
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(path := tmp_path / "credentials"))
+    return lambda key: path.write_text(key and f"[default]\naws_access_key_id = {key}\naws_secret_access_key = s\n")
+
+
+def only(key: str, call: Call) -> None:
+    if f"={key}/" not in call.headers["Authorization"]:
+        call.refuse(400, "ExpiredToken")
+
+
+def test_refused_keys_are_read_again(fake: FakeStore, connect: Connect, rotate: Callable[[str], object]) -> None:
+    rotate("first")
+    store = connect(f"s3://bucket?endpoint={fake.endpoint}")
+    store.put("x", [b"x"])
+    fake.fault = partial(only, "the-second")
+    with pytest.raises(KeysRefused) as caught:
+        store.get("x")
+    assert caught.value.transient  # the new key has not arrived yet
+    rotate("the-second")
+    assert once(partial(store.get, "x")) == b"x"
+    fake.seen.clear()
+    store.get("x")
+    assert [seen[2] for seen in fake.seen] == [True]
+    assert store.signer().identity == "the-second"
+
+
+@pytest.mark.parametrize("given", ["in the environment", "in a named file", "in a profile", "in a Secret"])
+def test_the_error_about_refused_keys_names_a_file_from_which_a_running_process_takes_new_ones(
+    fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: str
+) -> None:
+    def from_secret(key: str) -> None:
+        secret = Secret.parse({"servers": "a", "insecure": "true", "AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": "s"})
+        state = mock.Mock(put=lambda name, text: (tmp_path / name).write_text(text))
+        node.Credentials(secret, {}).write_for_pod(state, tmp_path, mock.Mock(), mock.Mock())
+
+    path = tmp_path / ".config/keelfs/buckets/bucket.env"
+    if given != "in the environment":
+        monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+        from_secret(KEY)
+        monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "store-keys"))
+    if given == "in a named file":
+        monkeypatch.setenv(KEYS_VARIABLE, str(path := tmp_path / "store-keys"))
+    store = connect(f"s3://bucket?endpoint={fake.endpoint}")
+    store.put("x", [b"x"])
+    fake.fault = partial(only, "the-second")
+    with pytest.raises(KeysRefused, match=str(path)) as caught:
+        once(partial(store.put, "y", [b"y"]))
+    assert caught.value.transient
+    if given == "in a Secret":
+        from_secret("the-second")
+    else:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("AWS_ACCESS_KEY_ID=the-second\nAWS_SECRET_ACCESS_KEY=s\n")
+    once(partial(store.put, "y", [b"y"]))
+    assert connect(store.url).get("y") == b"y"  # as the next worker of a mount, which inherits the environment
+
+
+def test_changed_keys_are_read_before_they_are_refused(fake: FakeStore, rotate: Callable[[str], object]) -> None:
+    rotate("first")
+    now_s = [0.0]
+    with closing(BucketConnection(BucketUrl.of(f"s3://bucket?endpoint={fake.endpoint}"), clock=lambda: now_s[0])) as opened:
+        for written, used in (("first", "first"), ("", "first"), ("the-second", "the-second")):  # empty while it is written
+            rotate(written)
+            now_s[0] += 5
+            assert opened.signer().identity == used
+
+
+async def test_a_server_signs_with_new_keys_and_a_mount_waits_for_them(
+    fake: FakeStore, rotate: Callable[[str], object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bucket_keys, "_KEYS_S", 0.0)
+    monkeypatch.setattr(connection, "_LOOK_S", 0.0)
+    url = f"s3://bucket?endpoint={fake.endpoint}&sse=AES256"
+    volume = bucket_keys.BucketKeys().of_volume("v", json.dumps({"store": url}), "cluster")
+    fake.fault = lambda call: "=first%2F" in call.path and call.refuse(403, "InvalidAccessKeyId")
+
+    async def upload(key: str) -> None:
+        rotate(key)
+        signed = tuple((await volume.probe(writing=False, relaying=False)).get)
+        with closing(PresignedStore([url], mock.Mock(known=lambda _: Urls(signed, signed, 0)))) as store:
+            store.put("x", [b"x"])
+
+    with pytest.raises(ObjectStoreError) as caught:
+        await upload("first")
+    assert caught.value.transient
+    await upload("the-second")
+    assert fake.seen[-1][3]["x-amz-server-side-encryption"] == "AES256"
+
+
+def test_wrong_or_missing_keys_fail_at_once(fake: FakeStore, connect: Connect, rotate: Callable[[str], object]) -> None:
+    store, fake.fault = connect(f"s3://bucket?endpoint={fake.endpoint}"), partial(only, "right")
+    with pytest.raises(NoCredentials, match="AWS_ACCESS_KEY_ID") as missing:
+        store.probe()
+    rotate("wrong")
+    with pytest.raises(KeysRefused) as wrong:
+        connect(store.url).probe()
+    assert (missing.value.transient, wrong.value.transient, len(fake.seen)) == (False, False, 1)
+
+
+def test_botocore_signs_a_request_the_same(fake: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "a/b+c=")
+    account, secret = BucketConnection(BucketUrl.of("s3://bucket?endpoint=https://s3.example:9000/base&region=here")).login()
+    url = f"{account.base}/%C3%A4%20%2B?partNumber=1&uploadId=a%2Fb"
+    _, headers = account.authorize(BucketRequest("PUT", headers={"x-amz-meta-mtime": "1"}, body=[b"x"]), url, secret, 1e9)
+    request = AWSRequest("PUT", url, {name: value for name, value in headers.items() if name != "authorization"})
+    request.context["timestamp"] = headers["x-amz-date"]
+    auth = S3SigV4Auth(Credentials(KEY, SECRET), "s3", "here")
+    assert headers["authorization"].endswith(
+        auth.signature(auth.string_to_sign(request, auth.canonical_request(request)), request)
+    )
+    assert headers["x-amz-security-token"] == "a/b+c="
+
+
+def test_a_google_key_from_a_kubernetes_secret(
+    fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = Secret.parse({"servers": "a", "insecure": "true", "GOOGLE_SERVICE_ACCOUNT_KEY": google_key(fake.endpoint)})
+    state = mock.Mock(put=lambda name, text: (tmp_path / name).write_text(text))
+    node.Credentials(secret, {}).write_for_pod(state, tmp_path, mock.Mock(), mock.Mock())
+    monkeypatch.setenv(KEYS_VARIABLE, _variables(secret)[KEYS_VARIABLE].replace("/state", str(tmp_path)))
+    monkeypatch.setattr(connection, "_LOOK_S", 0.0)
+    store = connect(f"gs://bucket?endpoint={fake.endpoint}&storage_class=NEARLINE")
+    store.put("x", [b"1234", b"56789"])
+    sent = {"authorization": "Bearer token-1", "x-goog-hash": "crc32c=4waSgw==", "x-goog-storage-class": "NEARLINE"}
+    assert sent.items() <= fake.seen[0][3].items()
+    fake.fault = lambda call: call.headers["Authorization"].endswith("-1") and call.refuse(401, "AuthenticationRequired")
+    assert once(partial(store.get, "x")) == b"123456789"
+    assert "X-Goog-Signature=" in store.signer().url("GET", "x", {}, 1e9)
+
+
+def test_a_mount_pod_whose_secret_has_no_keys_uses_its_aws_role(
+    fake: FakeStore, connect: Connect, rotate: Callable[[str], object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = Secret.parse({"servers": "a", "insecure": "true"})
+    state = mock.Mock(put=lambda name, text: (tmp_path / name).write_text(text))
+    node.Credentials(secret, {}).write_for_pod(state, tmp_path, mock.Mock(), mock.Mock())
+    role = {"AccessKeyId": "of-the-role", "SecretAccessKey": "s", "Token": "t", "Expiration": "2100-01-01T00:00:00Z"}
+    with FakeStore().running() as agent:  # as of EKS Pod Identity
+        agent.fault = lambda call: call.reply(200, json.dumps(role).encode(), {})
+        for name, value in (_variables(secret) | {"AWS_CONTAINER_CREDENTIALS_FULL_URI": f"{agent.endpoint}/role"}).items():
+            monkeypatch.setenv(name, value.replace("/state", str(tmp_path)))
+        connect(f"s3://bucket?endpoint={fake.endpoint}").put("x", [b"x"])
+    assert "=of-the-role/" in fake.seen[-1][3]["authorization"]
+
+
+def test_a_google_workload_identity(fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "token").write_text("of the pod")
+    federation = {"type": "external_account", "audience": "pool", "subject_token_type": "urn:ietf:params:oauth:token-type:jwt"}
+    text = json.dumps(federation | {"token_url": f"{fake.endpoint}/token", "credential_source": {"file": f"{tmp_path}/token"}})
+    (tmp_path / "identity").write_text(text)
+    monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", str(tmp_path / "identity"))
+    monkeypatch.setenv("GOOGLE_CLOUD_PROJECT", "project")
+    store = connect(f"gs://bucket?endpoint={fake.endpoint}")
+    store.probe()
+    assert fake.seen[0][3]["authorization"].startswith("Bearer token-")
+    with pytest.raises(ObjectStoreError, match="needs the key of a service account"):
+        store.signer()
+    # A tenant's Secret must not make the driver send one of its files somewhere.
+    with pytest.raises(NoCredentials):
+        CloudStore(store.bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", text),)).probe()
+
+
+def test_a_tenants_google_key_does_not_choose_where_requests_go(fake: FakeStore) -> None:
+    def probe(**fields: str) -> None:
+        with closing(CloudStore(bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", json.dumps(key | fields)),))) as store:
+            store.probe()
+
+    bucket, key = BucketUrl.of(f"gs://bucket?endpoint={fake.endpoint}"), json.loads(google_key(fake.endpoint))
+    with FakeStore().running() as internal:
+        with pytest.raises(NoCredentials, match="token_uri must be"):
+            probe(token_uri=f"{internal.endpoint}/token")
+        assert not internal.tokens
+    probe(universe_domain="tenant.invalid")  # the library would derive the names of servers from it
+    assert fake.tokens == 1
+
+
+async def test_a_mirror_signs_no_upload_of_a_checked_copy_to_its_own_store(fake: FakeStore) -> None:
+    stores = {name: f"s3://{name.replace('_', '-')}?endpoint={fake.endpoint}" for name in ("store", "near_store")}
+    volume = bucket_keys.BucketKeys().of_volume("v", json.dumps(stores), "cluster")
+    with mock.patch.object(volume, "_require_writable"):
+        ordinary, checked = [(await volume.sign([Block(number, 0, 1)], writing=True))[0] for number in (1025, 1024)]
+    assert [url.split("/")[3] for url in ordinary.put] == ["near-store", "store"]
+    assert [url.split("/")[3] for url in (*checked.put, *checked.get)] == ["store", "store"]
+
+
+def test_an_azure_identity(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("IDENTITY_ENDPOINT", f"{fake.endpoint}/token")
+    monkeypatch.setenv("IDENTITY_HEADER", "any")
+    connect(f"az://box?account=name&endpoint={fake.endpoint}").probe()
+    assert ({seen[3]["authorization"] for seen in fake.seen}, fake.tokens) == ({"Bearer token-1"}, 1)
+    assert "content-md5" in fake.seen[0][3]
+
+
+def test_an_azure_signature_is_in_no_error(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", "?sv=1&sig=hunter2")
+    fake.fault = lambda call: call.reply(403, f"<Error><Code>No</Code><Message>{call.path}</Message></Error>".encode())
+    with pytest.raises(ObjectStoreError, match=r"cannot read x: No$"):
+        connect(f"az://box?account=name&endpoint={fake.endpoint}").get("x")
+
+
+@pytest.mark.parametrize(
+    "url", ["gs://bucket?endpoint=http://far.example", "az://box?account=name&endpoint=http://far.example"]
+)
+def test_a_token_needs_tls(connect: Connect, url: str) -> None:
+    with pytest.raises(StoreUrlError, match="TLS"):
+        connect(url).probe()
+
+
+def test_a_source_may_be_in_any_cloud() -> None:
+    urls = ["s3://b/p?region=x", "gs://b/p", "az://b/p?account=name"]
+    stored = sources.checked({"store": "s3://b", "sources": urls})
+    assert list(VolumeSettings.parse(json.dumps(stored)).sources) == urls
+
+
+def test_a_source_does_not_replace_one_of_the_same_name_in_another_cloud() -> None:
+    volume = mock.Mock(settings_json=json.dumps({"store": "s3://b", "sources": ["s3://lake/p"]}))
+    assert _sources(volume, ["gs://lake/p"], []) == ["s3://lake/p", "gs://lake/p"]

@@ -1,0 +1,215 @@
+"""Hazards E4 to E9 of stock pysyncobj, as they were found there, on this log (docs/internals/raft.md lists them all)."""
+
+from __future__ import annotations
+
+import copy
+import random
+from dataclasses import replace
+
+import pytest
+
+from keelfs.raft.errors import LogCorrupt
+from keelfs.raft.log.raft_log import RaftLog
+from tests.kit.servers.faulty_disk import Fault, FaultyDisk, MemoryFile, PowerLoss
+from tests.unit.raft.raft_log_harness import (
+    DIRECTORY,
+    OPTIONS,
+    add,
+    change,
+    contents,
+    entry,
+    fill,
+    membership,
+    opened,
+    power_losses,
+)
+
+
+def node(disk: FaultyDisk, entries: int) -> RaftLog:
+    """A log with that many entries, one sync each, the third of which sets the members."""
+    raft_log = opened(disk)
+    raft_log.save_vote(2, "n1")
+    add(raft_log, entry(1), entry(2), change(3, 1, "n1", "n2"))
+    fill(raft_log, entries - 3)
+    return raft_log
+
+
+def expected(first: int, last: int) -> list[object]:
+    return [entry(index, 2) for index in range(first, last + 1)]
+
+
+def wal_files(disk: FaultyDisk) -> list[MemoryFile]:
+    return [disk.names[path] for path in sorted(disk.names) if path.endswith(".wal")]
+
+
+def test_e4_a_clean_restart_after_compaction_loses_nothing() -> None:
+    """Stock: with a log file and no dump file, compaction trims the file, and 200 acknowledged entries are 0."""
+    disk = FaultyDisk()
+    raft_log = node(disk, 200)
+    raft_log.trim(150)
+    raft_log.close()
+    raft_log = opened(disk, 150)
+    assert 100 < raft_log.base_index <= 150
+    assert contents(raft_log) == expected(raft_log.first_index, 200)
+    assert raft_log.membership == membership("n1", "n2", index=3)
+
+
+def test_e4_a_log_that_lacks_what_the_state_needs_is_refused() -> None:
+    disk = FaultyDisk()
+    raft_log = node(disk, 200)
+    raft_log.trim(150)
+    raft_log.close()
+    with pytest.raises(LogCorrupt, match="those between are missing"):
+        opened(disk, 50)
+
+
+def test_e5_a_state_ahead_of_the_log_never_clears_the_log() -> None:
+    """Stock: acknowledged to 101, dump and log differ after a crash, the log is cleared and the log ends at 51."""
+    disk = FaultyDisk()
+    node(disk, 51).close()
+    before = {path: bytes(file.cached) for path, file in disk.names.items() if path.endswith(".wal")}
+    with pytest.raises(LogCorrupt, match="lost acknowledged writes, or the log is an old copy"):
+        opened(disk, 101)
+    assert {path: bytes(file.cached) for path, file in disk.names.items() if path.endswith(".wal")} == before
+    assert contents(opened(disk, 51))[-1] == entry(51, 2)
+
+
+def test_e5_a_state_behind_the_log_replays_the_rest() -> None:
+    disk = FaultyDisk()
+    node(disk, 101).close()
+    raft_log = opened(disk, 51)
+    assert list(raft_log.entries(52, 1 << 20)) == expected(52, 101)
+
+
+def test_e6_a_kill_during_compaction_loses_nothing() -> None:
+    """Stock: 28 of 30 kills lost entries, because the file is cleared and written again."""
+
+    def make() -> FaultyDisk:
+        disk = FaultyDisk()
+        raft_log = opened(disk, options=replace(OPTIONS, retain_bytes=1 << 20))
+        raft_log.save_vote(2, "n1")
+        add(raft_log, entry(1), entry(2), change(3, 1, "n1", "n2"))
+        fill(raft_log, 37)
+        raft_log.close()
+        return disk
+
+    def compact(disk: FaultyDisk) -> None:
+        opened(disk, 30).trim(30)
+
+    bases = set()
+    for what, disk in power_losses(make, compact):
+        raft_log = opened(disk, 30)
+        assert contents(raft_log)[-10:] == expected(31, 40), what
+        assert raft_log.membership == membership("n1", "n2", index=3), what
+        bases.add(raft_log.base_index)
+    assert len(bases) > 1
+
+
+@pytest.mark.parametrize("start", [0, 4096 - 512, 4096])
+def test_e7_a_zeroed_sector_of_an_acknowledged_entry_is_refused(start: int) -> None:
+    """Stock: a zeroed page crashes the constructor, a half-written record opens silently."""
+    disk = FaultyDisk()
+    node(disk, 30).close()
+    for data in (wal_files(disk)[0].cached, wal_files(disk)[0].durable):
+        data[start : start + 512] = bytes(512)
+    with pytest.raises(LogCorrupt, match=r"\.wal: offset"):
+        opened(disk, 20)
+
+
+def test_e7_no_flipped_bit_is_read_as_an_entry() -> None:
+    """Stock: opens silently. Here: refused, or (in the last record, where it looks like a write that did not finish) cut; and
+    when the state already holds that record, refused all the same."""
+    origin = FaultyDisk()
+    node(origin, 12).close()
+    written = [entry(1), entry(2), change(3, 1, "n1", "n2"), *expected(4, 12)]
+    cut = 0
+    for number, file in enumerate(wal_files(origin)):
+        for at in range(0, len(bytes(file.cached).rstrip(b"\0")), 7):
+            disk = copy.deepcopy(origin)
+            for data in (wal_files(disk)[number].cached, wal_files(disk)[number].durable):
+                data[at] ^= 1 << at % 8
+            with pytest.raises(LogCorrupt):
+                opened(copy.deepcopy(disk), 12)
+            try:
+                raft_log = opened(disk, 5)
+            except LogCorrupt:
+                continue
+            assert contents(raft_log) == written[:-1]
+            cut += 1
+    assert cut > 5
+
+
+def test_e7_a_torn_batch_is_cut_to_a_prefix_that_was_never_acknowledged() -> None:
+    for seed in range(60):
+        disk = FaultyDisk()
+        raft_log = node(disk, 10)
+        batch = [entry(index, 2, 300) for index in range(11, 17)]
+        raft_log.append(batch)
+        disk.plan(1, Fault.POWER)
+        with pytest.raises(PowerLoss):
+            raft_log.sync()
+        raft_log = opened(disk.rebooted(random.Random(seed)), 10)
+        found = list(raft_log.entries(11, 1 << 20))
+        assert found == batch[: len(found)], seed
+
+
+def test_e8_a_vote_is_never_cast_twice() -> None:
+    """Stock: the file of term and vote is renamed without fsync; emptied by a power loss, it makes a second vote in term 7."""
+
+    def make() -> FaultyDisk:
+        disk = FaultyDisk()
+        raft_log = opened(disk)
+        raft_log.save_vote(7, "")
+        raft_log.close()
+        return disk
+
+    answered: list[str] = []
+
+    def vote(disk: FaultyDisk) -> None:
+        answered.clear()
+        raft_log = opened(disk)
+        raft_log.save_vote(7, "n2")
+        answered.append("n2")
+        raft_log.save_vote(8, "n3")
+        answered.append("n3")
+        fill(raft_log, 1)
+
+    for what, disk in power_losses(make, vote):
+        raft_log = opened(disk)
+        if answered == ["n2"]:
+            assert (raft_log.term, raft_log.voted_for) in ((7, "n2"), (8, "n3")), what
+        elif answered:
+            assert (raft_log.term, raft_log.voted_for) == (8, "n3"), what
+        with pytest.raises(ValueError, match="take back"):
+            raft_log.save_vote(raft_log.term if raft_log.voted_for else 6, "n1")
+
+
+@pytest.mark.parametrize("damage", ["empty", "missing", "flipped", "old"])
+def test_e8_a_lost_or_damaged_vote_keeps_the_node_down(damage: str) -> None:
+    """Stock: an unreadable file becomes term 0 without a vote, silently."""
+    disk = FaultyDisk()
+    raft_log = opened(disk)
+    raft_log.save_vote(1, "n2")
+    old = bytes(disk.names[f"{DIRECTORY}/hard_state"].cached)
+    raft_log.save_vote(2, "n1")
+    fill(raft_log, 20)
+    raft_log.close()
+    file = disk.names[f"{DIRECTORY}/hard_state"]
+    if damage == "empty":
+        file.cached.clear()
+    elif damage == "missing":
+        del disk.names[f"{DIRECTORY}/hard_state"]
+    elif damage == "flipped":
+        file.cached[8] ^= 1
+    else:
+        file.cached[:] = old
+    with pytest.raises(LogCorrupt, match="vote"):
+        opened(disk, 20)
+
+
+def test_e9_entries_that_are_not_durable_are_not_counted() -> None:
+    disk = FaultyDisk()
+    raft_log = node(disk, 10)
+    raft_log.append([entry(11, 2)])
+    assert (raft_log.last_index, raft_log.durable_index) == (11, 10)
+    assert opened(disk.killed(), 10).last_index == 10

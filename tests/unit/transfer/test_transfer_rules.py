@@ -1,0 +1,157 @@
+"""The rules of import and export that need no server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import closing, nullcontext
+from email.utils import formatdate
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.part import Part
+from keelfs.base.workers import Workers
+from keelfs.core.data import sources
+from keelfs.core.entry import SetVolume
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.http import HttpResponse
+from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
+from keelfs.objects.layout import Origin
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.transfer import importing
+from keelfs.transfer.keys import Clashes, key_of, names_of, own_prefixes
+from keelfs.transfer.parallel import tasks
+from keelfs.transfer.report import FAILURES_KEPT, Outcome, Skipped, TransferOptions, TransferReport
+from keelfs.transfer.tree import TransferTree
+from tests.kit.core.core_world import World
+
+
+@pytest.mark.parametrize("key", ["", "/a", "a/", "a//b", ".", "a/./b", "..", "../a", "a/..", "a\0b", "é" * 128])
+def test_a_key_that_is_no_path_is_refused(key: str) -> None:
+    with pytest.raises(Skipped):
+        names_of(key)
+
+
+def test_odd_names_are_kept() -> None:
+    names = names_of(key := f".../ ./a\\..\\b/{'x' * 255}/é\n%2F")
+    assert (len(names), key_of("p/", names)) == (5, f"p/{key}")
+
+
+@pytest.mark.parametrize("names", [[b"\xff"], [b"x" * 255] * 4])
+def test_a_path_that_is_no_key_is_refused(names: list[bytes]) -> None:
+    with pytest.raises(Skipped):
+        key_of("p/", names)
+
+
+@given(st.sets(st.text("a./0", min_size=1, max_size=4), max_size=30))
+def test_each_key_that_is_also_a_prefix_is_found(keys: set[str]) -> None:
+    clashes, listing = Clashes(), [*(Foreign(key, 1, 0, "", "") for key in sorted(keys)), None]
+    decided = sorted((one.key, clash) for found in listing for one, clash in clashes.add(found))
+    assert decided == [(key, any(other.startswith(f"{key}/") for other in keys)) for key in sorted(keys)]
+
+
+def test_the_volume_owns_its_prefixes_in_each_of_its_stores() -> None:
+    settings = VolumeSettings(
+        "s3://b/new", origins={1: Origin("old", False)}, previous_store="s3://c", mirror_store="file:///b"
+    )
+    assert own_prefixes("v", settings, "b") == ("new/_backups/", "new/v/", "new/old/")
+    assert own_prefixes("v", settings, "c") == ("_backups/", "v/", "old/")
+    assert own_prefixes("v", settings, "d") == ()
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"sources": "s3://b"}, {"sources": ["file:///etc"]}, {"sources": [1]}, {"sources": ["s3://b"] * 65}],
+)
+def test_invalid_sources_are_refused(settings: dict[str, Any]) -> None:
+    with pytest.raises(FsError):
+        sources.checked(settings)
+
+
+def test_sources_exclude_presigned_urls() -> None:
+    world = World()
+
+    def refusal(**changes: object) -> str:
+        return world.serve(SetVolume(world.volume, json.dumps(changes))).detail
+
+    assert not refusal(sources=["s3://b"])
+    assert "both sources and presigned" in refusal(data_access="presigned")
+    assert not refusal(data_access="presigned", sources=[])
+    assert "both sources and presigned" in refusal(sources=["s3://b"])
+
+
+def test_a_report_keeps_few_failures() -> None:
+    report = TransferReport()
+    for number in range(1000):
+        with report.attempt(str(number)):
+            raise Skipped(f"why {number}")
+    assert (report.files[Outcome.FAILED], len(report.failures), len(report.reasons)) == (1000, FAILURES_KEPT, 0)
+
+
+def test_a_failed_task_cancels_the_others_and_frees_their_slots() -> None:
+    started: list[int] = []
+
+    async def work(number: int) -> None:
+        started.append(number)
+        if number == 2:
+            raise Skipped("third")
+        await asyncio.Event().wait()
+
+    async def fill(slots: asyncio.Semaphore) -> None:
+        async with tasks(slots) as start:
+            for number in range(100):
+                await start(partial(work, number))
+
+    async def run() -> None:
+        with pytest.raises(Skipped, match="third"):
+            await fill(slots := asyncio.Semaphore(3))
+        for _ in range(3):
+            await slots.acquire()
+        assert slots.locked()
+
+    asyncio.run(run())
+    assert started == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("seconds", "why"), [((5, 5), ""), ((5, 6), "was replaced"), ((0, 0), "no Last-Modified"), ((0,), "")])
+def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...], why: str) -> None:
+    """`seconds`: the Last-Modified of each part, or 0 for none."""
+    size, tree, report = len(seconds), mock.create_autospec(TransferTree, instance=True), TransferReport()
+    answers = [
+        HttpResponse(
+            200, {}, b"<ListBucketResult><Contents><Key>a</Key><Size>%d</Size></Contents></ListBucketResult>" % size, None
+        )
+    ]
+    for at, second in enumerate(seconds):
+        headers = {"content-range": f"bytes {at}-{at}/{size}", "x-amz-meta-mtime": "1"}
+        answers.append(
+            HttpResponse(206, headers | ({"last-modified": formatdate(second, usegmt=True)} if second else {}), b"x", None)
+        )
+    tree.find.return_value, tree.unnamed.return_value = None, nullcontext(mock.AsyncMock())
+    bucket = ForeignBucket(BucketUrl.of("s3://lake"))
+    bucket.connection.send = mock.Mock(side_effect=answers)  # type: ignore[method-assign]
+    no_packs, options = mock.Mock(takes=lambda size: False), TransferOptions("", "", exports=False, jobs=1, copy=True)
+    with closing(Workers("transfer", 1)) as threads, mock.patch.object(importing, "PART_BYTES", 1):
+        asyncio.run(importing.Import(bucket, tree, mock.Mock(), no_packs, (), threads, options, report).run(b"/"))
+    assert [why in one.why for one in report.failures] == ([True] if why else [])
+    assert tree.publish.called == (not why)
+
+
+def test_each_key_has_one_part_and_no_release_changes_it() -> None:
+    parts = [Part.parse(f"{index}/7") for index in range(7)]
+    owners = [[part.index for part in parts if part.owns(b"shard-%05d.tar" % (7 * number))] for number in range(700)]
+    assert {len(one) for one in owners} == {1}
+    assert min(owners.count([index]) for index in range(7)) > 70
+    assert owners[:8] == [[5], [6], [2], [1], [1], [2], [5], [4]]
+
+
+@pytest.mark.parametrize("text", ["3/3", "0/0", "-1/3", "1", "", "/3", "$(JOB_COMPLETION_INDEX)/3"])
+def test_a_wrong_part_gets_advice(text: str) -> None:
+    with pytest.raises(ClientError, match="from 0 to N - 1"):
+        Part.parse(text)
