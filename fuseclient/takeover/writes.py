@@ -11,6 +11,7 @@ On an encrypted volume, each worker encrypts the data with a key of its own, whi
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sized
@@ -124,7 +125,7 @@ class RecordedWrites:
         space.used += size + _EXTRA_BYTES
         self._fresh_bytes += size + _EXTRA_BYTES
         if self.storing.is_busy:
-            return self.storing.wait() if size and space.used > space.limit else None
+            return _ended([*self.storing]) if size and space.used > space.limit else None
         # Each volume has an equal share.
         if 2 * min(space.used, self._fresh_bytes * (1 + len(space.attached))) > space.limit and self.store is not None:
             self._fresh_bytes = 0
@@ -201,3 +202,8 @@ class FileWrites:
         """Forget a write, whose record another FileWrites has taken."""
         self._queues[oldest.append].popleft()
         self.committed(0, append=False)
+
+
+async def _ended(flushes: list[asyncio.Future[object]]) -> None:
+    """Wait for these flushes only: other writers may start the next one at once, again and again."""
+    await asyncio.wait(flushes)

@@ -1,0 +1,26 @@
+"""Writers that wait because their records take too much space."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+from keelfs.base.tasks import BackgroundTasks
+from keelfs.fuseclient.takeover.writes import RecordedWrites, WriteSpace
+
+
+async def test_a_writer_waits_for_the_running_flush_and_not_for_later_ones() -> None:
+    writes = RecordedWrites(Mock(), Mock(), WriteSpace((), limit=1000))
+    first, second = asyncio.Event(), asyncio.Event()
+    flushes = iter((first, second))
+    writes.store = lambda: next(flushes).wait()
+    async with writes.storing, BackgroundTasks() as writers:
+        assert writes.grown(2000) is None
+        waiting = writes.grown(2000)
+        assert waiting is not None
+        writer = writers.add(asyncio.ensure_future(waiting))
+        [flush] = writes.storing
+        flush.add_done_callback(lambda _: writes.grown(2000))  # another writer is faster
+        first.set()
+        await asyncio.wait_for(writer, 10)
+        assert writes.storing.is_busy
