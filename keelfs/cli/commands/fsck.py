@@ -181,7 +181,6 @@ def _part(text: str, deep: bool) -> Part:
 
 
 def _show(found: Findings, volume: str, repair: bool, executed: bool) -> None:
-
     for one in found.found:
         if len(one.paths) == 1:
             show(f"{one.number}: {one.text} ({one.paths[0]})")

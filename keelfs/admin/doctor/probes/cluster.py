@@ -157,10 +157,8 @@ class ClusterProbes:
             mounts = self._ask_groups(view, lambda leaders: leaders.mounts(_ALL_MOUNTS).value)
         else:
             self._volumes = self._ask(leader, lambda client: admin_pb2.ListVolumesReply(volumes=client.volumes()))
-            overview, mounts = (
-                self._ask(leader, AdminClient.overview),
-                self._ask(leader, lambda client: client.mounts(_ALL_MOUNTS)),
-            )
+            overview = self._ask(leader, AdminClient.overview)
+            mounts = self._ask(leader, lambda client: client.mounts(_ALL_MOUNTS))
         self.replies |= {"volumes": self._volumes, "activity": overview, "mounts": mounts}
         probes.observe(facts.Versions, "", partial(_versions, view, mounts), steps=3)
         probes.observe(facts.Hints, "", partial(_hints, overview), steps=3)

@@ -33,10 +33,8 @@ def top(
     """Show what a cluster is doing: health, operations, latencies, mounts and busy directories."""
     if sort not in screen.SORT_KEYS.values():
         raise typer.BadParameter(f"--sort {sort!r} is not an order; choose one of {_ORDERS}")
-    interval_s, volume = (
-        max(parse_duration(interval), _INTERVAL_MIN_S),
-        volume_of(server).volume if names_volume(server) else "",
-    )
+    interval_s = max(parse_duration(interval), _INTERVAL_MIN_S)
+    volume = volume_of(server).volume if names_volume(server) else ""
     is_live = not (once or as_json) and sys.stdin.isatty() and sys.stdout.isatty() and not out.is_dumb_terminal
     with contextlib.closing(readings.ClusterPoller(server_admin_addresses(server, admin_at), server, volume)) as reader:
         first = reader.read(sort, out.height if is_live else limit)
