@@ -58,6 +58,7 @@ _ACKED: Final = struct.Struct(">BQIIQQ")
 _DELETE_QUEUE: Final = struct.Struct(">BIIq")
 #: The fields of Usage, then those of StateSettings.
 _LEDGER: Final = struct.Struct(">BQQQQI?IQ")
+_LEDGER_ACL_AT: Final = struct.calcsize(">BQQQQI")
 _TRASH: Final = struct.Struct(">BQI")
 _ACL: Final = struct.Struct(">BIQ")
 _PAIR: Final = struct.Struct(">QQ")
@@ -386,7 +387,7 @@ def decode_ledger(value: bytes) -> Ledger:
 
 def ledger_fields(value: bytes) -> tuple[int, int, StateSettings]:
     """The bytes, the inodes and the settings in a ledger."""
-    if len(value) != _LEDGER.size or value[0] != VERSION:
+    if len(value) != _LEDGER.size or value[0] != VERSION or value[_LEDGER_ACL_AT] > 1:
         raise _corrupt("ledger", value)
     fields = _LEDGER.unpack(value)
     return fields[1], fields[2], _settings(fields[3:])

@@ -142,6 +142,12 @@ def test_nothing_and_another_version_are_damage(name: str) -> None:
             DECODERS[name](value)
 
 
+def test_a_ledger_with_acls_neither_on_nor_off_is_damage() -> None:
+    value = codec.encode_ledger_of(0, 0, StateSettings(0, 0, 0, acl=True))
+    with pytest.raises(CorruptState):
+        codec.decode_ledger(value[:1] + value[1:].replace(b"\1", b"\2"))
+
+
 @given(RESULTS, st.data())
 def test_a_cut_result_is_damage(result: Result, data: st.DataObject) -> None:
     value = codec.encode_result(result)
