@@ -289,11 +289,24 @@ def test_a_step_of_a_clone_must_fit_the_copy_so_far() -> None:
 
     assert [step(0), step(0, top, numbers=0), step(0, top, file, numbers=1)] == [errno.EINVAL] * 3
     assert [step(0, top._replace(name=b"x")), step(0, top, file._replace(number=2))] == [errno.EINVAL] * 2
+    assert step(0, top, file, file._replace(number=2)) == errno.EEXIST
     assert step(0, top, file) == 0
     assert step(2, file._replace(number=2)) == errno.EEXIST
     assert step(2, file._replace(number=2, parent=1)) == errno.EEXIST
     assert step(2, ClonePiece(2, 0, b"link")) == errno.ENOENT
     assert world.serve(e.DropClone(world.session, 1)) == Result(count=1)
+
+
+def test_a_refused_step_of_a_clone_changes_nothing() -> None:
+    script = after(
+        "as 7:7; mkdir /d 0755; create /d/f 0644; allocate slices 1; write /d/f 0:0+8192 1; link /d/f /d/g; symlink f /d/l; "
+        "setxattr /d/f user.a b; setfacl /d/f u::rw-,u:8:r--,g::r--,m::r--,o::r--"
+    )
+    staged = StagedClone(script.world, script.ino("/d"), script.world.root, b"copy")
+    script.run("quota u7 inodes=4")
+    before = dict(script.world.txn.data)
+    assert staged.grow(10).errno == errno.EDQUOT
+    assert {key for key, _ in before.items() ^ script.world.txn.data.items()} <= {keys.TIME}
 
 
 @pytest.mark.parametrize("write", ["0:0+5 1 5@0 inline", "0:0+8192 1"])
