@@ -465,8 +465,9 @@ async def test_a_store_may_be_closed_while_a_capture_is_read(layered: Node) -> N
 
     def read() -> None:
         for number, _ in enumerate(capture.chunks()):
-            begun.set()
-            assert number < 3 or closed.wait(DEADLINE_S)
+            if number == 1:  # the first MiB of the file; LMDB cannot finish its copy until more is read
+                begun.set()
+                assert closed.wait(DEADLINE_S)
 
     reading = asyncio.create_task(asyncio.to_thread(read))
     await until(begun.is_set)
