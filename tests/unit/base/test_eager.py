@@ -89,7 +89,8 @@ async def test_a_shielded_coroutine_outlives_its_caller() -> None:
 
 def _uses_of_the_task(*folders: Path) -> list[str]:
     """Runs ruff with a table of bans of its own: the one in pyproject.toml applies to all folders."""
-    bans = ", ".join(f'"asyncio.{name}".msg = "see keelfs/base/eager.py"' for name in NEED_A_TASK)
+    names = [*(f"asyncio.{name}" for name in NEED_A_TASK), "keelfs.base.events"]
+    bans = ", ".join(f'"{name}".msg = "see keelfs/base/eager.py"' for name in names)
     options = ["--isolated", "--no-cache", "--quiet", "--exit-zero", "--select=TID251", "--output-format=concise"]
     table = f"--config=lint.flake8-tidy-imports.banned-api = {{{bans}}}"
     command = [sys.executable, "-m", "ruff", "check", *options, table, *folders]

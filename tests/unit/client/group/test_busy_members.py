@@ -161,7 +161,7 @@ async def test_few_files_stay_open_and_not_for_long(scene: Scene, monkeypatch: p
     await reader.evict(refs[0], PLACE)
     await until(lambda: len(open_holdings(scene.home)) == 1)
     monkeypatch.setattr("keelfs.client.blocks.open_files._OPEN_S", 0.01)
-    owner.holdings.files._open._timer.cancel()  # noqa: SLF001
+    owner.holdings.files._open._aging.cancel()  # noqa: SLF001
     owner.holdings.files._open._close_aged()  # noqa: SLF001
     await until(lambda: not open_holdings(scene.home))
 
