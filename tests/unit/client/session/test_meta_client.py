@@ -429,7 +429,7 @@ async def test_a_new_clusters_volume_with_the_same_numbers_is_another_volume(
     service.answer = silent
     future = client.change(mkdir())
     await until(lambda: service.live.requests)
-    monkeypatch.setattr("fake_meta_service.SETTINGS", '{"store": "file:///objects", "uuid": "new"}')
+    monkeypatch.setattr("tests.unit.client.fake_meta_service.SETTINGS", '{"store": "file:///objects", "uuid": "new"}')
     service.live.end()
     with pytest.raises(FsError, match="another volume than the mounted one"):
         await future
