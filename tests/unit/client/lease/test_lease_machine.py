@@ -262,6 +262,10 @@ class Beside:
             return
         if not self.is_possible(step):
             return
+        if step.kind == "compact_chunk":  # it is built from the service's extents, which a real mount reads after its journal
+            await self.leasing.ask(
+                pb.Request(read_slices=pb.ReadSlices(ino=self.leasing.ino(step.one), owners=True)), change=False
+            )
         change = step.kind in CHANGES
         build = (CHANGES if change else READS)[step.kind]
         leasing, plain = [await side.ask(pb.Request(**{step.kind: build(side, step)}), change=change) for side in self.sides]
@@ -354,6 +358,9 @@ async def run(steps: list[Step]) -> None:
 @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(STEPS, max_size=40))
 @example([Step("compact_chunk", 1, 0, b"a", b"a", 0), Step("readdir", 0, 0, b"a", b"a", 0)])
+@example(
+    [Step("create", 0, 0, b"b", b"a", 0), *(Step(kind, 2, 0, b"a", b"a", 0) for kind in ("commit_slices", "compact_chunk"))]
+)
 def test_a_lease_changes_no_answer(steps: list[Step]) -> None:
     asyncio.run(run(steps))
 
