@@ -81,6 +81,7 @@ class OpenRun:
         return self.read(ino)
 
     def read(self, ino: int) -> Inode:
+        """Read a stored inode. A mount replaces this and `store`, because it keeps its inodes decoded."""
         return load_known(self.txn, ino)
 
     def store(self, inode: Inode) -> None:
@@ -155,13 +156,15 @@ class OpenRun:
         fields[_TIMES] = ctx.now_ns, ctx.now_ns, ctx.ctime_ns(), ctx.now_ns, ctx.version
         if not template.is_dir:
             fields[AT.data_version] = ctx.version
-        for at, value in (
-            ((AT.acl, template.access_acl), (AT.default_acl, template.default_acl)) if fields[AT.xattr_bytes] else ()
-        ):
-            if value:
-                fields[at] = acl_store.use(self.txn, template.inode.volume, value)
-                self.work += len(value) // 8
+        if template.access_acl:
+            fields[AT.acl] = self._use_acl(template, template.access_acl)
+        if template.default_acl:
+            fields[AT.default_acl] = self._use_acl(template, template.default_acl)
         return fields
+
+    def _use_acl(self, template: Template, value: bytes) -> int:
+        self.work += len(value) // 8  # hashing it is much less work than checking it
+        return acl_store.use(self.txn, template.inode.volume, value)
 
     def add(self, place: OpenDirectory, template: Template, name: bytes, fields: list[int]) -> Result:
         """Store a new inode under a free name. Result: inode, parent, first (the cookie)."""
@@ -175,7 +178,7 @@ class OpenRun:
         return Result(0, "", inode, self.touch(place, template.is_dir, cookie + 1), None, None, False, cookie)
 
     def make(self, place: OpenDirectory, template: Template, name: bytes, wanted: int = 0) -> Result:
-        """`new_fields` and `add`."""
+        """Create an inode that is exactly like its template. Result: as of `add`."""
         return self.add(place, template, name, self.new_fields(place, template, wanted))
 
     def take_number(self, wanted: int) -> int:
