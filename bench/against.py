@@ -73,7 +73,9 @@ def main() -> None:
     parser.add_argument("checkout", type=Path)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--files", type=int, default=400, help="for each thread")
+    parser.add_argument("--durable", action="store_true", help="only the durable create")
     options = parser.parse_args()
+    phases = PHASES[-1:] if options.durable else PHASES
     times_us: dict[tuple[str, str, int], list[float]] = defaultdict(list)
     with contextlib.ExitStack() as stack:
         systems = [stack.enter_context(started(one.resolve())) for one in (options.checkout, Path(__file__).parent.parent)]
@@ -81,14 +83,14 @@ def main() -> None:
         time.sleep(2 * _SETTLE_S)
         idle = [used_s(system, ["sleep", str(_SETTLE_S)], 0) / (2 * _SETTLE_S) for system in systems]
         for turn in range(options.rounds):
-            for phase, option, _ in PHASES:
+            for phase, option, _ in phases:
                 files = options.files // (4 if option == "dirsync" else 1)
                 for at in (turn % 2, 1 - turn % 2):
                     os.makedirs(place := systems[at].home / option / str(turn), exist_ok=True)
                     seconds = used_s(systems[at], [program, str(place), str(THREADS), str(files), phase], idle[at])
                     times_us[phase, option, at].append(seconds * 1e6 / (THREADS * files))
     print("| operation | there, µs | here, µs | ratio | range | goal |\n|---|---|---|---|---|---|")
-    for phase, option, goal in PHASES:
+    for phase, option, goal in phases:
         there, here = times_us[phase, option, 0], times_us[phase, option, 1]
         ratios = [new / old for old, new in zip(there, here, strict=True)]
         figures = f"{statistics.median(there):.0f} | {statistics.median(here):.0f} | {statistics.median(ratios):.2f}"
