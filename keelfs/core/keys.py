@@ -110,7 +110,8 @@ TABLE: Final = (
         LEDGER,
         "usage and limits of a volume",
         "volume u32",
-        "bytes, inodes; capacity bytes, inodes; inline bytes; after a move to another store, the lowest new slice",
+        "bytes, inodes; capacity bytes, inodes; inline bytes; whether ACLs are on; days of the trash; "
+        "the lowest new slice (0 until a move to another store)",
     ),
     KeyKind(ACL, "access control list", "number u64", "version u8, volume u32, uses u64, the list as its attribute has it"),
     KeyKind(ACL_NUMBER, "access control list by value", "SHA-256 of volume u32 and list", "number u64"),
