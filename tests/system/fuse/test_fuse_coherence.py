@@ -205,7 +205,8 @@ def test_a_read_that_waits_for_a_reconnect_gets_what_was_appended_before(cluster
         cluster.freeze("n1")
         try:
             read = thread.submit(reader.read, 100)
-            seen(lambda: "request" in status.read_text() or read.done(), "the read to wait for the mount")
+            waits = ("request", "folio")  # for the size; or, if the kernel has that already, for the page
+            seen(lambda: any(one in status.read_text() for one in waits) or read.done(), "the read to wait for the mount")
         finally:
             cluster.server.kill()
             cluster.server.start()
