@@ -23,8 +23,8 @@ from typing import Final
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-#: More than there are cores: a test computes for about a quarter of its time. It waits for elections, leases and timeouts.
-WORKERS: Final = min(3 * len(os.sched_getaffinity(0)) + 1, 12)
+#: More than there are cores, because many tests mostly wait: for elections, leases and timeouts.
+WORKERS: Final = min(2 * len(os.sched_getaffinity(0)) + 1, 12)
 #: The run is stuck when no worker has reported anything for longer than any test's own time limit.
 STUCK_S: Final = 1500
 

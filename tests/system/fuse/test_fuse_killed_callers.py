@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import glob
 import os
 import signal
 import subprocess
@@ -219,7 +220,8 @@ def test_sigkill_ends_a_mount_whose_notifier_waits_for_the_page_of_a_blocked_wri
                 wait_for(lambda: any("folio" in (one / "wchan").read_text() for one in tasks.iterdir()), "the notifier to wait")
                 os.kill(mount, signal.SIGKILL)
                 assert writer.wait(DEADLINE_S) == 1
-                wait_for(lambda: len(list(tasks.glob("*"))) <= 1, "the mount's threads to end")
+                # Unlike Path.glob, this does not fail if the process disappears meanwhile.
+                wait_for(lambda: len(glob.glob(f"{tasks}/*")) <= 1, "the mount's threads to end")
             finally:
                 cluster.thaw("n1")
                 cluster.kill_mount("a")
