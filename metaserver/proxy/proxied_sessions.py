@@ -237,7 +237,7 @@ class ProxiedSessions:
         while uplink.is_trusted() and self._leader() in (leader, None):
             uplink.renew_if_due()
             if is_linked := self._link.get() is uplink:
-                self._linked_s, self._is_behind = clock(), False
+                self._linked_s = clock()
             elif uplink.is_behind:
                 self._is_behind = True
             if not is_linked or self._returning:
@@ -270,6 +270,7 @@ class ProxiedSessions:
                 self._acknowledgements.ping(one.stream, partial(self._vouch, uplink, number, one))
             else:
                 one.stream.end(ATTACH_AGAIN)
+        self._linked_s, self._is_behind = self._resources.clock(), False
         self._link.set(uplink)
         self._reattaches.admit()
 

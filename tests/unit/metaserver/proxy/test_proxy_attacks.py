@@ -198,6 +198,16 @@ async def test_a_proxy_that_is_cut_off_serves_snapshots_for_a_limited_time(clust
                     )
 
 
+async def test_a_link_that_lasts_only_a_moment_renews_the_time_for_snapshots(cluster: Site) -> None:
+    proxy = cluster.followers[0]
+    await cluster.mount(proxy)  # the proxy has a link now
+    proxied, outdated = state_of(proxy)._proxied, list[bool]()
+    async with cut_off(proxy):
+        proxied._linked_s -= proxied_sessions.ALONE_S
+        proxied._link.wait(lambda: outdated.append(proxied._is_outdated))
+    assert outdated == [False]
+
+
 async def test_reads_that_wait_for_a_link_end_with_their_stream(cluster: Site) -> None:
     [file] = await snapshot(cluster)
     proxy = cluster.followers[0]
