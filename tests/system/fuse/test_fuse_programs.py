@@ -234,6 +234,7 @@ def test_many_files_listed_while_they_are_deleted(cluster: Cluster, here: Path, 
     mount, thousands at a time, since one directory of one mount takes one change at a time."""
     folder = here / "many"
     folder.mkdir()
+    sync_file_system(folder)  # until then, only the mount may know the folder's inode
     names = [b"%06d" % number for number in range(count)]
     asyncio.run(in_bulk(cluster.url, folder.stat().st_ino, names, make))
     seen: list[bytes] = []
