@@ -24,7 +24,7 @@ class BlockRef(NamedTuple):
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Run:
+class Fragment:
     """The bytes from `start` to `end` of a block. `unread`: how many of them a stream has yet to read."""
 
     ref: BlockRef
@@ -35,60 +35,61 @@ class Run:
 
 
 class BlockMemory:
-    """Keeps two kinds of runs. Those that a stream has not read yet are worth more, because they are certain to be needed. The
-    others take at most a third of the limit. What streams have passed takes a sixteenth: it is rarely read again, and memory
-    that is reused at once is faster. Within each kind, the least recently used run is dropped first."""
+    """Keeps two kinds of fragments. Those that a stream has not read yet are worth more, because they are certain to be needed.
+    The others take at most a third of the limit. What streams have passed takes a sixteenth: it is rarely read again, and
+    memory that is reused at once is faster. Within each kind, the least recently used fragment is dropped first."""
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
-        self._runs: dict[BlockRef, list[Run]] = {}  # by their start. None covers another, so they are also sorted by their end
-        self._ahead: OrderedDict[Run, None] = OrderedDict()
-        self._others: OrderedDict[Run, None] = OrderedDict()
+        # Sorted by their start. None covers another, so they are also sorted by their end.
+        self._fragments: dict[BlockRef, list[Fragment]] = {}
+        self._ahead: OrderedDict[Fragment, None] = OrderedDict()
+        self._others: OrderedDict[Fragment, None] = OrderedDict()
         self._others_bytes = 0
-        self._passed: OrderedDict[Run, None] = OrderedDict()  # those of the others that a stream has read
+        self._passed: OrderedDict[Fragment, None] = OrderedDict()  # those of the others that a stream has read
         self._passed_bytes = 0
         self._reserved = 0
         self.used = 0
 
-    def find(self, ref: BlockRef, at: int) -> Run | None:
-        """A run with this byte. Does not count as a use."""
-        runs = self._runs.get(ref, ())
-        index = bisect_right(runs, at, key=_START)
-        return runs[index - 1] if index and at < runs[index - 1].end else None
+    def find(self, ref: BlockRef, at: int) -> Fragment | None:
+        """A fragment with this byte. Does not count as a use."""
+        fragments = self._fragments.get(ref, ())
+        index = bisect_right(fragments, at, key=_START)
+        return fragments[index - 1] if index and at < fragments[index - 1].end else None
 
-    def take(self, run: Run, start: int, end: int) -> memoryview:
-        """The bytes from `start` to `end` of the block, as far as the run has them. The run may have been dropped."""
-        part = run.data[start - run.start : end - run.start]
-        if run in self._ahead:
-            run.unread -= len(part)
-            if run.unread > 0:
-                self._ahead.move_to_end(run)
+    def take(self, fragment: Fragment, start: int, end: int) -> memoryview:
+        """The bytes from `start` to `end` of the block, as far as the fragment has them. The fragment may have been dropped."""
+        part = fragment.data[start - fragment.start : end - fragment.start]
+        if fragment in self._ahead:
+            fragment.unread -= len(part)
+            if fragment.unread > 0:
+                self._ahead.move_to_end(fragment)
             else:
-                del self._ahead[run]
-                self._add_other(run)
-                self._passed[run] = None
-                self._passed_bytes += len(run.data)
+                del self._ahead[fragment]
+                self._add_other(fragment)
+                self._passed[fragment] = None
+                self._passed_bytes += len(fragment.data)
                 self._make_room()
-        elif run in self._others:
-            self._others.move_to_end(run)
+        elif fragment in self._others:
+            self._others.move_to_end(fragment)
         return part
 
-    def add(self, ref: BlockRef, start: int, data: memoryview, *, for_stream: bool) -> Run:
-        run = Run(ref, start, start + len(data), data, len(data))
-        if (larger := self.find(ref, start)) and larger.end >= run.end and len(larger.data) > len(data):
+    def add(self, ref: BlockRef, start: int, data: memoryview, *, for_stream: bool) -> Fragment:
+        fragment = Fragment(ref, start, start + len(data), data, len(data))
+        if (larger := self.find(ref, start)) and larger.end >= fragment.end and len(larger.data) > len(data):
             return larger
-        runs = self._runs.get(ref, [])
-        index = bisect_left(runs, start, key=_START)
-        while index < len(runs) and runs[index].end <= run.end:
-            self._drop(runs[index])
-        self._runs.setdefault(ref, []).insert(index, run)
+        fragments = self._fragments.get(ref, [])
+        index = bisect_left(fragments, start, key=_START)
+        while index < len(fragments) and fragments[index].end <= fragment.end:
+            self._drop(fragments[index])
+        self._fragments.setdefault(ref, []).insert(index, fragment)
         self.used += len(data)
         if for_stream:
-            self._ahead[run] = None
+            self._ahead[fragment] = None
         else:
-            self._add_other(run)
+            self._add_other(fragment)
         self._make_room()
-        return run
+        return fragment
 
     def reserve(self, size: int) -> None:
         """Make room for data that is kept elsewhere. A negative size gives the memory back."""
@@ -96,9 +97,9 @@ class BlockMemory:
         if self.used + self._reserved > self.limit_bytes:
             self._make_room()
 
-    def _add_other(self, run: Run) -> None:
-        self._others[run] = None
-        self._others_bytes += len(run.data)
+    def _add_other(self, fragment: Fragment) -> None:
+        self._others[fragment] = None
+        self._others_bytes += len(fragment.data)
 
     def _make_room(self) -> None:
         limit = self.limit_bytes
@@ -107,7 +108,7 @@ class BlockMemory:
         while self._others_bytes > limit // 3 and len(self._others) > 1:
             self._drop(next(iter(self._others)))
         while self.used + self._reserved > limit and len(self._ahead) + len(self._others) > 1:
-            # Streams that have ended leave unread runs behind. Those must not displace all others.
+            # Streams that have ended leave unread fragments behind. Those must not displace all others.
             if self._others_bytes > limit // 16:
                 self._drop(next(iter(self._others)))
             # Requests that wait for a store that hangs reserve memory without using it. They must not stop cached reads.
@@ -116,19 +117,19 @@ class BlockMemory:
             else:
                 break
 
-    def _drop(self, run: Run) -> None:
-        self.used -= len(run.data)
-        if run in self._others:
-            del self._others[run]
-            self._others_bytes -= len(run.data)
-            if run in self._passed:
-                del self._passed[run]
-                self._passed_bytes -= len(run.data)
+    def _drop(self, fragment: Fragment) -> None:
+        self.used -= len(fragment.data)
+        if fragment in self._others:
+            del self._others[fragment]
+            self._others_bytes -= len(fragment.data)
+            if fragment in self._passed:
+                del self._passed[fragment]
+                self._passed_bytes -= len(fragment.data)
         else:
-            del self._ahead[run]
-        self._runs[run.ref].remove(run)
-        if not self._runs[run.ref]:
-            del self._runs[run.ref]
+            del self._ahead[fragment]
+        self._fragments[fragment.ref].remove(fragment)
+        if not self._fragments[fragment.ref]:
+            del self._fragments[fragment.ref]
 
 
 class WriteBudget:

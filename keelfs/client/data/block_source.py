@@ -18,7 +18,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.disk_tier import DiskTier
-from keelfs.client.blocks.memory import BlockMemory, BlockRef, Run
+from keelfs.client.blocks.memory import BlockMemory, BlockRef, Fragment
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_tier import NoUrl
 from keelfs.client.blocks.tier import BlockNeed, BlockSpan, Fetch, Tier
@@ -46,7 +46,7 @@ _log = get_logger(__name__)
 @dataclass(slots=True, eq=False)
 class _Running:
     fetch: Fetch
-    ended: asyncio.Future[Run | None] = field(init=False)  # shared; None if the reader that made the fetch was cancelled
+    ended: asyncio.Future[Fragment | None] = field(init=False)  # shared; None if the reader that made the fetch was cancelled
     is_on_disk: bool = False
 
 
@@ -78,12 +78,12 @@ class BlockSource:
 
     def read_now(self, ref: BlockRef, start: int, length: int) -> memoryview | None:
         """Read `length` bytes at `start` of a block; None if that would have to wait."""
-        run = self._memory.find(ref, start)
-        if run is None or run.end < start + length:
+        fragment = self._memory.find(ref, start)
+        if fragment is None or fragment.end < start + length:
             self.memory_misses += 1
             return None if self._disk is None else self._disk.read_now(ref, start, length)
         self.memory_hits += 1
-        return self._memory.take(run, start, start + length)
+        return self._memory.take(fragment, start, start + length)
 
     async def read(
         self,
@@ -103,12 +103,12 @@ class BlockSource:
         parts, end = [], start + length
         try:
             while start < end:
-                run = self._memory.find(ref, start) or await self._fetched(
+                fragment = self._memory.find(ref, start) or await self._fetched(
                     ref, BlockNeed(BlockSpan(start, end), place), packed, unit
                 )
-                parts.append(self._memory.take(run, start, end))
-                place = place and FilePosition(place.ino, place.offset + run.end - start)
-                start = run.end
+                parts.append(self._memory.take(fragment, start, end))
+                place = place and FilePosition(place.ino, place.offset + fragment.end - start)
+                start = fragment.end
         except (ObjectStoreError, BlockCorrupt) as error:
             raise self._translated(ref, error) from error
         return parts
@@ -117,8 +117,8 @@ class BlockSource:
         """Start to fetch what a stream will need, unless that is in memory or on its way. Reading it reports errors."""
         start = span.start
         while start < span.end:
-            if (run := self._memory.find(ref, start)) is not None:
-                start = run.end
+            if (fragment := self._memory.find(ref, start)) is not None:
+                start = fragment.end
             elif (running := self._running_at(ref, start)) is not None:
                 start = running.fetch.span.end
             else:
@@ -142,32 +142,32 @@ class BlockSource:
     async def close(self) -> None:
         await self.background.close()
 
-    async def _fetched(self, ref: BlockRef, need: BlockNeed, packed: SliceExtent | None, unit: int) -> Run:
-        """A run with the first needed byte."""
+    async def _fetched(self, ref: BlockRef, need: BlockNeed, packed: SliceExtent | None, unit: int) -> Fragment:
+        """A fragment with the first needed byte."""
         start = need.span.start
         if (running := self._running_at(ref, start)) is not None:
             running.fetch.note_need(need._replace(span=BlockSpan(start, min(need.span.end, running.fetch.span.end))))
             # Files share blocks. That fetch may lack the rights of this file, or meet damage that this read does not touch.
             with contextlib.suppress(ObjectMissing, ObjectDenied, BlockCorrupt):
-                run = await asyncio.shield(running.ended)
-                if run is not None and run.start <= start < run.end:
-                    return run
+                fragment = await asyncio.shield(running.ended)
+                if fragment is not None and fragment.start <= start < fragment.end:
+                    return fragment
         fetch = Fetch(ref, self._span_for(ref, need.span, packed, unit), need.place, need, for_stream=bool(unit) and not packed)
         if unit or fetch.is_whole:
-            return cast("Run", await asyncio.shield(self._start(fetch).ended))
+            return cast("Fragment", await asyncio.shield(self._start(fetch).ended))
         # A random read makes its fetch itself. A task would delay the request, and then the answer, by turns of the event loop.
-        running, run = self._register(fetch), None
+        running, fragment = self._register(fetch), None
         running.ended = asyncio.get_running_loop().create_future()
         try:
-            run = await self._run(running)
+            fragment = await self._run(running)
         except Exception as error:
             running.ended.set_exception(error)
             _ignore_result(running.ended)
             raise
         finally:
             if not running.ended.done():
-                running.ended.set_result(run)
-        return run
+                running.ended.set_result(fragment)
+        return fragment
 
     def _span_for(self, ref: BlockRef, needed: BlockSpan, packed: SliceExtent | None, unit: int) -> BlockSpan:
         """What to fetch for `needed`. It is more, because a request to the store costs more than a few extra bytes."""
@@ -203,7 +203,7 @@ class BlockSource:
         self._running.setdefault(fetch.ref, []).append(running)
         return running
 
-    async def _run(self, running: _Running) -> Run:
+    async def _run(self, running: _Running) -> Fragment:
         fetch = running.fetch
         size, wait = fetch.span.end - fetch.span.start, self._waits.begin()
         self._memory.reserve(size)
@@ -239,7 +239,7 @@ class BlockSource:
         return FsError(errno.EIO, str(error))
 
 
-def _ignore_result(task: asyncio.Future[Run | None]) -> None:
+def _ignore_result(task: asyncio.Future[Fragment | None]) -> None:
     """Retrieve the error of a fetch that nobody waits for, so that asyncio does not log it as unhandled."""
     if not task.cancelled():
         task.exception()

@@ -5,12 +5,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keelfs.client.blocks.memory import BlockMemory, BlockRef, Run, WriteBudget
+from keelfs.client.blocks.memory import BlockMemory, BlockRef, Fragment, WriteBudget
 
 DATA = memoryview(bytes(range(100)))
 
 
-def add(memory: BlockMemory, number: int, *, ahead: bool, start: int = 0, end: int = 100) -> Run:
+def add(memory: BlockMemory, number: int, *, ahead: bool, start: int = 0, end: int = 100) -> Fragment:
     return memory.add(BlockRef(1, number, 100), start, DATA[start:end], for_stream=ahead)
 
 
@@ -18,38 +18,38 @@ def kept(memory: BlockMemory) -> list[int]:
     return [number for number in range(40) if memory.find(BlockRef(1, number, 100), 0)]
 
 
-def test_a_run_answers_for_its_bytes_until_a_longer_one_replaces_it() -> None:
+def test_a_fragment_answers_for_its_bytes_until_a_longer_one_replaces_it() -> None:
     memory = BlockMemory(1200)
-    run = add(memory, 0, ahead=False, start=10, end=20)
-    assert [memory.find(run.ref, at) for at in (9, 10, 19, 20)] == [None, run, run, None]
+    fragment = add(memory, 0, ahead=False, start=10, end=20)
+    assert [memory.find(fragment.ref, at) for at in (9, 10, 19, 20)] == [None, fragment, fragment, None]
     whole = add(memory, 0, ahead=False)
-    assert (memory.find(run.ref, 10), memory.used) == (whole, 100)
-    assert memory.take(run, 15, 50) == DATA[15:20], "a reader may still hold it"
+    assert (memory.find(fragment.ref, 10), memory.used) == (whole, 100)
+    assert memory.take(fragment, 15, 50) == DATA[15:20], "a reader may still hold it"
 
 
 @given(st.lists(st.tuples(st.integers(0, 20), st.integers(1, 10)), max_size=12))
 def test_every_byte_of_runs_that_overlap_is_found(spans: list[tuple[int, int]]) -> None:
     memory = BlockMemory(12_000)
     for start, length in spans:
-        run = add(memory, 0, ahead=False, start=start, end=start + length)
-        assert memory.take(run, start, start + length) == DATA[start : start + length]
-    found = {at: run.data[at - run.start] for at in range(40) if (run := memory.find(BlockRef(1, 0, 100), at))}
+        fragment = add(memory, 0, ahead=False, start=start, end=start + length)
+        assert memory.take(fragment, start, start + length) == DATA[start : start + length]
+    found = {at: fragment.data[at - fragment.start] for at in range(40) if (fragment := memory.find(BlockRef(1, 0, 100), at))}
     assert found == {at: at for start, length in spans for at in range(start, start + length)}
 
 
 def test_data_that_was_read_takes_a_third_and_the_least_recently_used_goes() -> None:
     memory = BlockMemory(1200)
-    runs = [add(memory, number, ahead=False) for number in range(4)]
-    memory.take(runs[0], 0, 1)
+    fragments = [add(memory, number, ahead=False) for number in range(4)]
+    memory.take(fragments[0], 0, 1)
     add(memory, 4, ahead=False)
     assert kept(memory) == [0, 2, 3, 4]
 
 
 def test_writers_displace_data_that_was_read_before_data_that_will_be() -> None:
     memory = BlockMemory(1200)
-    runs = [add(memory, number, ahead=True) for number in range(12)]
-    memory.take(runs[5], 0, 100)
-    memory.take(runs[6], 0, 99)
+    fragments = [add(memory, number, ahead=True) for number in range(12)]
+    memory.take(fragments[5], 0, 100)
+    memory.take(fragments[6], 0, 99)
     WriteBudget(800, memory).take(100)
     assert kept(memory) == [number for number in range(12) if number != 5]
 
