@@ -287,6 +287,8 @@ class CreateFile(Op):
 
 #: The steps of one Run.
 STEPS_MAX: Final = 256
+#: Their work, in levels of directories that they pass. A group of the caller, or a byte of an ACL, counts as two.
+RUN_WORK_MAX: Final = 1 << 17
 
 
 @operation("run", "ops.run.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0, volume=None,
@@ -298,6 +300,11 @@ class Run(Op):
 
     steps: tuple[Op, ...]
     times_ns: tuple[int, ...]
+
+
+def steps_of(op: Op) -> tuple[Op, ...]:
+    """The steps of a run. Any other operation is its own only step."""
+    return op.steps if type(op) is Run else (op,)
 
 
 @operation("setxattr", "ops.xattr.set_xattr", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.GROWS, Despite.NOTHING,

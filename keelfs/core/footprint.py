@@ -18,7 +18,7 @@ from keelfs.core.entry import STEPS_MAX, SetAttrValid
 from keelfs.core.inode import acl
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import NAME_MAX, Dentry, Inode
-from keelfs.core.operations import REQUESTS, changes_that, changes_with, requests_with
+from keelfs.core.operations import REQUESTS, STEPS, changes_that, changes_with, requests_with
 from keelfs.core.ops.repack import CHUNKS_MAX
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
@@ -76,14 +76,13 @@ CREATING: Final = changes_that(Does.MAKE_INODE)
 REMOVING: Final = changes_that(Does.REMOVE_NAME)
 #: Changes in a journal that write to a file.
 WRITING: Final = changes_that(Does.WRITE) & JOURNALED
-_STEPS: Final = changes_that(Does.STEP)
 
 _Listing = TypeVar("_Listing", bound=Callable[..., list[Any]])
 
 
 def steps(run: Any) -> list[tuple[str, Any]]:
     """The kind and the Request of each step of a Run message. A run with other steps than these is refused later."""
-    return [(kind, step) for step in run.steps[:STEPS_MAX] if (kind := step.WhichOneof("op")) in _STEPS]
+    return [(kind, step) for step in run.steps[:STEPS_MAX] if (kind := step.WhichOneof("op")) in STEPS]
 
 
 def _also_of_runs(listing: _Listing) -> _Listing:

@@ -79,6 +79,10 @@ def changes_that(does: Does) -> frozenset[str]:
     return frozenset(kind for kind in CHANGES if OPERATIONS[kind].declared.does & does)
 
 
+#: The changes that can be steps of a run.
+STEPS: Final = changes_that(Does.STEP)
+
+
 def requests_that(does: Does) -> frozenset[str]:
     """The kinds of changes and reads that do any of these things."""
     return changes_that(does) | {kind for kind, read in READS.items() if read.does & does}

@@ -20,7 +20,6 @@ from keelfs.core import entry as ops
 from keelfs.core import operations
 from keelfs.core.cluster import formats
 from keelfs.core.data.encoding import SPILL_EXTRA_BYTES
-from keelfs.core.declaration import Does
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import charged_attributes
@@ -71,7 +70,7 @@ _MESSAGES: Final = messages_of(meta_pb2.Request)
 if _unmatched := _MESSAGES.keys() ^ operations.REQUESTS.keys():
     raise TypeError(f"each request needs a message and a declaration, and these have only one: {sorted(_unmatched)}")
 _OUTLINE_FIELDS: Final = len(meta_pb2.Request.DESCRIPTOR.fields) - len(_KINDS) + 1
-_STEPS: Final = operations.changes_that(Does.STEP)
+_PERIOD_BYTES_MAX: Final = 32
 _NS: Final = 1_000_000_000
 _SYMLINK: Final = 10
 _KEPT_CREDS_MAX: Final = 4096
@@ -142,7 +141,7 @@ def _undecodable(what: str, error: DecodeError) -> FrameError:
 #: The greatest length of each field with bytes, text or a list, and the error for a longer one. A field is listed by its name,
 #: or by its message and name if it differs from others of that name.
 _LIMITS: Final = {
-    **dict.fromkeys(("name", "name2", "hold", "period"), (NAME_BYTES_MAX, errno.ENAMETOOLONG)),
+    **dict.fromkeys(("name", "name2", "hold"), (NAME_BYTES_MAX, errno.ENAMETOOLONG)),
     **dict.fromkeys(("SetXattr.name", "RemoveXattr.name"), (XATTR_NAME_MAX, errno.ERANGE)),
     **dict.fromkeys(("mark", "mark_value"), (XATTR_NAME_MAX, errno.EINVAL)),
     **dict.fromkeys(("digest", "proof"), (DIGEST_BYTES, errno.EINVAL)),
@@ -157,6 +156,7 @@ _LIMITS: Final = {
     "SetXattr.value": (XATTR_VALUE_MAX, errno.E2BIG),
     "digests": (FRAME_BYTES_MAX, errno.E2BIG),
     "path": (PATH_BYTES_MAX, errno.ENAMETOOLONG),
+    "period": (_PERIOD_BYTES_MAX, errno.EINVAL),
     "target": (SYMLINK_MAX, errno.ENAMETOOLONG),
 }
 
@@ -198,7 +198,7 @@ def is_step(request: meta_pb2.Request, kind: str) -> bool:
     """Whether a change can be a step of a run."""
     if kind == "rename":
         return request.rename.parent == request.rename.parent2 and not request.rename.flags & ops.RENAME_WHITEOUT
-    return kind in _STEPS
+    return kind in operations.STEPS
 
 
 def _check_inline(pieces: Iterable[meta_pb2.NewSlice], *, spills: bool) -> None:
@@ -279,7 +279,7 @@ def _run(m: meta_pb2.Run) -> ops.Op:
     steps, times_ns = [], []
     for step in m.steps:
         kind = step.WhichOneof("op") or ""
-        if kind not in _STEPS:
+        if kind not in operations.STEPS:
             raise CorruptState(f"the log holds a step that is unknown to this version: {formats.INSTALL_NEWER}")
         steps.append(CHANGES[kind].decode(getattr(step, kind)))
         times_ns.append(step.at_ns)

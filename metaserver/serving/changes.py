@@ -26,6 +26,7 @@ from keelfs.core.entry import (
     Result,
     Run,
     SetLock,
+    steps_of,
 )
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lock.locks import F_UNLCK
@@ -70,9 +71,7 @@ def _results_max(stream: Stream) -> int:
 
 def _new_slices(op: Op) -> int:
     """The most slices that a change adds."""
-    if type(op) is Run:
-        return sum(map(_new_slices, op.steps))
-    return len(op.slices) or 1 if type(op) is CommitSlices else int(type(op) in _ADD_SLICES)
+    return sum([len(getattr(step, "slices", ())) or 1 for step in steps_of(op) if type(step) in _ADD_SLICES])
 
 
 def _encode(stream: Stream, request: meta_pb2.Request, answer: Result | FsError) -> None:
@@ -225,7 +224,7 @@ class LoggedChanges:
         weight = len(raw) // UNIT_BYTES
         if len(raw) > wire.VERBATIM_BYTES_MAX:
             raw = wire.without_padding(request, kind)
-            weight += len(getattr(op, "cred", ROOT).groups) // _UNIT_GROUPS
+            weight += sum([len(getattr(step, "cred", ROOT).groups) for step in steps_of(op)]) // _UNIT_GROUPS
         if type(op) is not Clone:  # which waits outside the write queue, perhaps for minutes
             weight += 1 + int(self.writes.work_of(item, session.volume)) // _UNIT_WORK
         done = partial(self._answer, stream, request.id, item, weight)

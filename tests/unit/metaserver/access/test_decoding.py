@@ -266,11 +266,16 @@ async def test_a_request_whose_decoding_takes_a_whole_turn_is_answered(site: Sit
     assert len(decoded) < 100
 
 
-async def test_the_groups_of_a_change_count_towards_its_weight(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("in_run", [False, True])
+async def test_the_groups_of_a_change_count_towards_its_weight(
+    site: Site, monkeypatch: pytest.MonkeyPatch, in_run: bool
+) -> None:
     peer, leader, weights = await site.mounted("writer"), site.server.leader_state, list[int]()
     share, submit = leader.sessions.get(peer.attached.session).stream.lane.share, leader.writes.submit
     monkeypatch.setattr(leader.writes, "submit", lambda *given: (weights.append(share.writes), submit(*given)))
-    await peer.create(b"f", cred=pb.Cred(enforce=True, groups=[1000] * wire.GROUPS_MAX))
+    cred = pb.Cred(enforce=True, groups=[1000] * wire.GROUPS_MAX)
+    change = {"mkdir": pb.MkDir(parent=peer.root, name=b"d", cred=cred)}
+    await peer.change(**({"run": pb.Run(steps=[pb.Request(**change)])} if in_run else change))
     assert max(weights) * UNIT_BYTES > 32 * wire.GROUPS_MAX
 
 
