@@ -12,7 +12,7 @@ from typing import Final
 
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
-from keelfs.core.entry import STEPS_MAX
+from keelfs.core.entry import RUN_WORK_MAX, STEPS_MAX
 from keelfs.protocol.wire import is_step
 from keelfs.protos import meta_pb2 as pb
 
@@ -25,8 +25,8 @@ _DIRECTORIES_FULL: Final = 64
 #: And with this much data. The rest is for the files that are still open.
 _INLINE_FULL: Final = INLINE_MAX // 2
 _STEP_BYTES_FULL: Final = _STEP_BYTES_MAX * 3 // 4
-#: And with half the work on ACLs and groups that the service allows (core/ops/run.py). The rest is for further modes.
-_WORK_FULL: Final = 1 << 15
+#: And with so many groups and bytes of ACLs, which are half of the work that the service allows. The rest is for further modes.
+_WORK_FULL: Final = RUN_WORK_MAX // 4
 _SET_ID: Final = 0o6000  # their fate depends on the order of a file's changes, which a batch does not keep
 
 

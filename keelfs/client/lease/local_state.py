@@ -26,11 +26,10 @@ from keelfs.core.inode import acl_store
 from keelfs.core.inode.usage import Cost
 from keelfs.core.model import LEASED_LEVELS, Inode, StateSettings
 from keelfs.core.operations import OPERATIONS, function
-from keelfs.core.ops import commit_slices
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.space.budgets import Stage
 from keelfs.core.space.removals import Removals
-from keelfs.core.tree import contents, directory, inode_removal
+from keelfs.core.tree import directory, inode_removal
 from keelfs.core.tree.inode_creation import Template
 from keelfs.core.tree.open_run import OpenRun, RunOfOne
 from keelfs.core.txn import WriteTxn
@@ -324,14 +323,15 @@ class LocalState:
             self._run.ctx = ctx
             result = step(self._run, op)
             self._run.flush()
-        elif type(op) is entry.CommitSlices:
-            return self._commit(ctx, op)
         else:
             result = _APPLY[type(op)](self.store, ctx, op)
             if (changed := result.parent or result.inode) is None:
                 self._begin_run()
             else:
                 self._run.close(changed.ino)
+            for piece in op.slices if type(op) is entry.CommitSlices else ():
+                if piece.data:
+                    self._count_contents(piece.slice, piece.size)
         if result.parent is not None and result.inode is not None:
             ino, parent = result.inode.ino, result.parent.ino
             self.inodes.add(ino)
@@ -339,25 +339,6 @@ class LocalState:
             self.directories[parent] = limit = self.directories.pop(parent)
             if type(op) is entry.MkDir:
                 self.directories[ino], self.levels[ino] = limit, self.levels[parent] - 1
-        return result
-
-    def _commit(self, ctx: Context, op: entry.CommitSlices) -> Result:
-        """Apply a commit. The only one of a small file takes the way that it takes at the servers, in its CreateFile."""
-        inode, first = self.store.inode(op.ino), op.slices[0] if len(op.slices) == 1 else None
-        is_plain = inode.is_reg and not (inode.size or inode.allocated or inode.flags or inode.xattr_bytes)
-        if is_plain and first is not None and first.data and not (first.chunk or first.pos):
-            _, more = commit_slices.write_whole(self.store, ctx, op.ino, inode.volume, first, op.spills)
-            mtime_ns = commit_slices.mtime_of(op, ctx)
-            changed = contents.prepare(
-                self.store, ctx, inode, size=first.length, more=more, kill_priv=op.kill_priv, mtime_ns=mtime_ns
-            )
-            self.store.put_inode(changed.inode)
-            result = Result(0, "", changed.inode)
-        else:
-            result = commit_slices.apply(self.store, ctx, op)
-        for piece in op.slices:
-            if piece.data:
-                self._count_contents(piece.slice, piece.size)
         return result
 
     def _begin_run(self) -> None:

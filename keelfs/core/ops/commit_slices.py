@@ -95,7 +95,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     if laid.inline and inode.allocated:  # a first commit is within both limits
         _require_inline_capacity(laid, SPILL_CHUNK_MAX if op.spills or slices is op.slices else INLINE_CHUNK_MAX)
     gained = _further_owners(before, slices) if joined or slices is not op.slices else ()
-    mtime_ns = mtime_of(op, ctx)
+    mtime_ns = op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0  # the clock may have been corrected since the write
     decided = contents.prepare(txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=mtime_ns)
     for slice_id, data in laid.inline.items():
         txn.put(keys.inline(slice_id), data)
@@ -110,11 +110,6 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
         put_chunk(txn, inode, index, value)
     contents.write(txn, ctx, decided)
     return Result(0, "", decided.inode)
-
-
-def mtime_of(op: CommitSlices, ctx: Context) -> int:
-    """The mtime that a commit sets; 0: the entry's time. The clock may have been corrected since the write."""
-    return op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0
 
 
 def write_whole(

@@ -21,7 +21,7 @@ from keelfs.core.context import Context, journal_time
 from keelfs.core.data import slice_allocations, slices
 from keelfs.core.data.slice_uses import SliceUse, merged
 from keelfs.core.declaration import Does
-from keelfs.core.entry import CreateFile, Result, Run, SetAttr, SetAttrValid
+from keelfs.core.entry import RUN_WORK_MAX, CreateFile, Result, Run, SetAttr, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, ancestors
 from keelfs.core.inode.permission import without_suid
@@ -37,8 +37,6 @@ from keelfs.core.tree.open_run import OpenDirectory, OpenRun
 from keelfs.core.txn import WriteTxn
 from keelfs.core.write_buffer import WriteBuffer
 
-#: In levels of directories that the steps pass. A group of the caller, or a byte of an ACL, counts as two.
-_WORK_MAX: Final = 1 << 17
 _MAKING: Final = types_that(Does.MAKE_INODE)
 _MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrValid.GID)
 
@@ -81,7 +79,7 @@ class _BufferedRun(OpenRun):
     def require_small(self) -> None:
         """E2BIG if the steps so far were more work than one run may be."""
         accounts = self.ctx.accounting.accounts
-        if accounts.walked + 2 * self.work > _WORK_MAX or len(accounts.trees) > ancestors.REACH:
+        if accounts.walked + 2 * self.work > RUN_WORK_MAX or len(accounts.trees) > ancestors.REACH:
             raise FsError(errno.E2BIG, "the run has too many directories, modes or owners; send fewer changes at a time")
 
     def commit(self) -> None:
