@@ -19,7 +19,7 @@ from keelfs.core.data.slices import ChunkRun, chunk_runs, further_owners
 from keelfs.core.entry import ROOT, Cred
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
-from keelfs.core.inode.inode_flags import APPEND, JUNCTION, require_free, require_mutable
+from keelfs.core.inode.inode_flags import APPEND, JUNCTION, require_mutable, require_unprotected
 from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed, require
 from keelfs.core.lock import lock_table
 from keelfs.core.lock.locks import Lock
@@ -314,7 +314,7 @@ def _require_flags(inode: Inode, flags: int) -> None:
     """Allow immutable files to be opened only for reading, and append-only files to be written only at the end."""
     require_mutable(inode)
     if inode.flags & APPEND and (not flags & _O_APPEND or flags & _O_TRUNC):
-        require_free(inode)
+        require_unprotected(inode)
 
 
 def resolve(txn: ReadTxn, start: int, path: bytes) -> Inode:

@@ -23,7 +23,7 @@ from keelfs.core.declaration import May
 from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, RENAME_NOREPLACE, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode.ancestors import REACH
-from keelfs.core.inode.inode_flags import APPEND, require_free
+from keelfs.core.inode.inode_flags import APPEND, require_unprotected
 from keelfs.core.inode.permission import EXEC, READ, WRITE
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import NAME_MAX, Inode
@@ -284,7 +284,7 @@ def _only_read_write(guard: Guard, _: object) -> None:
 def _copy_range(guard: Guard, m: pb.CopyRange) -> None:
     _only_read_write(guard, m)
     if guard.excludes_root and (target := guard.require(m.ino2)) is not None:
-        require_free(target)
+        require_unprotected(target)
 
 
 def _set_lock(guard: Guard, m: pb.SetLock) -> None:
@@ -320,7 +320,7 @@ def _compact_chunk(guard: Guard, m: pb.CompactChunk) -> None:
     elif not m.fills:
         _rewrite(guard, m.ino)
     elif (inode := guard.require(m.ino, WRITE)) is not None and guard.excludes_root:
-        require_free(inode)
+        require_unprotected(inode)
 
 
 def _repack(guard: Guard, m: pb.Repack) -> None:
@@ -335,7 +335,7 @@ def _rewrite(guard: Guard, ino: int) -> None:
     """Allow only an owner to compact a file: the server cannot check that the bytes are kept, and clears no set-id bits."""
     inode = guard.require(ino)
     if inode is not None and guard.excludes_root:
-        require_free(inode)
+        require_unprotected(inode)
     if inode is not None and not guard.subtree.owns(inode):
         raise FsError(errno.EPERM, f"only its owner may compact inode {ino}")
 

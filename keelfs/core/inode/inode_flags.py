@@ -45,7 +45,7 @@ def require_mutable(inode: Inode) -> None:
         raise FsError(errno.EPERM, f"inode {inode.ino} is immutable")
 
 
-def require_free(inode: Inode) -> None:
+def require_unprotected(inode: Inode) -> None:
     """Raise EPERM if the inode is immutable or append-only. Protects against truncation and changes of mode, owner, times,
     extended attributes and names."""
     if inode.flags & (PRIVILEGED | TRASH):

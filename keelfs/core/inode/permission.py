@@ -12,7 +12,7 @@ from typing import Final
 from keelfs.core.entry import Cred, OwnerCheck
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, usage
-from keelfs.core.inode.inode_flags import APPEND, require_free, require_mutable, require_no_junction
+from keelfs.core.inode.inode_flags import APPEND, require_mutable, require_no_junction, require_unprotected
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 
@@ -85,10 +85,10 @@ def require_removal(txn: ReadTxn, directory: Inode, victim: Inode, cred: Cred, *
     if cred.enforce and not may_write:
         require(txn, directory, WRITE | EXEC, cred)
     if directory.flags & APPEND:
-        require_free(directory)
+        require_unprotected(directory)
     if victim.flags:
         require_no_junction(victim)
-        require_free(victim)
+        require_unprotected(victim)
     if cred.enforce and directory.mode & S_ISVTX and cred.uid not in (0, victim.uid, directory.uid):
         raise FsError(errno.EPERM, f"directory {directory.ino} is sticky and inode {victim.ino} is another's")
 

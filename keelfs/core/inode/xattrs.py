@@ -18,7 +18,7 @@ from keelfs.core import keys
 from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl
-from keelfs.core.inode.inode_flags import require_free
+from keelfs.core.inode.inode_flags import require_unprotected
 from keelfs.core.inode.permission import READ, S_ISVTX, WRITE, is_owner, require, require_root
 from keelfs.core.model import XATTR_LIST_MAX, XATTR_NAME_MAX, XATTRS_BYTES_MAX, XATTRS_MAX, Inode
 from keelfs.core.txn import ReadTxn
@@ -49,7 +49,7 @@ def require_name(name: bytes) -> bytes:
 def require_change(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
     """Raise EPERM or EACCES if `cred` may not change attributes of this namespace, or if the inode's flags forbid it."""
     if inode.flags:
-        require_free(inode)
+        require_unprotected(inode)
     if space == USER:
         if not (inode.is_reg or inode.is_dir):
             raise FsError(errno.EPERM, "user attributes are for regular files and directories")

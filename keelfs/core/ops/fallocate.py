@@ -17,7 +17,7 @@ from keelfs.core.data import ranges
 from keelfs.core.data.ranges import ChunkChange
 from keelfs.core.entry import Fallocate, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode.inode_flags import require_free, require_mutable
+from keelfs.core.inode.inode_flags import require_mutable, require_unprotected
 from keelfs.core.model import FILE_SIZE_MAX, Inode
 from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -42,7 +42,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Fallocate) -> Result:
     if inode.flags:
         require_mutable(inode)
         if op.mode & ~KEEP_SIZE:
-            require_free(inode)
+            require_unprotected(inode)
     form = _FORMS.get(op.mode)
     if form is None:
         raise FsError(errno.EOPNOTSUPP, f"fallocate mode {op.mode:#x}")

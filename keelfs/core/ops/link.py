@@ -13,7 +13,7 @@ from keelfs.core import keys
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import Link, Result
 from keelfs.core.errors import FsError
-from keelfs.core.inode.inode_flags import TRASHED, require_free
+from keelfs.core.inode.inode_flags import TRASHED, require_unprotected
 from keelfs.core.model import NAMES_MAX, Inode
 from keelfs.core.naming import MAKE, require_name
 from keelfs.core.tree import directory, orphan_mark
@@ -29,7 +29,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
     if inode.volume != parent.volume:
         raise FsError(errno.EXDEV, f"inode {op.ino} is of another volume")
     directory.require_writable(txn, ctx.accounting.above, parent, op.cred)
-    require_free(inode)
+    require_unprotected(inode)
     if inode.is_dir:
         raise FsError(errno.EPERM, "a directory has one name")
     if inode.nlink == 1 and not inode.parent:

@@ -11,7 +11,7 @@ import errno
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import Result, SetFlags
 from keelfs.core.errors import FsError
-from keelfs.core.inode.inode_flags import KNOWN, NODUMP, PRIVILEGED, TRASH, TRASHED, require_free, require_no_junction
+from keelfs.core.inode.inode_flags import KNOWN, NODUMP, PRIVILEGED, TRASH, TRASHED, require_no_junction, require_unprotected
 from keelfs.core.inode.permission import require_owner, require_root
 from keelfs.core.snapshots import catalog
 from keelfs.core.tree import directory
@@ -25,7 +25,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
     if not (inode.is_reg or inode.is_dir):
         raise FsError(errno.EOPNOTSUPP, "flags are for regular files and directories")
     if inode.flags & TRASH:
-        require_free(inode)
+        require_unprotected(inode)
     require_no_junction(inode)
     require_owner(inode, op.cred)
     if (op.flags ^ inode.flags) & PRIVILEGED:

@@ -15,7 +15,7 @@ from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.entry import ROOT, MkDir, Result, SetJunction
 from keelfs.core.errors import FsError
 from keelfs.core.inode import junctions, xattrs
-from keelfs.core.inode.inode_flags import JUNCTION, require_free
+from keelfs.core.inode.inode_flags import JUNCTION, require_unprotected
 from keelfs.core.model import Inode
 from keelfs.core.naming import MAKE, require_name
 from keelfs.core.ops import create
@@ -49,7 +49,7 @@ def _attach(txn: WriteTxn, ctx: Context, op: SetJunction, parent: Inode) -> Resu
     elif not directory.is_empty(txn, inode.ino):
         raise FsError(errno.ENOTEMPTY, "the directory is not empty; choose an empty or a new one")
     else:
-        require_free(inode)
+        require_unprotected(inode)
         directory.require_open(txn, ctx.accounting.above, inode, restoring=False)
     junctions.enlist(txn, inode.volume, inode.ino, op.target)
     marked = xattrs.changed(inode, junctions.TARGET, None, op.target.encode())

@@ -27,7 +27,7 @@ from keelfs.core.data.slices import ChunkRun, chunk_runs, put_run, release
 from keelfs.core.entry import Result, SetAttr, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl_store, xattrs
-from keelfs.core.inode.inode_flags import require_free, require_mutable
+from keelfs.core.inode.inode_flags import require_mutable, require_unprotected
 from keelfs.core.inode.permission import (
     S_ISGID,
     WRITE,
@@ -115,7 +115,7 @@ def _require_flags(inode: Inode, valid: int) -> None:
     """Check the inode's flags. For an append-only inode, both times may be set to now, and the set-id bits may be cleared (a
     chown that changes no owner)."""
     if valid & ~(_TIMES | _CTIME | _KILL) or (valid & _TIMES and valid & _BOTH_NOW != _BOTH_NOW):
-        require_free(inode)
+        require_unprotected(inode)
     require_mutable(inode)
 
 

@@ -17,7 +17,7 @@ from keelfs.core.entry import RemoveXattr, SetXattr
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, usage, xattrs
 from keelfs.core.inode.acl import Acl
-from keelfs.core.inode.inode_flags import require_free
+from keelfs.core.inode.inode_flags import require_unprotected
 from keelfs.core.inode.permission import S_ISGID, may_set_setgid, require_as_checked, require_owner
 from keelfs.core.model import Inode
 from keelfs.core.tree import directory
@@ -35,7 +35,7 @@ def require_support(txn: ReadTxn, inode: Inode) -> None:
 def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr | RemoveXattr, value: bytes) -> Inode:
     """Set one of the inode's ACLs, or remove it if `value` is empty. Stores and returns the changed inode."""
     wanted = acl.decode(value) if value else ()
-    require_free(inode)
+    require_unprotected(inode)
     require_support(txn, inode)
     if op.name == acl.DEFAULT and wanted and not inode.is_dir:
         raise FsError(errno.EACCES, f"inode {inode.ino} is not a directory: it has no default ACL")

@@ -56,10 +56,15 @@ def find_existing(txn: ReadTxn, parent: int, name: bytes) -> Dentry:
 def require_free(txn: ReadTxn, above: Above, parent: Inode, name: bytes, dots: tuple[int, int], cred: Cred) -> None:
     """Check that `name` can be created in `parent`: the name is valid and not in use (EEXIST), and the directory was not
     removed and is writable."""
-    require_name(name, dots)
-    if txn.get(keys.dentry(parent.ino, name)) is not None:
-        raise FsError(errno.EEXIST, f"the name exists in directory {parent.ino}")
+    require_unused(txn, parent.ino, name, dots)
     require_writable(txn, above, parent, cred)
+
+
+def require_unused(txn: ReadTxn, parent: int, name: bytes, dots: tuple[int, int]) -> None:
+    """Check that a name is valid (naming.require_name), and that the directory does not have it (EEXIST)."""
+    require_name(name, dots)
+    if txn.get(keys.dentry(parent, name)) is not None:
+        raise FsError(errno.EEXIST, f"the name exists in directory {parent}")
 
 
 def require_writable(txn: ReadTxn, above: Above, parent: Inode, cred: Cred, *, restoring: bool = False) -> None:

@@ -24,7 +24,6 @@ from keelfs.core.entry import Cred, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl_store, permission
 from keelfs.core.model import AT, LINK_MAX, Inode, inode_from
-from keelfs.core.naming import require_name
 from keelfs.core.tree import directory, inode_creation
 from keelfs.core.tree.inode_creation import Template
 from keelfs.core.txn import WriteTxn
@@ -108,9 +107,7 @@ class OpenRun:
 
     def require_free(self, place: OpenDirectory, name: bytes, dots: tuple[int, int]) -> None:
         """Check that a name can be created, as directory.require_free does."""
-        require_name(name, dots)
-        if self.txn.get(keys.dentry(place.inode.ino, name)) is not None:
-            raise FsError(errno.EEXIST, f"the name exists in directory {place.inode.ino}")
+        directory.require_unused(self.txn, place.inode.ino, name, dots)
         if not place.takes_names:
             self.require_writable(place)
 
