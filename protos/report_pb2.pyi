@@ -247,7 +247,7 @@ class MountReport(_message.Message):
 
     @_builtins.property
     def meta(self) -> Global___Latency:
-        """round trips to the metadata service; a batch of changes under leases is one"""
+        """round trips to the metadata service; a run of changes under leases is one"""
 
     @_builtins.property
     def store(self) -> _containers.MessageMap[_builtins.str, Global___Latency]:

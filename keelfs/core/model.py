@@ -226,7 +226,7 @@ class StateSettings(NamedTuple):
 
 class KeyChange(NamedTuple):
     """Write `value` to a key, or delete the key if it is None. `expected` is the digest of the present value, empty if the key
-    does not exist (repair/draft.py)."""
+    does not exist (ops/repair.py)."""
 
     key: bytes
     expected: bytes

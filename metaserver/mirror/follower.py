@@ -1,8 +1,9 @@
 """The leader of a mirror follows its source: it reads the source's changelog and writes the records to this cluster's own log.
 
-The position is kept only in the state (core/mirror.py). So after a failure on either side, following resumes from there, and
-earlier proposals that are still applied are skipped. Two entries are in progress at a time; what the source has sent meanwhile
-waits in the stream. The record that fences the source is never applied: when a mirror reaches it, the mirror has everything.
+The position is kept only in the state (core/cluster/mirror.py). So after a failure on either side, following resumes from
+there, and earlier proposals that are still applied are skipped. Two entries are in progress at a time; what the source has sent
+meanwhile waits in the stream. The record that fences the source is never applied: when a mirror reaches it, the mirror has
+everything.
 
 If records come through another mirror of the same source (chained_feed.py), this mirror turns to the source itself when that
 one has no more: because it is away, does not follow, or has reached the fence.

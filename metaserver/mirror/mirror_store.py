@@ -5,8 +5,8 @@ It asks first for all slices in use, and then repeatedly for new ones. These are
 asks too late, or asks a new leader, must list everything again. The same applies when a directory is moved to where data is
 copied.
 
-The progress of the copying is in the log (core/mirror.py), so that the next leader and the source know it. Pending data is only
-reported, not logged.
+The progress of the copying is in the log (core/cluster/mirror.py), so that the next leader and the source know it. Pending data
+is only reported, not logged.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ class Copying:
         self._told = told
 
     async def set_store(self, url: str, only: tuple[str, ...] = ()) -> None:
-        """Set the mirror's store; empty: none. `only`: see core/mirror.py. Raises FsError, ReplicationError."""
+        """Set the mirror's store; empty: none. `only`: see core/cluster/mirror.py. Raises FsError, ReplicationError."""
         await self._propose(ops.MirrorStore(url, only=only))
         self._told = changelog_pb2.CopyReport(trouble="the copying process has not started yet")
         _log.info("the mirror's store was changed", store=url or None)

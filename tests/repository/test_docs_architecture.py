@@ -35,6 +35,7 @@ ONE_CREATE = ROOT / "docs" / "internals" / "one-create.md"
 DOCUMENTS = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
 _REFERENCE = re.compile(r"`((?:[\w.-]+/)*[\w-]+\.py):([A-Za-z_][\w.]*)`")
 _FILE = re.compile(r"`((?:\.?[\w.-]+/)+[\w.-]+\.(?:py|proto|c|md|txt))`")
+_TESTS = re.compile(r"[` ](tests/[\w./*-]*[\w*])")  # also folders and patterns, and in commands
 _STEP = re.compile(r"^(\d+)\. `([\w/]+\.py):([\w.]+)`", re.MULTILINE)
 
 
@@ -61,6 +62,7 @@ def test_what_the_documents_name_is_there() -> None:
         text, where = document.read_text(), document.relative_to(ROOT)
         missing += [f"{where}: {file}:{name}" for file, name in _REFERENCE.findall(text) if not exists(file, name)]
         missing += [f"{where}: {file}" for file in _FILE.findall(text) if not (ROOT / file).exists()]
+        missing += [f"{where}: {path}" for path in _TESTS.findall(text) if not any(ROOT.glob(path))]
     assert not missing, "\n".join(missing)
 
 

@@ -1,4 +1,4 @@
-"""A SliceService on the metadata core in this process, with faults on demand, and a record of what was committed."""
+"""A MetaSliceService on the metadata core in this process, with faults on demand, and a record of what was committed."""
 
 from __future__ import annotations
 
