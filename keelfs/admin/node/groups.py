@@ -172,7 +172,8 @@ def require_not_last(clients: Mapping[int, AdminClient], name: str) -> None:
         if voters == [name]:
             raise ClientError(
                 f"Raft group {number} has no other voter than {name}, or none answers. Start its nodes, or give it others "
-                f"with: keelfs cluster group set {number} --nodes NAMES. If they are lost, use --force and restore it"
+                f"with: keelfs cluster group set {number} --nodes NAMES. If they are lost, remove the node with --force, "
+                "and restore the group"
             )
 
 
