@@ -108,7 +108,7 @@ def status(
         bool,
         typer.Option(
             "--check",
-            help="Show only the health. Exit code 0: healthy, 3: it works but has a problem, 11: it accepts no writes.",
+            help="Show only the health. Exit code 0: healthy, 3: it has a problem, 11: it has no leader or no majority.",
         ),
     ] = False,
     admin_at: AdminOption = "",

@@ -36,7 +36,7 @@ def doctor(
     as_json: JsonOption = False,
 ) -> None:
     """Check a machine, a mount, a cluster and its store, and say what to change. Exit code 0: no problem, 3: a problem, 11: the
-    cluster accepts no writes."""
+    cluster has no leader or no majority."""
     if (limit_s := parse_duration(timeout)) <= 0:
         raise typer.BadParameter("--timeout must be more than 0")
     document = in_child(partial(examine, target, admin_at, limit_s, Path(bundle) if bundle else None))
