@@ -33,6 +33,7 @@ from keelfs.base.console import age_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.cluster.succession import REPLACED
 from keelfs.protos import admin_pb2, changelog_pb2
 
 if TYPE_CHECKING:
@@ -463,6 +464,8 @@ def _of_voter(node: NodeView, leader: str) -> Iterator[Problem]:
         yield Problem(ProblemKind.NODE_BEHIND, name, f"{name} is {node.lag} entries behind the leader", advice)
     if node.read_only:
         advice = f"check the free disk space and the log of {name}"
+        if node.read_only_reason.startswith(REPLACED):
+            advice = "mount that one. `keelfs mirror demote` turns this cluster into its mirror"
         yield Problem(ProblemKind.NODE_READ_ONLY, name, f"{name} is read-only: {node.read_only_reason}", advice)
 
 

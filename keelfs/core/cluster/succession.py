@@ -34,6 +34,8 @@ VERSION: Final = b"\x01"
 EPOCH_MAX: Final = 1 << 32
 #: A promotion skips so many versions, because mounts may have seen some that the mirror never got. The wire has 44 bits.
 VERSIONS_APART: Final = 1 << 30
+#: How `text` begins. The health check recognizes a fenced node by it.
+REPLACED: Final = "this cluster was replaced and accepts no writes"
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,9 +115,7 @@ def log_index(txn: ReadTxn, ctx: Context) -> int:
 def text(turn: Handover) -> str:
     """A description of the fence for users."""
     where = f"keel://{turn.clients}" if turn.clients else turn.source
-    return (
-        f"this cluster was replaced and accepts no writes: cluster {turn.cluster} at {where} owns the data (epoch {turn.epoch})"
-    )
+    return f"{REPLACED}: cluster {turn.cluster} at {where} owns the data (epoch {turn.epoch})"
 
 
 def replace(txn: WriteTxn, ctx: Context, op: entry.Fence) -> Result:

@@ -12,6 +12,7 @@ from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin.node.protection import GroupBackups
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.core.cluster import succession
 from keelfs.protos import admin_pb2
 from tests.kit.servers.fake_admin import CLUSTER, FakeCluster, admin_of
 
@@ -68,6 +69,13 @@ def test_what_is_wrong_is_named(what: dict[str, Any], level: Level, problems: tu
     assert (found.level, found.may_lose) == (level, may_lose)
     texts = tuple(one.text for one in found.problems)
     assert texts[: 1 if level is Level.DOWN else None] == problems  # when it is down, the first one says why
+
+
+def test_a_replaced_cluster_is_not_told_to_check_its_disks() -> None:
+    replaced = succession.text(succession.Handover(epoch=1, cluster="other", source="m1:7421", index=0, digest="", at=9))
+    fenced, full = verdict(replace(three(), read_only={"n1": replaced, "n2": "no space"})).problems
+    assert "keelfs mirror demote" in fenced.advice
+    assert "disk space" in full.advice
 
 
 def test_the_first_address_may_be_the_dead_one() -> None:
