@@ -4,7 +4,7 @@ A change conflicts only if it replaces what another mount has changed:
 
     contents, size, times of a file     another mount has written the file, or it was removed. Appends merge
     mode, owner, flags, an attribute    the value is no longer `Request.before`
-    a name that is moved or removed     it leads to an inode that is not in `Request.found`
+    a name that is moved or removed     it leads to an inode that is not in `Request.found`, or a rename's names were swapped
     a file that loses its name          as for its contents
 
 The core also refuses a plain user's change of an inode that has another owner by now (`OwnerCheck`).
@@ -35,6 +35,14 @@ from keelfs.protos import meta_pb2
 REMEMBERED: Final = 32_768
 
 
+def _is_swapped(request: meta_pb2.Request, named: list[int]) -> bool:
+    """Whether a rename would replace the file that it means to move. `named`: the inodes that its names lead to now.
+
+    Otherwise the order of `found` does not count, because the state may still lack the session's own earlier renames."""
+    found = request.found[:2]
+    return named != found and named[::-1] == found and not request.rename.flags & RENAME_EXCHANGE
+
+
 class Conflicts:
     """Finds conflicts during one leadership. It remembers late changes, to tell a session's own from those of others."""
 
@@ -53,7 +61,10 @@ class Conflicts:
         txn, message = self._txn, getattr(request, kind)
         if kind == "run":
             return next(filter(None, (self.of(session, step, one) for one, step in footprint.steps(message))), "")
-        for inode in footprint.find_all(txn, [one.ino for one in footprint.entries(txn, kind, message)]):
+        named: list[int] = [one.ino for one in footprint.entries(txn, kind, message)]
+        if _is_swapped(request, named):
+            return "another mount has swapped the two names"
+        for inode in footprint.find_all(txn, named):
             if why := self._of_name(session, request, kind, inode):
                 return why
         for inode in footprint.find_all(txn, footprint.inodes(kind, message)):

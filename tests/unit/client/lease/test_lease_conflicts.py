@@ -407,6 +407,20 @@ async def test_the_unlink_after_a_refused_exchange_does_not_remove_the_new_file(
     assert await set_aside(both) == {"d/f": MINE}
 
 
+async def test_a_late_rename_does_not_replace_the_file_that_it_meant_to_move(both: Scene) -> None:
+    """Another mount has swapped the two names, so both still lead to files that the rename knows."""
+    await both.one.write("d/next", MINE)
+    await both.one.sync()
+    async with both.away():
+        await both.one.rename("d/next", "d/f")
+        async with meanwhile(both):
+            await both.two.rename("d/next", "d/f", RENAME_EXCHANGE)
+            await both.two.write("d/f", THEIRS)
+    await answer(both.one.meta.drained())
+    assert (await both.two.read("d/f"), await both.two.read("d/next")) == (THEIRS, OLD)
+    assert both.one.meta.router.journal.lost
+
+
 async def copy(mount: Mount, path: str, target: str) -> None:
     """As `cp` does."""
     fs, source = mount.fs, await mount.ino(path)
