@@ -121,15 +121,23 @@ class Work:
                     self._depth(parent)
         if shape.links:
             self._coming(keys.links(op.ino), 1)
-        if shape.removes:  # a file with a backlog charges the directory of its last name
-            parent, name = (op.parent2, op.name2) if shape.moves else (op.parent, op.name)
-            entry = directory.find(self._txn, parent, name[: NAME_MAX + 1])
-            if entry is not None and self._txn.get(keys.backlog(entry.ino)) is not None:
-                for other, _ in islice(ancestors.links_of(self._txn, entry.ino), 2):
-                    self._depth(other)
-        if shape.has_steps:  # the new files of a directory share one walk
-            return len(parents) + len(op.steps) - [*map(type, op.steps)].count(ops.CreateFile)
-        return len(parents)
+        if shape.removes:
+            self._enter_last_name(shape, op)
+        if not shape.has_steps:
+            return len(parents)
+        if next(self._txn.scan(keys.BACKLOG), None) is not None:  # backlogs are rare, so this saves two reads for each step
+            for step in op.steps:
+                if _SHAPES[type(step)].removes and len(self._depths) <= limit:
+                    self._enter_last_name(_SHAPES[type(step)], step)
+        return len(parents) + len(op.steps) - [*map(type, op.steps)].count(ops.CreateFile)  # new files share their walk
+
+    def _enter_last_name(self, shape: _Shape, op: Any) -> None:
+        """Find the depth of the directory that keeps a file's last name after a removal. A file with a backlog charges it."""
+        parent, name = (op.parent2, op.name2) if shape.moves else (op.parent, op.name)
+        entry = directory.find(self._txn, parent, name[: NAME_MAX + 1])
+        if entry is not None and self._txn.get(keys.backlog(entry.ino)) is not None:
+            for other, _ in islice(ancestors.links_of(self._txn, entry.ino), 2):
+                self._depth(other)
 
     def _depth(self, ino: int) -> int:
         """The depth of a directory. One that does not exist may be the deepest, made by an earlier change."""

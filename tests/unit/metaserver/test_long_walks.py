@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
+from keelfs.core import codec, keys, reads
 from keelfs.core import entry as ops
-from keelfs.core import keys, reads
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.inode import ancestors
 from keelfs.core.space import quotas
@@ -118,6 +118,16 @@ async def test_runs_in_a_deep_directory_count_for_their_accounts_and_for_each_st
     assert min(further(ops.Run((unlink,), (0,))), further(file)) > 5 * further(unlink)
     assert further(ops.Run((unlink,) * 200, (0,) * 200)) > 200 * further(unlink)
     assert further(ops.Run((file,) * 200, (0,) * 200)) < 2 * further(file)
+
+
+async def test_a_step_that_removes_a_name_counts_the_directory_of_the_last_one(scene):
+    """A file with a backlog charges that directory when it is the only one left."""
+    file, [place] = await scene.spread(1)
+    await scene.do(ops.Link(file, await scene.chain(scene.volume.root, 400), b"f", ROOT))
+    scene.store.put(keys.backlog(file), codec.encode_backlog(place, again=False))
+    for removal in (ops.Unlink(place, b"f", ROOT), ops.Rename(place, b"g", place, b"f", 0, ROOT)):
+        alone, as_step = [Work(scene.store).add(item(op)) for op in (removal, ops.Run((removal,), (0,)))]
+        assert as_step >= alone > 200
 
 
 async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
