@@ -236,9 +236,7 @@ class WorkerSession:
     def report_loss(self) -> None:
         """Let the next fsync report that changes of an earlier worker are lost. Without leases, there were none to lose."""
         if self._router is not None:
-            self._router.journal.report_loss(
-                "the mount's process died, and its session or its takeover records did not survive"
-            )
+            self._router.journal.losses.add("the mount's process died, and its session or its takeover records did not survive")
 
     def return_leases(self) -> None:
         """Return all leases, so that other mounts need not wait for a worker that is about to leave."""
@@ -280,7 +278,7 @@ class WorkerSession:
         changes, leased = self._records.changes, router.journal
         router.on_change = changes.made_here
         leased.on_batch = changes.join
-        leased.on_reported = changes.loss_reported
+        leased.losses.on_reported = changes.loss_reported
         leased.on_set_aside = changes.set_aside
         answers = {id(request): answer for request, answer in self.inherited}
         for one in sorted((*changes.sent.values(), *changes.unsent.values()), key=_place):

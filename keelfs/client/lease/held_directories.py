@@ -44,7 +44,7 @@ class HeldDirectories:
         self.journal = Journal(link, self._applied, self.return_all)
         self.demand = Demand(lambda: clock_ns() / 1e9)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
-        self.gate = 0
+        self.gate = 0  # the last change of the journal that may concern an inode which has left the state
         self._listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
         self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
@@ -221,7 +221,7 @@ class HeldDirectories:
     def reset(self, *, connected: bool) -> None:
         """Drop all leases when a stream ends or begins. The service recalls everything on the new one."""
         self._stream = object() if connected else None
-        self.journal.leases_ended()
+        self.journal.late.until = self.journal.last
         self.state.clear()
         self.gate = self.journal.last
 
@@ -252,6 +252,7 @@ class HeldDirectories:
         renewal.add_done_callback(self._renewals.discard)
 
     def _give_back(self, what: int) -> None:
+        """Return a directory, a report or everything, once the service has all changes so far, and only on this stream."""
         stream = self._stream
 
         def send_return() -> None:

@@ -23,7 +23,7 @@ import asyncio
 import errno
 from bisect import insort
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from itertools import islice
 from operator import itemgetter
@@ -53,8 +53,8 @@ _log = get_logger(__name__)
 
 
 class _Queued(NamedTuple):
-    """A local change with its `version`, `attr`, `name` (see Made) and `batch`. Or another change that follows that version,
-    with the `answer` that its caller waits for, and the `id` that the caller gave it."""
+    """A local change with its `version`, `attr`, `name` (see Made) and `batch`. Or a *follower*: a change that the service
+    decides after that version. Only a follower has the `answer` that its caller waits for, and the caller's `id`."""
 
     request: pb.Request
     version: int
@@ -66,9 +66,61 @@ class _Queued(NamedTuple):
     id: int = 0
 
 
+class Losses:
+    """Makes fsync report changes that were set aside or lost. The next fsync of any inode does so. So does the first one of
+    each inode concerned, so that one program's fsync does not hide the loss from another."""
+
+    def __init__(self) -> None:
+        self.replays = 0  # how many have set changes aside
+        self.on_reported: Callable[[], None] = lambda: None
+        self._unreported: set[int] = set()  # inodes, and ANY
+        self._why = ""
+
+    def add(self, why: str, inodes: Iterable[int] = ()) -> None:
+        self._unreported |= {ANY, *inodes}
+        self._why = why
+
+    def concern(self, ino: int) -> bool:
+        """Whether an fsync of this inode has a loss to report."""
+        return not self._unreported.isdisjoint((ANY, ino))
+
+    def report(self, fsync: asyncio.Future[None], ino: int, replays_before: int) -> None:
+        """Complete an fsync. A loss while it has waited fails it, even if another fsync has reported that."""
+        if fsync.done():
+            return
+        if self.replays == replays_before and not self.concern(ino):
+            fsync.set_result(None)
+        else:
+            self._unreported -= {ANY, ino}
+            self.on_reported()
+            fsync.set_exception(FsError(errno.EIO, f"changes were set aside or lost; see the log: {self._why}"))
+
+
+class LateWrites:
+    """The versions that late changes have given to their files at the service. A new leader would take these writes for another
+    mount's, so a replay names them as `seen`. `until`: the leases of the changes up to this one have ended."""
+
+    def __init__(self) -> None:
+        self.until = 0
+        self.versions: dict[int, int] = {}  # by file; needed until the change `until` is answered
+
+    def note(self, request: pb.Request, response: pb.Response) -> None:
+        """Remember the files that a late change has made or overwritten."""
+        kind = request.WhichOneof("op") or ""
+        for ino in footprint.written(kind, getattr(request, kind)):
+            self.versions[ino] = Attr(response.attr).version >> VERSION_SHIFT
+
+    def seen_by(self, request: pb.Request) -> int:
+        """The `seen` with which to send a change again."""
+        kind = request.WhichOneof("op") or ""
+        replaced = request.found[1:] if kind == "rename" else request.found  # a rename's first inode only moves
+        files = (*footprint.inodes(kind, getattr(request, kind)), *replaced)
+        return max([request.seen, *(self.versions.get(ino, 0) for ino in files)])
+
+
 class Journal:
     """The unanswered write-back changes. `last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a
-    quota. `lost`: how many replays have set changes aside."""
+    quota."""
 
     def __init__(
         self, link: SessionLink, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]
@@ -84,7 +136,7 @@ class Journal:
         self._queue: deque[_Queued] = deque()
         self._flying = 0  # local changes that the session has
         self._last_seq = 0  # of the newest of them
-        self._following: dict[_Answer, _Queued] = {}  # other changes that were sent after them
+        self._following: dict[_Answer, _Queued] = {}  # followers that were sent after them
         self._failed: list[_Queued] = []
         self._is_stopped = False  # from a failure until the replay has emptied the queue
         self._replay: JournalReplay | None = None
@@ -92,22 +144,18 @@ class Journal:
         self._pack_ready = asyncio.Event()
         self._ended: tuple[int, FsError | None] = (0, None)  # the changes up to this one belong to a session that is over
         self._given_up: dict[int, FsError] = {}  # changes that must not be sent again, such as one that has stalled a leader
-        self._late_until = 0  # the leases of the changes up to this one have ended
-        self._written: dict[int, int] = {}  # by file: the service's version after the last of these that has overwritten it
         self._aside_files: SetAsideFiles | None = None
         self._filling: FilePack | None = None  # the newest pack
-        self._filling_since = 0  # and its first change
+        self._filling_since = 0  # and the first change that it holds back
         self._waiters: list[tuple[int, Callable[[], None]]] = []  # sorted by the change that they wait for
-        self._unreported: set[int] = set()  # inodes with lost changes that no fsync has reported; ANY for the mount as a whole
-        self._why_lost = ""
-        self.on_reported: Callable[[], None] = lambda: None  # an fsync has reported a loss
         self.on_set_aside: Callable[[list[pb.Request]], None] = lambda requests: None  # those of them that are not applied
         self.on_batch: Callable[[list[pb.Request]], None] = lambda requests: None  # the session's next change replaces these
         self.batcher = Batcher(link, self.reached, self._ship_queue)
         self.packer: Packer | None = None
+        self.losses = Losses()
+        self.late = LateWrites()
         self.last = 0
         self.cost_bytes = 0
-        self.lost = 0
 
     def __len__(self) -> int:
         return len(self._costs)
@@ -166,11 +214,6 @@ class Journal:
         if answer is not None:
             self._await(request, changes, answer)
 
-    def report_loss(self, why: str) -> None:
-        """Make fsync report that changes of another process are lost."""
-        self._unreported.add(ANY)
-        self._why_lost = why
-
     def send(self, request: pb.Request, *, urgent: bool = True) -> _Answer:
         """Send a change that the service decides, after all local ones so far."""
         self.batcher.seal()
@@ -203,10 +246,6 @@ class Journal:
             self._fail(self._queue.popleft())
             self._replay_if_due()
 
-    def leases_ended(self) -> None:
-        """Record that all changes so far may arrive late."""
-        self._late_until = self.last
-
     def fail_locks(self, error: FsError) -> None:
         """Fail the waiting requests about locks, because the session has lost its locks."""
         self._refuse_waiting(error, lambda request: request.WhichOneof("op") in OF_LOCKS)
@@ -221,6 +260,7 @@ class Journal:
     # --- shipping ---
 
     def _ship(self, request: pb.Request, changes: list[_Queued]) -> None:
+        """Give the session a request that stands for these local changes."""
         request.after = self._last_seq if self._flying else 0
         self._await(request, changes, self._sender.write_back(request))
 
@@ -242,6 +282,7 @@ class Journal:
             self._ship(request, changes)
 
     def _pass_on(self, change: _Queued, answer: _Answer) -> None:
+        """Give the session a follower, unless it builds on a change that was set aside."""
         request = change.request
         if request.WhichOneof("op") is None:  # refused while it waited
             return
@@ -261,6 +302,7 @@ class Journal:
         self._sender.flush()
 
     def _ship_queue(self) -> None:
+        """Ship from the front of the queue, up to the first change whose batch is not sealed or whose pack is not ready."""
         queue = self._queue
         while queue and not self._is_stopped:
             first, batch = queue[0], queue[0].batch
@@ -279,6 +321,7 @@ class Journal:
                     self.packer.sent(change.pack)
 
     def _push(self, last: int) -> None:
+        """Seal the batch and close the pack, if they hold back a change up to `last`."""
         if self.batcher.batch is not None and self.batcher.batch.first <= last:
             self.batcher.seal()
         if self.packer is not None and self._filling_since <= last:
@@ -297,7 +340,9 @@ class Journal:
         error = answer.exception()
         if error is None:
             # An adopted batch may have no changes left, if its process died while it dropped their records.
-            self._applied(request, answer.result(), is_late=any(change.version <= self._late_until for change in changes))
+            if changes and changes[0].version <= self.late.until:
+                self.late.note(request, answer.result())
+            self._on_applied(request, answer.result())
             self._remove(changes)
         else:
             for change in changes:
@@ -329,6 +374,7 @@ class Journal:
             self._on_failed()
 
     def _replay_if_due(self) -> None:
+        """Begin a replay once everything that was sent has come back. The failed changes go first, in their old order."""
         if self._failed and not (self._flying or self._following or self._replaying) and self._aside_files is not None:
             self._queue.extendleft(sorted(self._failed, key=lambda one: (one.version, one.answer is not None))[::-1])
             self._failed.clear()
@@ -355,9 +401,8 @@ class Journal:
         self._is_stopped = False
         await _survive(replay.finish(), replay)
         if replay.affected:
-            self._unreported |= {ANY, self._link.attachment.root, *replay.affected}
-            self._why_lost = replay.why
-            self.lost += 1
+            self.losses.add(replay.why, (self._link.attachment.root, *replay.affected))
+            self.losses.replays += 1
             self.on_set_aside([change.request for change in done])
             self._link.forget_all()
         self._replay = self._replaying = None
@@ -367,34 +412,26 @@ class Journal:
         self._replay_if_due()
 
     async def _send_again(self, request: pb.Request, version: int) -> None:
-        last, error = self._ended
-        if (error := self._given_up.get(version, error if version <= last else None)) is not None:
+        """Send one change of a replay, and wait for its answer. Raises FsError, also if it must not be sent any more."""
+        ended_until, ending = self._ended
+        if (error := self._given_up.get(version, ending if version <= ended_until else None)) is not None:
             raise FsError(error.errno, error.detail)
-        request.after = 0
-        kind = request.WhichOneof("op") or ""
-        replaced = request.found[1:] if kind == "rename" else request.found  # a rename's first inode only moves
-        files = (*footprint.inodes(kind, getattr(request, kind)), *replaced)
-        request.seen = max([request.seen, *(self._written.get(ino, 0) for ino in files)])
+        request.after, request.seen = 0, self.late.seen_by(request)
         answer = self._sender.write_back(request)
         self._sender.flush()
-        self._applied(request, await answer, is_late=version <= self._late_until)
-
-    def _applied(self, request: pb.Request, response: pb.Response, *, is_late: bool) -> None:
-        """Remember the version that a late change has given to its files. A new leader would take that write for another
-        mount's, so a replay sends this version as `seen`."""
-        if is_late:
-            kind = request.WhichOneof("op") or ""
-            for ino in footprint.written(kind, getattr(request, kind)):
-                self._written[ino] = Attr(response.attr).version >> VERSION_SHIFT
+        response = await answer
+        if version <= self.late.until:
+            self.late.note(request, response)
         self._on_applied(request, response)
 
     def _remove(self, changes: list[_Queued]) -> None:
+        """Count these changes as answered, and call those who have waited for that."""
         for change in changes:
             self.cost_bytes -= self._costs.pop(change.version)
         while self._order and self._order[0] not in self._costs:
             self._order.popleft()
-        if self._written and self.has_answers(self._late_until):
-            self._written.clear()
+        if self.late.versions and self.has_answers(self.late.until):
+            self.late.versions.clear()
         while self._waiters and self.has_answers(self._waiters[0][0]):
             self._waiters.pop(0)[1]()
 
@@ -433,27 +470,16 @@ class Journal:
     @property
     def has_loss(self) -> bool:
         """Whether changes were set aside or lost, and no fsync of the root has reported that."""
-        return not self._unreported.isdisjoint((ANY, self._link.attachment.root))
+        return self.losses.concern(self._link.attachment.root)
 
     def settled(self, ino: int = ANY) -> asyncio.Future[None] | None:
-        """A future that completes when all changes so far are durable; None if they are. After a loss it raises EIO: for the
-        next caller, and once for each inode concerned, so that one program's fsync does not hide the loss from another."""
-        if not self._order and self._unreported.isdisjoint((ANY, ino)):
+        """A future that completes when all changes so far are durable; None if they are. It raises EIO to report a loss."""
+        if not self._order and not self.losses.concern(ino):
             return None
         future = self._loop.create_future()
-        self.when_answered(self.last, partial(self._settle, future, ino, self.lost))
+        self.when_answered(self.last, partial(self.losses.report, future, ino, self.losses.replays))
         self._push(self.last)
         return future
-
-    def _settle(self, future: asyncio.Future[None], ino: int, lost_before: int) -> None:
-        if future.done():
-            return
-        if self.lost == lost_before and self._unreported.isdisjoint((ANY, ino)):
-            future.set_result(None)
-        else:
-            self._unreported -= {ANY, ino}
-            self.on_reported()
-            future.set_exception(FsError(errno.EIO, f"changes were set aside or lost; see the log: {self._why_lost}"))
 
 
 async def _survive(step: Awaitable[None], replay: JournalReplay) -> None:

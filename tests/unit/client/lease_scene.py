@@ -186,7 +186,7 @@ async def scene(
             for mount in mounts:
                 await mount.fs.close()
                 await mount.meta.close()
-        assert sets_aside or not any(mount.meta.router.journal.lost for mount in mounts)
+        assert sets_aside or not any(mount.meta.router.journal.losses.replays for mount in mounts)
         assert not list(invariants.check(harness.server.store))
 
 

@@ -204,7 +204,7 @@ async def test_a_refused_batch_costs_only_the_file_that_conflicts(both: Scene) -
             await both.one.write(f"d/{name}", PACKED + name.encode())
         await both.expire()
         await both.two.write("d/b", b"theirs")
-    await until(lambda: both.one.meta.router.journal.lost)
+    await until(lambda: both.one.meta.router.journal.losses.replays)
     (aside,) = [name.decode() for name in both.at_server("d") if name.startswith(b"b.set-aside")]
     found = [await both.two.read(f"d/{name}") for name in ("a", aside, "c", "b")]
     assert found == [PACKED + b"a", PACKED + b"b", PACKED + b"c", b"theirs"]

@@ -162,7 +162,7 @@ async def test_a_refusal_by_the_service_is_logged_and_reported_once_by_fsync(hel
         await held.written()
     assert held.top not in held.meta.router.state.inodes
     assert [(one["log_level"], one["path"]) for one in logs] == [("warning", "top/lost")]
-    assert held.meta.router.journal.lost == 1
+    assert held.meta.router.journal.losses.replays == 1
 
 
 async def test_the_fsync_of_another_program_does_not_hide_a_loss(held: Held) -> None:

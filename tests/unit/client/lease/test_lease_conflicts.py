@@ -362,7 +362,7 @@ async def test_buffered_data_that_relies_on_a_refused_chmod_is_set_aside(both: S
     monkeypatch.setattr(one.meta.sender, "write_back", refuse_chmod)
     await write(one.fs, ino, fh, 0, MINE)
     await chmod(one, "d/f", 0o600)
-    await until(lambda: journal.lost)
+    await until(lambda: journal.losses.replays)
     with pytest.raises(FsError):
         await close(one.fs, ino, fh)
     one.fs.locks.release(ino, fh)
@@ -418,7 +418,7 @@ async def test_a_late_rename_does_not_replace_the_file_that_it_meant_to_move(bot
             await both.two.write("d/f", THEIRS)
     await answer(both.one.meta.drained())
     assert (await both.two.read("d/f"), await both.two.read("d/next")) == (THEIRS, OLD)
-    assert both.one.meta.router.journal.lost
+    assert both.one.meta.router.journal.losses.replays
 
 
 async def copy(mount: Mount, path: str, target: str) -> None:

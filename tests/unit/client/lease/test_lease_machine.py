@@ -274,7 +274,7 @@ class Beside:
                 if own[-1] is None and self.leasing.inodes[own[2]] not in self.leasing.meta.router.state.inodes:
                     plain[1][at] = (*other[:-1], None)  # a file has left the lease: the mount looks its attributes up
         assert leasing == plain, f"{step}: with leases {leasing}, without {plain}"
-        assert not self.leasing.meta.router.journal.lost, step
+        assert not self.leasing.meta.router.journal.losses.replays, step
         if step.kind in OPENING and not isinstance(plain, int):
             self.open.append(plain[0][0].ino)
 
