@@ -81,6 +81,7 @@ class JournalReplay:
         self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused, and their digests
 
     async def change(self, made: Made) -> None:
+        """Replay the journal's next change."""
         request, attr = made.request, Attr(made.attr)
         kind = request.WhichOneof("op") or ""
         message, ino = getattr(request, kind), attr.ino
@@ -111,8 +112,9 @@ class JournalReplay:
         is_copied = not self._copies.keys().isdisjoint(inodes)
         return is_copied or (kind in footprint.REMOVING and not astray.isdisjoint(footprint.names(kind, message)))
 
-    async def _try(self, request: pb.Request) -> FsError | None:
-        if await self._hits_unmoved(request) or await self._hits_unlinked(request):
+    async def _try(self, request: pb.Request, kind: str) -> FsError | None:
+        """Send a change, unless it would destroy what a refused one has left in place. Returns why it was not applied."""
+        if kind in footprint.REMOVING and (await self._hits_unmoved(request, kind) or await self._hits_unlinked(request, kind)):
             return FsError(errno.EIO, "the name belongs to a file that could not be moved away")
         for left in reversed(range(TRIES)):
             try:
@@ -125,27 +127,21 @@ class JournalReplay:
                 break
         return None
 
-    async def _hits_unmoved(self, request: pb.Request) -> bool:
+    async def _hits_unmoved(self, request: pb.Request, kind: str) -> bool:
         """Whether a change would remove a file that a refused rename left in place. The service cannot detect that."""
-        kind = request.WhichOneof("op") or ""
-        names = footprint.names(kind, getattr(request, kind)) if kind in footprint.REMOVING else ()
+        names = footprint.names(kind, getattr(request, kind))
         for name, meant in zip_longest(names, request.found[: len(names)]):
             ino = self._occupied.get(name, meant)
             if ino is not None and ino != meant and await self._leads_to(name, ino):
                 return True
         return False
 
-    async def _hits_unlinked(self, request: pb.Request) -> bool:
-        """Whether the change would take what may be a file's last name. That name then counts as its place."""
-        if request.HasField("unlink"):
-            name, victims = (request.unlink.parent, request.unlink.name), request.found[:1]
-        elif request.HasField("rename") and not request.rename.flags & RENAME_EXCHANGE:
-            name, victims = (request.rename.parent2, request.rename.name2), request.found[1:2]
-        else:
+    async def _hits_unlinked(self, request: pb.Request, kind: str) -> bool:
+        """Whether a change would take the old name of a file whose link was refused. That name then counts as its place."""
+        name, victim = _last_name(request, kind), _victim(request, kind)
+        if victim not in self._unlinked or not await self._leads_to(name, victim):
             return False
-        if self._unlinked.isdisjoint(victims) or not await self._leads_to(name, victims[0]):
-            return False
-        self._real[victims[0]], self._occupied[name] = name, victims[0]
+        self._real[victim], self._occupied[name] = name, victim
         return True
 
     async def _note_unmoved(self, request: pb.Request) -> dict[Name, int]:
@@ -202,6 +198,7 @@ class JournalReplay:
         return any(moved in self._shielding or self._is_exposed(directory) for moved, directory in moves)
 
     async def _leave_out(self, kind: str, attr: Attr, error: FsError) -> None:
+        """Give up a change without data. Any but a link may have been meant to keep others out, so its inode is exposed."""
         name = self._wanted.get(attr.ino) or self._known.get(attr.ino) or (0, unknown_name(attr.ino))
         path = self._aside_files.path(name, self._known | self._wanted)
         if kind != "link":
@@ -211,6 +208,7 @@ class JournalReplay:
         _log.warning("a change without data was not applied", change=kind, path=path, why=self._note(attr, error))
 
     def _note(self, attr: Attr, error: FsError) -> str:
+        """Have an fsync of the inode, or of its directory, report a refusal. Returns the reason."""
         self.affected.update((attr.ino, attr.fields.parent))
         self.why = error.detail or str(error)
         return self.why
@@ -218,30 +216,30 @@ class JournalReplay:
     # --- names ---
 
     async def _name(self, request: pb.Request, kind: str, attr: Attr) -> None:
-        """Replay a change that gives an inode a name. The program was told long ago that it succeeded, so a refusal must not
-        lose data: try another name, then a copy. Only if neither is possible is the change left out."""
-        message, ino = getattr(request, kind), attr.ino
-        fields = ("parent2", "name2") if kind == "rename" else ("parent", "name")
-        wanted: Name = (getattr(message, fields[0]), getattr(message, fields[1]))
-        if kind == "rename" and len(request.found) > 1 and not message.flags & RENAME_EXCHANGE and ino not in self._copies:
-            self._forget_if_in_place(request.found[1])
+        """Replay a change that gives an inode a name."""
+        ino, wanted = attr.ino, _last_name(request, kind)
         if ino in self._copies:  # the name must not lead to what the volume has of the file
             self._wanted[ino] = wanted
             self.affected.add(wanted[0])
             await self._note_unmoved(request)
             return
-        exposes = await self._exposes(request, kind, ino)
-        error = _EXPOSED if exposes else await self._try(request)
+        self._forget_if_in_place(_victim(request, kind))
+        error = _EXPOSED if await self._exposes(request, kind, ino) else await self._try(request, kind)
         if error is None:
             if kind != "link" or ino not in self._real:
                 self._wanted[ino] = wanted
                 self._real.pop(ino, None)
-            return
-        if kind == "rename" and message.flags & RENAME_EXCHANGE:
+        elif request.rename.flags & RENAME_EXCHANGE:
             await self._refuse_exchange(request, attr, error)
-            return
-        self._wanted[ino], self._reasons[ino] = wanted, self._note(attr, error)
-        real = None if exposes else await self._name_aside(request, kind, attr, fields)
+        else:
+            self._wanted[ino], self._reasons[ino] = wanted, self._note(attr, error)
+            await self._rescue(request, kind, attr, error)
+
+    async def _rescue(self, request: pb.Request, kind: str, attr: Attr, error: FsError) -> None:
+        """Keep an inode whose name was refused: under another name, in a copy, or at its old name. The program was told long
+        ago that the change succeeded, so it is left out only if none of these is possible."""
+        message, ino = getattr(request, kind), attr.ino
+        real = None if error is _EXPOSED else await self._name_aside(request, kind, attr)
         if real is not None:
             self._real[ino] = real
         elif kind in footprint.CREATING and (kind == "symlink" or stat.S_ISREG(attr.fields.mode)):
@@ -272,21 +270,23 @@ class JournalReplay:
         if ino not in self._real and ino not in self._copies and ino not in self._unlinked:
             self._wanted.pop(ino, None)
 
-    async def _name_aside(self, request: pb.Request, kind: str, attr: Attr, fields: tuple[str, str]) -> Name | None:
+    async def _name_aside(self, request: pb.Request, kind: str, attr: Attr) -> Name | None:
+        """Send a change again with another name, and then in a private directory. Returns the name that the inode has got."""
         message = getattr(request, kind)
         parent, name = self._wanted[attr.ino][0], name_aside(self._wanted[attr.ino][1])
         if kind == "rename":
-            message.flags = RENAME_NOREPLACE
+            message.name2, message.flags = name, RENAME_NOREPLACE
             del request.found[1:]
-        setattr(message, fields[1], name)
-        error = await self._try(request)
+        else:
+            message.name = name
+        error = await self._try(request, kind)
         if error is not None and error.errno in (errno.ENOENT, errno.EDQUOT) and kind in footprint.CREATING:
             try:
                 creator = pb.Cred(uid=attr.fields.uid, gid=attr.fields.gid)  # who could enter the directory that is meant
                 parent = message.parent = await self._aside_files.private_directory(creator)
             except FsError:
                 return None
-            error = await self._try(request)
+            error = await self._try(request, kind)
         return (parent, name) if error is None else None
 
     async def _leads_to(self, name: Name, ino: int) -> bool:
@@ -296,11 +296,10 @@ class JournalReplay:
             return False
 
     async def _remove(self, request: pb.Request, kind: str, attr: Attr) -> None:
-        message, ino = getattr(request, kind), attr.ino
-        name = (message.parent, message.name)
-        error = await self._try(request)
+        """Replay an unlink or an rmdir. A name that is gone already is no loss."""
+        ino, error = attr.ino, await self._try(request, kind)
         if error is not None and error.errno != errno.ENOENT:
-            self._wanted.setdefault(ino, name)
+            self._wanted.setdefault(ino, _last_name(request, kind))
             await self._leave_out(kind, attr, error)
         if error is None and not attr.fields.nlink and ino not in self._copies:
             self._wanted.pop(ino, None)
@@ -309,6 +308,7 @@ class JournalReplay:
     # --- contents and attributes ---
 
     async def _alter(self, request: pb.Request, kind: str, attr: Attr) -> None:
+        """Replay a change of contents or attributes. From the first refused data on, a file's changes go into its copy."""
         copy = self._copies.get(attr.ino)
         first = self._give_pack_an_owner(request.commit_slices) if kind == "commit_slices" else None
         if copy is not None:
@@ -319,7 +319,7 @@ class JournalReplay:
             is_forbidden = is_exposed and has_data
             if not is_forbidden and (is_exposed or attr.ino in self._shielding):
                 is_forbidden = await self._may_reveal(request, kind)
-            error = _EXPOSED if is_forbidden else await self._try(request)
+            error = _EXPOSED if is_forbidden else await self._try(request, kind)
             if error is None:
                 return
             if not has_data:
@@ -412,6 +412,17 @@ class JournalReplay:
             seen.add(ino)
             ino = names[ino][0]
         return self._reasons[ino] if ino in self._real else ""
+
+
+def _last_name(request: pb.Request, kind: str) -> Name:
+    """The name that a change makes or removes. Of a rename: the target."""
+    return footprint.names(kind, getattr(request, kind))[-1]
+
+
+def _victim(request: pb.Request, kind: str) -> int:
+    """The inode that a change removes or replaces; 0 if there is none."""
+    found = request.found[1:] if kind == "rename" else request.found
+    return found[0] if found and not request.rename.flags & RENAME_EXCHANGE else 0
 
 
 async def _part(data: bytes, off: int, length: int) -> bytes:
