@@ -67,7 +67,7 @@ class Leasing:
                 self._leases.wait(self._leases.everything(volume))
 
     def _look(self) -> None:
-        self._leases.look()
+        self._leases.revoke_overdue()
         self.recall_forbidden()
 
     def _may_lease(self, volume: int, session: int = 0) -> bool:

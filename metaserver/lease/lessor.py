@@ -112,7 +112,7 @@ class Lessor:
             raise FsError(errno.EINVAL, f"a request reserves up to {_OWNERS_PER_REQUEST} users and groups, with ids of 32 bits")
         if len(table.headroom.reserved(session)) > OWNERS_MAX:
             table.wait([(session, EVERYTHING)])  # it begins again with those that it still needs
-        may_reserve = table.may_go_on(session) and table.is_available(session, stream.volume, 0)
+        may_reserve = table.may_go_on(session) and table.is_available(session, stream.volume, 0)  # 0: any directory
         if not (may_reserve and table.headroom.reserve(session, stream.volume, owners)):
             raise FsError(errno.EAGAIN, "no headroom can be kept for the user or group now")
 

@@ -121,16 +121,6 @@ class LeaseTable:
         """Mark an expired session that is back as late. It has no leases, but may have changes that it made under them."""
         self._late.add(session)
 
-    def _stop_awaiting(self, session: int) -> None:
-        volume = self._awaited_in.pop(session)
-        awaited = self._awaited[volume]
-        del awaited[session]
-        if not awaited:
-            del self._awaited[volume]
-        elif len(awaited) == 1:
-            for then in self._held_back.pop(volume, ()):
-                then()
-
     def end(self) -> None:
         """Drop all leases and recalls at the end of the leadership, so that nobody waits any more."""
         for session in {*self._held, *(session for session, _ in self._recalls)}:
@@ -356,7 +346,7 @@ class LeaseTable:
         self._revoked.pop(session, None)
         self._drop_all(session)
 
-    def look(self) -> None:
+    def revoke_overdue(self) -> None:
         """Revoke what leaseholders have not returned in time. Call this many times per lease period."""
         now_s = self._clock()
         for key, recall in list(self._recalls.items()):
@@ -368,6 +358,7 @@ class LeaseTable:
                 self._revoke(key[0], EVERYTHING if is_silent else key[1])
 
     def _revoke(self, number: int, what: int) -> None:
+        """End a recall without its answer. The session becomes late, and loses its stream."""
         session, held = self._sessions.get(number), self._held.get(number, set())
         lost = set(held) if what == EVERYTHING else held & {what}
         if session is not None:
@@ -393,12 +384,24 @@ class LeaseTable:
         self._finish((session, EVERYTHING))
         self._finish((session, REPORT))
 
+    def _stop_awaiting(self, session: int) -> None:
+        """End the grace period's wait for a session. With one left, requests look again: that session's own need not wait."""
+        volume = self._awaited_in.pop(session)
+        awaited = self._awaited[volume]
+        del awaited[session]
+        if not awaited:
+            del self._awaited[volume]
+        elif len(awaited) == 1:
+            for then in self._held_back.pop(volume, ()):
+                then()
+
     def _note_duration(self, number: int, seconds: float) -> None:
         self.slowest = max(self.slowest, SlowRecall(seconds, self._client(number)))
         if seconds >= SLOW_RECALL_S and (session := self._sessions.get(number)) is not None:
             session.slow_recall = (self._clock(), seconds)
 
     def _finish(self, key: Wanted) -> None:
+        """End a recall, if it is in progress, and call those who wait for it. Those who came too late get another report."""
         recall = self._recalls.pop(key, None)
         if recall is None:
             return

@@ -6,8 +6,8 @@ Rules
  - The entries in progress have at most WORK_MAX of work together, plus their last operation (limits/work.py).
  - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
  - Entries are timestamped here (node_time.py).
- - Operations enter the log in the order of `submit`. Background operations of the service (`call` with `can_wait`) go first in
-   the next entry. If there is none within a moment, they get one of their own.
+ - The operations of a volume enter the log in the order of `submit`. Background operations of the service (`call` with
+   `can_wait`) go first in the next entry, without an estimate. If there is none within a moment, they get one of their own.
  - Results are returned by callbacks: at tens of thousands of operations a second, a task for each would cost more than the
    operation.
  - When space runs low, operations that consume it are refused with ENOSPC. Those that free space are accepted.
@@ -420,7 +420,7 @@ class Writes:
         taken, self._deferred = self._deferred, []
         if len(queue) == 1 and not (taken or self._in_progress):
             return [queue.popleft()], None
-        if len(self._in_progress) == 1 and not self._work:
+        if len(self._in_progress) == 1 and not self._work:  # a lone operation is in progress
             [(number, batch)] = self._in_progress.items()
             self._work[number] = Work(self._txn)
             self._work[number].add(batch[0].item)

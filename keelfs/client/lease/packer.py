@@ -149,7 +149,7 @@ class Packer:
 
     def sent(self, pack: FilePack) -> None:
         """Count a commit of the pack that has gone to the session. After the last one, the pack's number is settled."""
-        pack.commits.pop()
+        pack.commits.pop()  # any one: only their number matters now
         if not pack.commits:
             self._slice_ids.settled(pack.slice)
 

@@ -153,7 +153,7 @@ async def test_a_new_leader_waits_as_long_as_the_old_one_has_promised(tmp_path, 
         for step_s, is_awaited in ((LEASE_S - 1, True), (1, False)):
             clock.now_s += step_s
             await state.sessions.sweep()
-            state.leases.look()
+            state.leases.revoke_overdue()
             assert bool(state.leases.grace(gone.volume_id)) == is_awaited
 
 
