@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from keelfs.core import codec, keys
 from keelfs.core.data.extents import EXTENT_CHARGE
 from keelfs.core.declaration import ByName, ByNumber, Does, Leased
-from keelfs.core.entry import STEPS_MAX, SetAttrValid
+from keelfs.core.entry import RENAME_EXCHANGE, STEPS_MAX, SetAttrValid
 from keelfs.core.inode import acl
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import NAME_MAX, Dentry, Inode
@@ -182,6 +182,12 @@ def overwrites(kind: str, message: Any) -> bool:
 def written(kind: str, message: Any) -> list[int]:
     """The files that such a change makes or overwrites. If it succeeds, no other mount had written them unnoticed."""
     return [message.ino] if overwrites(kind, message) else new_inodes(kind, message)
+
+
+def victim(request: Any, kind: str) -> int:
+    """The inode that a change from a journal has removed or replaced in its mount; 0 if there is none."""
+    found = request.found[1:] if kind == "rename" else request.found  # a rename's first inode only moves
+    return found[0] if found and kind in REMOVING and not request.rename.flags & RENAME_EXCHANGE else 0
 
 
 def find(txn: ReadTxn, ino: int) -> Inode | None:

@@ -74,12 +74,9 @@ class Conflicts:
 
     def victims(self, request: meta_pb2.Request, kind: str) -> list[tuple[meta_pb2.Request, Inode]]:
         """The files that a change means to remove or replace, each with its request or step. They may be anywhere."""
-        if kind == "run":
-            return [victim for one, step in footprint.steps(request.run) for victim in self.victims(step, one)]
-        if kind not in footprint.REMOVING or request.rename.flags & RENAME_EXCHANGE:
-            return []
-        meant = request.found[1:2] if kind == "rename" else request.found[:1]
-        return [(request, file) for file in footprint.find_all(self._txn, meant)]
+        changes = footprint.steps(request.run) if kind == "run" else [(kind, request)]
+        meant = [(change, footprint.victim(change, one)) for one, change in changes]
+        return [(change, file) for change, ino in meant if ino and (file := footprint.find(self._txn, ino)) is not None]
 
     def is_rewritten(self, session: int, request: meta_pb2.Request, inode: Inode) -> bool:
         """Whether another mount has written the file."""

@@ -113,8 +113,7 @@ class LateWrites:
     def seen_by(self, request: pb.Request) -> int:
         """The `seen` with which to send a change again."""
         kind = request.WhichOneof("op") or ""
-        replaced = request.found[1:] if kind == "rename" else request.found  # a rename's first inode only moves
-        files = (*footprint.inodes(kind, getattr(request, kind)), *replaced)
+        files = (*footprint.inodes(kind, getattr(request, kind)), footprint.victim(request, kind))
         return max([request.seen, *(self.versions.get(ino, 0) for ino in files)])
 
 

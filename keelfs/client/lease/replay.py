@@ -138,7 +138,7 @@ class JournalReplay:
 
     async def _hits_unlinked(self, request: pb.Request, kind: str) -> bool:
         """Whether a change would take the old name of a file whose link was refused. That name then counts as its place."""
-        name, victim = _last_name(request, kind), _victim(request, kind)
+        name, victim = _last_name(request, kind), footprint.victim(request, kind)
         if victim not in self._unlinked or not await self._leads_to(name, victim):
             return False
         self._real[victim], self._occupied[name] = name, victim
@@ -223,7 +223,7 @@ class JournalReplay:
             self.affected.add(wanted[0])
             await self._note_unmoved(request)
             return
-        self._forget_if_in_place(_victim(request, kind))
+        self._forget_if_in_place(footprint.victim(request, kind))
         error = _EXPOSED if await self._exposes(request, kind, ino) else await self._try(request, kind)
         if error is None:
             if kind != "link" or ino not in self._real:
@@ -417,12 +417,6 @@ class JournalReplay:
 def _last_name(request: pb.Request, kind: str) -> Name:
     """The name that a change makes or removes. Of a rename: the target."""
     return footprint.names(kind, getattr(request, kind))[-1]
-
-
-def _victim(request: pb.Request, kind: str) -> int:
-    """The inode that a change removes or replaces; 0 if there is none."""
-    found = request.found[1:] if kind == "rename" else request.found
-    return found[0] if found and not request.rename.flags & RENAME_EXCHANGE else 0
 
 
 async def _part(data: bytes, off: int, length: int) -> bytes:
