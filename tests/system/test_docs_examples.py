@@ -101,4 +101,6 @@ def test_a_reader_can_follow(page: str, tmp_path: Path) -> None:
             timeout=_TIMEOUT_S,
         ).stdout
 
-    follow(blocks_of(page), run, {"https://s3.example.org": _S3, "/opt/keelfs/bin": str(Path(sys.executable).parent)})
+    own = {"https://s3.example.org": _S3, "/opt/keelfs/bin": str(Path(sys.executable).parent)}
+    own["install-mount-helper"] = "install-mount-helper --force"  # the checkout may be a user's
+    follow(blocks_of(page), run, own)

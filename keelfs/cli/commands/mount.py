@@ -281,12 +281,22 @@ def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
 
 def install_mount_helper(
     directory: Annotated[Path, typer.Option("--dir", help="Directory where mount(8) looks for helpers.")] = Path("/sbin"),
+    force: Annotated[bool, typer.Option("--force", help="Install it even if other users can change the program.")] = False,
 ) -> None:
     """Make `mount -t keelfs` and /etc/fstab work."""
+    from keelfs.admin.mounting import installation
+
     program = Path(sys.executable).parent / _HELPER
     link = directory / _HELPER
     if not program.exists():
         raise ClientError(f"{program} is missing: install KeelFS again, with pip")
+    with failing_as("cannot check who may change this installation"):
+        weak = None if force else installation.open_to_others([program, *installation.installed_paths()])
+    if weak is not None:
+        raise ClientError(
+            f"the mount helper was not installed: root would run it, and another user can change {weak}. Install KeelFS "
+            "as root, for example in /opt/keelfs, and repeat this command from there. If you trust that user, add --force"
+        )
     with failing_as(f"cannot create {link}"):
         if link.exists() and not link.is_symlink():
             raise ClientError(f"{link} exists and is not a symbolic link; remove it first")

@@ -1,0 +1,74 @@
+"""Root must not run a program that another user can change."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+import keelfs
+from keelfs.admin.mounting import installation
+from keelfs.base.errors import ClientError
+from keelfs.cli.commands.mount import install_mount_helper
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files to another user")
+
+
+@pytest.fixture
+def top() -> Iterator[Path]:
+    """`env/lib` has a module, a link to `source`, and links that lead in circles."""
+    if [(one.st_uid, one.st_mode & 0o1022) for one in map(os.stat, ("/", "/tmp"))] != [(0, 0), (0, 0o1022)]:
+        pytest.skip("/ or /tmp has an unusual owner or mode")
+    with TemporaryDirectory(dir="/tmp") as name:
+        made = Path(name)
+        for directory in ("env", "env/lib", "source", "unrelated"):
+            (made / directory).mkdir(mode=0o755)
+        for file in ("env/lib/module.py", "source/other.py"):
+            (made / file).touch(mode=0o644)
+        for link, target in (("linked", "../../source"), ("here", "."), ("loop", "loop"), ("longer", "longer/x")):
+            (made / "env/lib" / link).symlink_to(target)
+        yield made
+
+
+def test_what_only_root_can_change_is_accepted(top: Path) -> None:
+    (top / "unrelated").chmod(0o777)
+    assert installation.open_to_others([top / "env/lib", top / "env/missing.zip"]) is None
+
+
+@pytest.mark.parametrize("name", [".", "env", "env/lib", "env/lib/module.py", "source", "source/other.py"])
+@pytest.mark.parametrize("how", ["owner", "group", "others"])
+def test_each_file_and_directory_on_the_way_counts(top: Path, name: str, how: str) -> None:
+    path = top / name
+    if how == "owner":
+        os.chown(path, 1000, 0)
+    else:
+        path.chmod(path.stat().st_mode | (0o020 if how == "group" else 0o002))
+    assert installation.open_to_others([top / "env/lib"]) == path
+
+
+def test_a_sticky_directory_protects_only_the_names_that_root_has_there(top: Path) -> None:
+    (top / "env").chmod(0o1777)
+    assert installation.open_to_others([top / "env/lib"]) is None
+    assert installation.open_to_others([top / "env/missing.zip"]) == top / "env"
+    (link := top / "env/link").symlink_to("lib")
+    os.lchown(link, 1000, 0)
+    assert installation.open_to_others([link]) == link
+
+
+def test_the_installation_includes_the_interpreter_and_the_libraries() -> None:
+    for file in (sys.executable, os.__file__, pytest.__file__, keelfs.__file__):
+        assert any(Path(file).is_relative_to(one) for one in installation.installed_paths()), file
+
+
+def test_the_mount_helper_is_not_installed_from_a_users_environment(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(installation, "installed_paths", lambda: [top / "env"])
+    os.chown(top / "env/lib/module.py", 1000, 0)
+    with pytest.raises(ClientError, match=r"module\.py"):
+        install_mount_helper(top / "unrelated")
+    assert not os.listdir(top / "unrelated")
+    install_mount_helper(top / "unrelated", force=True)
+    assert os.listdir(top / "unrelated") == ["mount.keelfs"]
