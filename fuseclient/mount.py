@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import gc
 import os
-import signal
 import socket
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
@@ -62,6 +61,7 @@ from keelfs.client.statistics import endpoint
 from keelfs.client.statistics.meter import RequestMeter
 from keelfs.client.statistics.reports import Reporter, Statistics
 from keelfs.client.volume_url import following
+from keelfs.fuseclient import signals
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions, is_safe_without_opens
@@ -445,7 +445,7 @@ async def _serve_driver(driver: Driver, ready: Callable[[], None]) -> None:
     """Serve until the mount is unmounted or a signal arrives."""
     serving = asyncio.create_task(driver.serve(), name="fuse driver")
     async with BackgroundTasks() as tasks:
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in signals.stopping():
             asyncio.get_running_loop().add_signal_handler(number, lambda: tasks.start(driver.stop()))
         waiting = tasks.start(driver.ready.wait())
         await asyncio.wait({waiting, serving}, return_when=asyncio.FIRST_COMPLETED)

@@ -13,16 +13,16 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-import signal
 import subprocess
 from collections.abc import Iterator
 from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
+from keelfs.fuseclient.signals import OWN_SIGNAL
 
 _CONNECTIONS: Final = "/sys/fs/fuse/connections"
-_SCRIPT: Final = "trap 'echo 1; exit' USR1; read _; echo 1"
+_SCRIPT: Final = f"trap '' HUP INT TERM; trap 'echo 1; exit' {OWN_SIGNAL:d}; read _; echo 1"
 _PR_SET_PDEATHSIG: Final = 1
 _FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432  # system calls
 _FSCONFIG_CMD_CREATE: Final = 6
@@ -57,7 +57,7 @@ def _start(mountpoint: str) -> subprocess.Popen[bytes]:
             stderr=subprocess.DEVNULL,
             cwd="/",
             start_new_session=True,  # it must outlive a signal to the process group
-            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGUSR1)),  # it takes no lock
+            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(OWN_SIGNAL)),  # it takes no lock
         )
     finally:
         os.close(abort)

@@ -23,10 +23,10 @@ from typing import Final, NoReturn
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.fuseclient import signals
 from keelfs.fuseclient.takeover.worker import Worker, exit_after, send_to_holder
 
 _MESSAGE_BYTES: Final = 200 << 10
-_STOPPING: Final = (signal.SIGTERM, signal.SIGINT)
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -49,12 +49,12 @@ class Child:
         self._is_closed = False
         self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent = os.getpid()
-        signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)  # the child must not run the holder's handlers
+        signal.pthread_sigmask(signal.SIG_BLOCK, signals.stopping())  # the child must not run the holder's handlers
         self.pid = os.fork()
         if not self.pid:
             self.channel.close()
             _run(theirs, make, serve, parent if dies_with_parent else 0)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPPING)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, signals.stopping())
         theirs.close()
         self.channel.setblocking(False)
 
@@ -130,9 +130,9 @@ def _run(
 ) -> NoReturn:
     """Run a worker in the forked child, and exit. `parent`: the process with which the worker dies, or 0."""
     try:
-        for number in _STOPPING:
+        for number in signals.stopping():
             signal.signal(number, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPPING)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, signals.stopping())
         if parent:
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
             if os.getppid() != parent:

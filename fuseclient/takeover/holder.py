@@ -33,6 +33,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 from keelfs.base.retry import RetryPolicy
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.fuseclient import signals
 from keelfs.fuseclient.takeover import descriptors
 from keelfs.fuseclient.takeover.child import Child
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, REQUEST_FILE, load_saved
@@ -98,7 +99,7 @@ class Holder:
 
     def run(self) -> int:
         """Hold the mount until it ends or has another holder. Returns the exit code. Raises ClientError."""
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in signals.stopping():
             signal.signal(number, self._stop)
         directory = self._plan.directory
         try:

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import json
 import os
-import signal
 import socket
 import sys
 import time
@@ -30,6 +29,7 @@ from keelfs.client.volume_url import VolumeUrl, following
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
+from keelfs.fuseclient.signals import OWN_SIGNAL
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, WITHOUT_OPENS, FuseConnection, SavedConnection
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from keelfs.fuseclient.takeover.records import open_records
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from keelfs.client.assembly import DataParts
     from keelfs.client.filesystem import FileSystem
 
-LEAVE_SIGNAL: Final = signal.SIGUSR1
+LEAVE_SIGNAL: Final = OWN_SIGNAL
 #: How long a leaving worker stores data while it still serves, and how long afterwards.
 STORE_S: Final = 5.0
 DRAIN_S: Final = 2.0

@@ -25,6 +25,7 @@ from keelfs.cli.commands.shared_options import LogOptions, MetricsOption
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.mounted import MountRecord, log_path, node_note, socket_path, state_path, statistics_socket_path
 from keelfs.config.settings import settings, token_environment
+from keelfs.fuseclient import signals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -172,6 +173,7 @@ def mount(
         # The child does not inherit the descriptor of a token. It finds the token in its environment.
         mount_in_background(url, mountpoint, [*sys.argv[1:], *(["--token-fd=-1"] if token_environment() else [])])
         return
+    signals.ignore_warnings()
     defaults = settings()
     logs.configure()
 

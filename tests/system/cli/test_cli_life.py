@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import shutil
@@ -17,6 +18,7 @@ import pytest
 from keelfs.admin.node.free_ports import free_port_pair
 from tests.kit.forks import Fork
 from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.held_mounts import children
 from tests.kit.real.zygote import zygote
 from tests.kit.servers.scraping import scrape_at
 from tests.kit.waiting import DEADLINE_S, wait_for
@@ -153,18 +155,31 @@ def test_umount_stores_data_that_was_not_fsynced(cluster: Cluster) -> None:
     assert (cluster.mountpoint / "f").read_bytes() == data
 
 
-def test_sigterm_to_a_mount_stores_everything_too(cluster: Cluster) -> None:
-    path = cluster.mount("terminated")
+@pytest.mark.parametrize(
+    ("ending", "options"), [(signal.SIGTERM, ()), (signal.SIGHUP, ()), (signal.SIGHUP, ("--takeover",))], ids=str
+)
+def test_a_mount_outlasts_a_jobs_warnings_and_stores_everything_at_its_end(
+    cluster: Cluster, ending: signal.Signals, options: tuple[str, ...]
+) -> None:
+    """A scheduler signals all processes of a job, so also the watchdog or the worker."""
+    path = cluster.mount("terminated", *options)
+    process = cluster.mounts.pop("terminated")
+    pids = [process.pid, *children(process.pid)]
+    for pid, warning in itertools.product(pids, (signal.SIGUSR1, signal.SIGUSR2)):
+        os.kill(pid, warning)
     data = random.Random(3).randbytes(5_000_000)
     fd = os.open(path / "g", os.O_CREAT | os.O_WRONLY)
     os.write(fd, data)
-    process = cluster.mounts.pop("terminated")
-    process.tell(signal.SIGTERM)
+    assert [process.pid, *children(process.pid)] == pids
+    for pid in reversed(pids):
+        with suppress(ProcessLookupError):  # the first one has ended the mount
+            os.kill(pid, ending)
     assert process.wait() == 0
     assert not os.path.ismount(path)
     with suppress(OSError):  # the mount has gone away under it
         os.close(fd)
     assert (cluster.mountpoint / "g").read_bytes() == data
+    (cluster.mountpoint / "g").unlink()
 
 
 def test_read_only_and_a_subdirectory(cluster: Cluster) -> None:
