@@ -137,6 +137,8 @@ class HistoryFact(_message.Message):
     DIRECTORY_FIELD_NUMBER: _builtins.int
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    ITEM_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
@@ -145,6 +147,9 @@ class HistoryFact(_message.Message):
     directory: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
+    item: _builtins.int
+    step: _builtins.int
+    """which item of the entry has moved the directory, and which step if that is a run"""
     session: _builtins.int
     volume_id: _builtins.int
     client: _builtins.str
@@ -156,6 +161,8 @@ class HistoryFact(_message.Message):
         directory: _builtins.int = ...,
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
+        item: _builtins.int = ...,
+        step: _builtins.int = ...,
         session: _builtins.int = ...,
         volume_id: _builtins.int = ...,
         client: _builtins.str = ...,
@@ -163,7 +170,7 @@ class HistoryFact(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "directory", b"directory", "identity", b"identity", "index", b"index", "name", b"name", "parent", b"parent", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "directory", b"directory", "identity", b"identity", "index", b"index", "item", b"item", "name", b"name", "parent", b"parent", "session", b"session", "step", b"step", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

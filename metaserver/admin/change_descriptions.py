@@ -24,7 +24,7 @@ from keelfs.core.operations import OPERATIONS, changes_that
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.changelog.block import Damaged
-from keelfs.metaserver.changelog.path_history import PathHistory
+from keelfs.metaserver.changelog.path_history import Moment, PathHistory
 from keelfs.metaserver.changelog.paths import NOWHERE, PastPaths, Trail
 from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
 
@@ -54,14 +54,15 @@ class ChangeFilter(NamedTuple):
 
 
 class _Part(NamedTuple):
-    """One change: the operation's name and message, the number in its result, and whether it has changed nothing. `at_ns`:
-    of a step."""
+    """One change: the operation's name and message, the number in its result, and whether it has changed nothing. `at_ns`,
+    `step`: the time of a step, and its place in its run."""
 
     kind: str
     op: Any
     number: int
     unchanged: bool = False
     at_ns: int = 0
+    step: int = 0
 
 
 class Describer:
@@ -89,9 +90,10 @@ class Describer:
             parts = [_Part(kind, op, number, at in same and (kind == "run" or _is_about_inode(op)))]
             if not errno and at not in same:
                 if kind == "run" and record.step_numbers:
-                    steps = zip(footprint.steps(op), step_numbers, strict=False)
+                    steps = enumerate(zip(footprint.steps(op), step_numbers, strict=False))
                     parts = [
-                        _Part(one, getattr(step, one), ino, n in same_steps, step.at_ns) for (one, step), (n, ino) in steps
+                        _Part(one, getattr(step, one), ino, n in same_steps, step.at_ns, place)
+                        for place, ((one, step), (n, ino)) in steps
                     ]
                 parts = [single for part in parts for single in _singles(part)]
             async for part in paced(parts):
@@ -115,9 +117,8 @@ class Describer:
         if wanted.volume and volume != wanted.volume:
             return None
         ino = number if _is_about_inode(op) else 0
-        one, other = await self._where(
-            kind, op, ino or _inode_of(op), record.index, failed=at < len(record.errnos) and record.errnos[at] != 0
-        )
+        failed = at < len(record.errnos) and record.errnos[at] != 0
+        one, other = await self._where(kind, op, ino or _inode_of(op), Moment(record.index, at, part.step), failed=failed)
         if wanted.below and wanted.below not in (ino, *one.through, *other.through):
             return None
         change = changelog_pb2.Change(
@@ -138,28 +139,28 @@ class Describer:
             change.has_cred, change.uid, change.gid = True, cred.uid, cred.gid
         return change if wanted.scope is None else _confined(change, one, other, wanted.scope)
 
-    async def _where(self, kind: str, op: Any, ino: int, index: int, *, failed: bool) -> tuple[Trail, Trail]:
+    async def _where(self, kind: str, op: Any, ino: int, when: Moment, *, failed: bool) -> tuple[Trail, Trail]:
         """The operation's path, and its second path."""
         paths = self._paths
         parent, name = getattr(op, "parent", 0), getattr(op, "name", b"")
         if parent and name:
-            one = await paths.of_entry(parent, name, index)
+            one = await paths.of_entry(parent, name, when)
             parent2, name2 = getattr(op, "parent2", 0), getattr(op, "name2", b"")
             if parent2:
-                other = await paths.of_entry(parent2, name2, index)
+                other = await paths.of_entry(parent2, name2, when)
             else:
                 other, parent2, name2 = NOWHERE, parent, name
             if ino and not failed:
-                self._follow(kind, op, ino, parent2, name2, index)
+                self._follow(kind, op, ino, parent2, name2, when)
             return one, other
         if parent:
-            return await paths.of(parent, index), NOWHERE
+            return await paths.of(parent, when), NOWHERE
         if not (named := _inode_of(op)):
             return NOWHERE, NOWHERE
         other_ino = getattr(op, "ino2", 0)
-        return await paths.of(named, index), await paths.of(other_ino, index) if other_ino else NOWHERE
+        return await paths.of(named, when), await paths.of(other_ino, when) if other_ino else NOWHERE
 
-    def _follow(self, kind: str, op: Any, ino: int, parent: int, name: bytes, index: int) -> None:
+    def _follow(self, kind: str, op: Any, ino: int, parent: int, name: bytes, when: Moment) -> None:
         """Update the cached name of the inode."""
         paths = self._paths
         if kind in _REMOVING:
@@ -167,7 +168,7 @@ class Describer:
             return
         if getattr(op, "flags", 0) & RENAME_EXCHANGE:
             paths.forget_name(parent, name)
-        paths.learn(ino, parent, name, index)
+        paths.learn(ino, parent, name, when)
 
     def _volume(self, number: int) -> str:
         """The volume's name, or its number if it is gone."""
@@ -215,9 +216,11 @@ def _singles(part: _Part) -> Iterator[_Part]:
     create = meta_pb2.Create(
         parent=file.parent, name=file.name, mode=file.mode, umask=file.umask, exclusive=True, cred=file.cred
     )
-    yield _Part("create", create, ino)
+    yield _Part("create", create, ino, step=part.step)
     if file.HasField("data"):
-        yield _Part("commit_slices", meta_pb2.CommitSlices(ino=ino, slices=[file.data], mtime_ns=file.mtime_ns), ino)
+        yield _Part(
+            "commit_slices", meta_pb2.CommitSlices(ino=ino, slices=[file.data], mtime_ns=file.mtime_ns), ino, step=part.step
+        )
     change = meta_pb2.SetAttr(ino=ino, mode=file.chmod, uid=file.uid, gid=file.gid, cred=file.cred)
     change.valid = SetAttrValid.MODE * file.HasField("chmod")
     change.valid |= SetAttrValid.UID * file.HasField("uid") | SetAttrValid.GID * file.HasField("gid")
@@ -225,7 +228,7 @@ def _singles(part: _Part) -> Iterator[_Part]:
         change.valid |= SetAttrValid.ATIME | SetAttrValid.MTIME
         change.atime_ns, change.mtime_ns = file.atime_ns, file.mtime_ns
     if change.valid:
-        yield _Part("setattr", change, ino)
+        yield _Part("setattr", change, ino, step=part.step)
 
 
 def _inode_of(op: Any) -> int:

@@ -2,7 +2,7 @@
 
 A record names inodes and sessions by number, and the current state is not enough to find the path at that time. So each block
 of the changelog stores the few facts that its entries ended. All stored facts are kept in memory: at most FACTS_MAX, dropping
-the oldest. A path at index i is the current path with every move after i undone.
+the oldest. A path at some moment is the current path with every move since then undone.
 
 Moves of files are not stored, because there may be as many as operations.
 """
@@ -29,10 +29,21 @@ FACTS_MAX: Final = 200_000
 _NOTED: Final = types_that(Does.MOVE_DIRECTORY | Does.CHANGE_SESSIONS) | {ops.Run}
 
 
-class FormerName(NamedTuple):
-    """Until the entry `index`, a directory was called `name` in `parent`."""
+class Moment(NamedTuple):
+    """The place of a change in the log: its entry, its item there, and its step if the item is a run."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
+    entry: int
+    item: int = 0
+    step: int = 0
+
+
+NEVER: Final = Moment(0)
+
+
+class FormerName(NamedTuple):
+    """A directory was called `name` in `parent` until the change at `until`."""
+
+    until: Moment
     parent: int
     name: bytes
 
@@ -71,26 +82,26 @@ class PathHistory:
 
     def _learn_all(self, index: int, items: Sequence[Item], results: Sequence[Result]) -> list[changelog_pb2.HistoryFact]:
         found: list[changelog_pb2.HistoryFact] = []
-        for item, result in zip(items, results, strict=True):
-            if not result.errno and not result.again:
-                found += self._learn(index, item.op, result)
+        for at, (item, result) in enumerate(zip(items, results, strict=True)):
+            if type(item.op) in _NOTED and not result.errno and not result.again:
+                found += self._learn(Moment(index, at), item.op, result)
         for one in found:
             self._add(one)
         return found
 
-    def place(self, directory: int, index: int) -> FormerName | None:
-        """Where the directory was at `index`; None: where it is now."""
-        return next((move for move in self._moves.get(directory, ()) if move.index >= index), None)
+    def place(self, directory: int, when: Moment) -> FormerName | None:
+        """Where the directory was just before the change at `when`; None: where it is now."""
+        return next((move for move in self._moves.get(directory, ()) if move.until >= when), None)
 
-    def moved(self, directory: int) -> int:
-        """The index of the directory's last known move; 0: none."""
+    def moved(self, directory: int) -> Moment:
+        """The directory's last known move, or NEVER."""
         moves = self._moves.get(directory)
-        return moves[-1].index if moves else 0
+        return moves[-1].until if moves else NEVER
 
     def who(self, session: int) -> Who | None:
         return self._open.get(session) or self._closed.get(session)
 
-    def _learn(self, index: int, op: object, result: Result) -> list[changelog_pb2.HistoryFact]:
+    def _learn(self, when: Moment, op: object, result: Result) -> list[changelog_pb2.HistoryFact]:
         match op:
             case ops.OpenSession():
                 self._open[result.first] = Who(op.volume, op.client, op.identity)
@@ -104,25 +115,26 @@ class PathHistory:
                 who = self._open.pop(op.session, None)
                 if who is not None:
                     closed = changelog_pb2.HistoryFact(
-                        index=index, session=op.session, volume_id=who.volume, client=who.client, identity=who.identity
+                        index=when.entry, session=op.session, volume_id=who.volume, client=who.client, identity=who.identity
                     )
                     return [closed]
             case ops.Run():
-                steps = zip(op.steps, result.parts, strict=True)
-                moving = [(step, part) for step, part in steps if type(step) in _NOTED and _has_directory(part)]
-                return [fact for step, part in moving for fact in self._learn(index, step, part)]
+                steps = enumerate(zip(op.steps, result.parts, strict=True))
+                moving = [(at, step, part) for at, (step, part) in steps if type(step) in _NOTED and _has_directory(part)]
+                return [fact for at, step, part in moving for fact in self._learn(when._replace(step=at), step, part)]
             case ops.RmDir() | ops.RemoveTree() if result.inode is not None and result.inode.is_dir:
-                return [_left(index, result.inode.ino, op.parent, op.name)]
+                return [_left(when, result.inode.ino, op.parent, op.name)]
             case ops.Rename():
                 sides = ((result.inode, op.parent, op.name), (result.other, op.parent2, op.name2))
-                return [_left(index, one.ino, parent, name) for one, parent, name in sides if one is not None and one.is_dir]
+                return [_left(when, one.ino, parent, name) for one, parent, name in sides if one is not None and one.is_dir]
         return []
 
     def _add(self, one: changelog_pb2.HistoryFact) -> None:
         if one.session:
             self._closed.put(one.session, Who(one.volume_id, one.client, one.identity))
             return
-        self._moves.setdefault(one.directory, []).append(FormerName(one.index, one.parent, one.name))
+        until = Moment(one.index, one.item, one.step)
+        self._moves.setdefault(one.directory, []).append(FormerName(until, one.parent, one.name))
         self._order.append(one.directory)
         if len(self._order) > FACTS_MAX:
             oldest = self._order.popleft()
@@ -136,5 +148,6 @@ def _has_directory(result: Result) -> bool:
     return result.other is not None or (result.inode is not None and result.inode.is_dir)
 
 
-def _left(index: int, directory: int, parent: int, name: bytes) -> changelog_pb2.HistoryFact:
-    return changelog_pb2.HistoryFact(index=index, directory=directory, parent=parent, name=name)
+def _left(when: Moment, directory: int, parent: int, name: bytes) -> changelog_pb2.HistoryFact:
+    index, item, step = when
+    return changelog_pb2.HistoryFact(index=index, item=item, step=step, directory=directory, parent=parent, name=name)

@@ -1,4 +1,4 @@
-"""Finds the path of an inode at the time of a record: the current path with every later move of a directory undone.
+"""Finds the path of an inode at the time of a change: the current path with every later move of a directory undone.
 
 The state has names by directory, not by inode. So a directory's name is searched in its parent, page by page, and all names
 found on the way are cached, those of files as well, up to KEPT_MAX. For a file, the result is the name that last appeared in
@@ -19,7 +19,7 @@ from keelfs.core import reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.changelog.path_history import PathHistory
+from keelfs.metaserver.changelog.path_history import NEVER, Moment, PathHistory
 
 KEPT_MAX: Final = 100_000
 SEARCH_MAX: Final = 100_000
@@ -39,7 +39,7 @@ class Trail(NamedTuple):
 class _Name(NamedTuple):
     parent: int
     name: bytes
-    moved: int  # the directory's last move when this was cached; a later move invalidates it
+    moved: Moment  # the directory's last move when this was cached; a later move invalidates it
 
 
 NOWHERE: Final = Trail(b"", ())
@@ -55,9 +55,9 @@ class PastPaths:
         self._names: BoundedMap[int, _Name] = BoundedMap(KEPT_MAX)
         self._work = 0  # levels and entries since the last pause
 
-    def learn(self, ino: int, parent: int, name: bytes, index: int) -> None:
-        """Cache the inode's name as of the record `index`. For a directory that has moved since, `PathHistory` has the name."""
-        if self._history.moved(ino) <= index:
+    def learn(self, ino: int, parent: int, name: bytes, when: Moment) -> None:
+        """Cache the name that a change has given. For a directory that has moved since, `PathHistory` has the name."""
+        if self._history.moved(ino) <= when:
             self._names.put(ino, _Name(parent, name, self._history.moved(ino)))
 
     def forget(self, ino: int) -> None:
@@ -69,14 +69,14 @@ class PastPaths:
         for ino in [ino for ino, kept in self._names.items() if kept.parent == parent and kept.name == name]:
             del self._names[ino]
 
-    async def of_entry(self, parent: int, name: bytes, index: int) -> Trail:
+    async def of_entry(self, parent: int, name: bytes, when: Moment) -> Trail:
         """The path of a name in a directory."""
-        above = await self.of(parent, index)
+        above = await self.of(parent, when)
         if not above.path:
             return above
         return Trail((above.path if above.path != b"/" else b"") + b"/" + name, above.through)
 
-    async def of(self, ino: int, index: int) -> Trail:
+    async def of(self, ino: int, when: Moment) -> Trail:
         """The path of an inode."""
         names: list[bytes] = []
         through = [ino]
@@ -86,7 +86,7 @@ class PastPaths:
             if self._work >= _PAGE:
                 self._work = 0
                 await asyncio.sleep(0)
-            found = await self._name(one, index)
+            found = await self._name(one, when)
             if found is None:
                 return NOWHERE
             if not found.parent:
@@ -98,12 +98,12 @@ class PastPaths:
             one = found.parent
         return NOWHERE
 
-    async def _name(self, ino: int, index: int) -> _Name | None:
-        """The inode's name at `index`. Parent 0: it is a volume's root. None: the name is no longer known."""
+    async def _name(self, ino: int, when: Moment) -> _Name | None:
+        """The inode's name at that moment. Parent 0: it is a volume's root. None: the name is no longer known."""
         history = self._history
-        place = history.place(ino, index)
+        place = history.place(ino, when)
         if place is not None:
-            return _Name(place.parent, place.name, place.index)
+            return _Name(place.parent, place.name, place.until)
         kept = self._names.get(ino)
         if kept is not None and kept.moved == history.moved(ino):
             return kept
@@ -113,10 +113,10 @@ class PastPaths:
             return None
         parent = next(iter(ancestors.parents_of(self._txn, inode)), 0)
         if not parent:
-            return _Name(0, b"", 0) if inode.is_dir and inode.nlink else None
+            return _Name(0, b"", NEVER) if inode.is_dir and inode.nlink else None
         name = await self._search(parent, ino, everything=inode.is_dir)
-        place = history.place(ino, index)  # it may have moved during the search
-        return _Name(parent, name, 0) if place is None else _Name(place.parent, place.name, place.index)
+        place = history.place(ino, when)  # it may have moved during the search
+        return _Name(parent, name, NEVER) if place is None else _Name(place.parent, place.name, place.until)
 
     async def _search(self, parent: int, ino: int, *, everything: bool) -> bytes:
         """Search a directory for the name of an inode; empty if it is not found."""

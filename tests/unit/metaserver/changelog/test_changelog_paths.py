@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -55,19 +56,24 @@ class Told:
         self.volume = reads.volume_by_name(self.store, "vol")
         opened = raft_pb2.OpenSession(volume_id=self.volume.id, root=self.volume.root, secret=b"s" * 32, client="host:/mnt")
         self.session = self.service("open_session", opened).first
-        self.seq = 0
+        self.requests: list[meta_pb2.Request] = []
 
     def service(self, kind: str, op: Any) -> ops.Result:
-        return self._apply(raft_pb2.Item(**{kind: op}))
+        return self._apply([raft_pb2.Item(**{kind: op})])[0]
 
     def change(self, **op: Any) -> ops.Result:
-        self.seq += 1
-        return self._apply(raft_pb2.Item(session=self.session, seq=self.seq, client=meta_pb2.Request(**op).SerializeToString()))
+        return self.together([meta_pb2.Request(**op)])[0]
 
-    def _apply(self, item: raft_pb2.Item) -> ops.Result:
+    def together(self, requests: list[meta_pb2.Request]) -> Sequence[ops.Result]:
+        """Apply them in one entry."""
+        numbered = enumerate(requests, len(self.requests) + 1)
+        self.requests += requests
+        return self._apply([raft_pb2.Item(session=self.session, seq=n, client=one.SerializeToString()) for n, one in numbered])
+
+    def _apply(self, items: list[raft_pb2.Item]) -> Sequence[ops.Result]:
         self.index += 1
-        payload = raft_pb2.LogEntry(now_ns=self.index, items=[item]).SerializeToString()
-        return self.state.apply(self.index, 1, payload, None)[0]
+        payload = raft_pb2.LogEntry(now_ns=self.index, items=items).SerializeToString()
+        return self.state.apply(self.index, 1, payload, None)
 
     def path(self, directory: int) -> bytes:
         [found] = reads.paths(self.store, directory)
@@ -150,6 +156,57 @@ async def test_paths_are_those_of_then(steps: Any, part: float, checkpointed: fl
             assert (found[index].uid, found[index].gid, found[index].client) == (7, 8, "host:/mnt")
 
 
+@settings(max_examples=40, deadline=None)
+@given(steps=STEPS)
+async def test_paths_do_not_depend_on_which_changes_share_an_entry(steps: Any) -> None:
+    apart, joined = Told(), Told()
+    for one in steps:
+        step(apart, *one)
+    start = joined.index
+    joined.together(apart.requests)
+    assert [(change.path, change.path2) for change in await joined.told(start)] == list(apart.paths.values())
+
+
+async def test_a_step_has_the_path_that_the_steps_before_it_have_left() -> None:
+    """As after `mv logs old; mkdir logs`, when a program is still working in the old directory."""
+    told = Told()
+    root, logs = told.volume.root, told.change(mkdir=meta_pb2.MkDir(parent=told.volume.root, name=b"logs")).inode.ino
+    start = told.index
+    steps = [
+        {"create_file": meta_pb2.CreateFile(parent=logs, name=b"before")},
+        {"rename": meta_pb2.Rename(parent=root, name=b"logs", parent2=root, name2=b"old")},
+        {"mkdir": meta_pb2.MkDir(parent=root, name=b"logs")},
+        {"create_file": meta_pb2.CreateFile(parent=logs, name=b"between", chmod=0o600)},
+        {"rename": meta_pb2.Rename(parent=root, name=b"old", parent2=root, name2=b"older")},
+        {"unlink": meta_pb2.Unlink(parent=logs, name=b"before")},
+    ]
+    assert not told.change(run=meta_pb2.Run(steps=steps)).errno
+    assert [(change.op, change.path) for change in await told.told(start)] == [
+        ("create", b"/logs/before"),
+        ("rename", b"/logs"),
+        ("mkdir", b"/logs"),
+        ("create", b"/old/between"),
+        ("setattr", b"/old/between"),
+        ("rename", b"/old"),
+        ("unlink", b"/older/before"),
+    ]
+
+
+async def test_a_directory_that_has_left_a_subtree_is_outside_for_the_rest_of_the_entry() -> None:
+    told = Told()
+    root = told.volume.root
+    watched = told.change(mkdir=meta_pb2.MkDir(parent=root, name=b"watched")).inode.ino
+    leaving = told.change(mkdir=meta_pb2.MkDir(parent=watched, name=b"leaving")).inode.ino
+    start = told.index
+    told.together(
+        [
+            meta_pb2.Request(rename=meta_pb2.Rename(parent=watched, name=b"leaving", parent2=root, name2=b"left")),
+            meta_pb2.Request(mkdir=meta_pb2.MkDir(parent=leaving, name=b"secret")),
+        ]
+    )
+    assert [change.op for change in await told.told(start, below=watched)] == ["rename"]
+
+
 async def test_a_subtree_is_followed_by_its_directory() -> None:
     told = Told()
     root = told.volume.root
@@ -183,7 +240,7 @@ async def test_operations_that_changed_nothing_are_marked() -> None:
     create = meta_pb2.Create(parent=root, name=b"f", mode=0o644)
     start = told.index
     told.change(create=create)
-    told.seq -= 1  # sent again, under the same seq
+    told.requests.pop()  # sent again, under the same seq
     told.change(create=create)
     told.change(rmdir=meta_pb2.RmDir(parent=root, name=b"none"))
     told.change(allocate_ids=meta_pb2.AllocateIds(kind=1, count=5))
