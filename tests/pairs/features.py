@@ -23,6 +23,7 @@ import pytest
 from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.kit import acl_text, trees
+from tests.kit.real import bursts
 from tests.kit.real.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
 from tests.kit.real.spills import spill
@@ -58,14 +59,32 @@ def leases(place: Place) -> Check:
         new.mkdir()
         os.link(place.file, new / "linked")
         (new / "written").write_bytes(b"new")
-        (new / "passing" / "below").mkdir(parents=True)  # from here on, the steps of one run
-        (new / "passing" / "below" / "link").symlink_to("nowhere")
-        (new / "written").rename(new / "renamed")
-        shutil.rmtree(new / "passing")
-        assert sorted(os.listdir(place.there / "new")) == ["linked", "renamed"]
-        assert (place.there / "new" / "renamed").read_bytes() == b"new"
+        assert sorted(os.listdir(place.there / "new")) == ["linked", "written"]
+        assert (place.there / "new" / "written").read_bytes() == b"new"
         shutil.rmtree(place.there / "new")
         assert not new.exists()
+
+    return check
+
+
+def runs(place: Place) -> Check:
+    """Bursts of changes of names go to the servers as runs. Each check replaces what the other feature has found. It repeats
+    that in a new directory, which comes with a lease even if the old one was just recalled."""
+    old, new, data = place.here / "burst", place.here / "new burst", os.urandom(9000)
+    bursts.fill(old, data)
+
+    def check(place: Place) -> None:
+        nonlocal data
+        bursts.require_result(old, data)
+        bursts.fill(new, data)
+        data = os.urandom(9000)
+        for folder in (old, new):
+            bursts.churn(folder, data)
+        for folder in (old, new):
+            here = seen(folder)  # before the other mount recalls the lease
+            bursts.require_result(place.there / folder.name, data)
+            assert seen(place.there / folder.name) == here
+        shutil.rmtree(new)
 
     return check
 
@@ -669,6 +688,7 @@ def refuses_to_grow(place: Place, path: Path) -> None:
 
 FEATURES: Final[tuple[Feature, ...]] = (
     leases,
+    runs,
     packs,
     spilled_data,
     small_attributes,

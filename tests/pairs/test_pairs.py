@@ -10,18 +10,22 @@ import contextlib
 import itertools
 import os
 import shutil
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 from _pytest.mark import ParameterSet
 
 from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
+from tests.kit.real import bursts
 from tests.kit.real.cluster import keelfs
 from tests.kit.real.inode_flags import set_flags
 from tests.kit.real.kernel_caches import sync_file_system
-from tests.kit.waiting import wait_for
+from tests.kit.waiting import let_pass, wait_for
 from tests.pairs.events import (
     EVENTS,
     Event,
@@ -39,6 +43,7 @@ from tests.pairs.events import (
     killed_server,
     killed_worker,
     new_keys,
+    quarantine,
     rehearsal,
     restored_cluster,
     start_mirror,
@@ -241,6 +246,56 @@ def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool, is_po
             if takeover:
                 happen(stage, killed_worker, in_use)
             happen(stage, event, in_use)
+
+
+def happen_during_runs(stage: Stage, event: Event, name: str) -> None:
+    """The first mount sends runs before, during and after the event. Then the second must show their result."""
+    top, ended, made = stage.place(name).here, threading.Event(), dict[str, bytes]()
+
+    def work() -> None:
+        while not ended.is_set():
+            bursts.fill(folder := top / str(len(made)), b"first")  # a new directory comes with a lease
+            for size in (9000, 50, 3000, 20_000):
+                bursts.churn(folder, data := os.urandom(size))
+                let_pass(0.015, "the load is paced, but a batch does not become idle")
+            made[folder.name] = data
+
+    with ThreadPoolExecutor(1) as pool:
+        working = pool.submit(work)
+        try:
+            wait_for(lambda: made or working.done(), "the first runs")
+            for copy in event(stage):
+                stage.cluster.unmount(copy.name)
+        finally:
+            ended.set()
+        working.result()
+    sync_file_system(top)
+    for folder, data in made.items():
+        bursts.require_result(stage.tops[1] / name / folder, data)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("options", "events"),
+    [
+        pytest.param({}, [event for event in EVENTS if event is not quarantine], id="plain"),  # which refuses changes
+        pytest.param({"directory": "team", "takeover": True}, [killed_worker, killed_server] * 2, id="token"),
+        pytest.param({"takeover": True, "raft_groups": 2}, [another_raft_group, killed_worker] * 2, id="groups"),
+        pytest.param({"directory": "team", "proxied": True}, [killed_proxy, failover], id="proxies"),
+        pytest.param({"takeover": True}, [new_keys, killed_worker, killed_server], id="encrypted"),
+    ],
+)
+def test_events_while_runs_are_in_flight(
+    home: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], events: list[Event]
+) -> None:
+    if new_keys in events:
+        keelfs("volume", "key", "create", home / "key")
+        monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
+    with Stage(home, **options) as stage:
+        stage.start()
+        for number, event in enumerate(events):
+            happen_during_runs(stage, event, f"{number}-{event.__name__}")
+        stage.is_whole()
 
 
 @pytest.mark.soak

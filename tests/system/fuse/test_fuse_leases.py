@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
@@ -10,10 +11,17 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
+from keelfs.config import own_certificates
+from keelfs.core import footprint
+from keelfs.metaserver.changelog.block import inflate
+from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
+from tests.kit.real import bursts
 from tests.kit.real.cluster import Cluster
-from tests.kit.waiting import wait_for
+from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.leases
 
@@ -61,6 +69,40 @@ def test_info_follows_symbolic_links_above_the_file(leasing: Cluster) -> None:
     (leasing.mountpoint / "link").symlink_to("linked/below")
     assert info(leasing.mountpoint / "link" / ".." / "f", leasing)["paths"] == ["/linked/f"]
     assert info(leasing.mountpoint / "link" / "g", leasing)["paths"] == ["/linked/below/g"]
+
+
+def logged_runs(cluster: Cluster, after: int, last: int) -> list[list[str]]:
+    """The kinds of the steps of each run that the server has applied between two indexes."""
+    tls, runs = own_certificates.remembered([cluster.address]), list[list[str]]()
+    assert tls is not None
+    with grpc.secure_channel(cluster.place("n1").admin, grpc.ssl_channel_credentials(*tls.read())) as channel:
+        request = changelog_pb2.FollowRequest(after=after)
+        for batch in changelog_pb2_grpc.ChangelogStub(channel).Follow(request, timeout=DEADLINE_S):
+            raw = inflate(batch.records, batch.size) if batch.deflated else batch.records
+            for record in changelog_pb2.Records.FromString(raw).records:
+                items = () if record.errnos else raft_pb2.LogEntry.FromString(record.payload).items
+                requests = [meta_pb2.Request.FromString(item.client) for item in items]
+                runs += [[kind for kind, _ in footprint.steps(one.run)] for one in requests if one.HasField("run")]
+            if batch.last >= last:
+                break
+    return runs
+
+
+def test_the_bursts_of_the_pairs_and_of_the_whole_system_are_sent_as_runs(leasing: Cluster) -> None:
+    """A busy machine may cut a burst anywhere, so it is repeated until each kind of change has shared a run with another."""
+    numbers, missing = itertools.count(), {"mkdir", "create_file", "symlink", "rename", "unlink", "rmdir"}
+
+    def has_seen_all() -> bool:
+        directory, before = leasing.mountpoint / f"burst{next(numbers)}", admin.changelog_stat().last
+        bursts.fill(directory, b"first")
+        bursts.churn(directory, bytes(9000))
+        sync_file_system(directory)
+        runs = logged_runs(leasing, before, admin.changelog_stat().last)
+        missing.difference_update(*[kinds for kinds in runs if len(kinds) > 1])
+        return not missing
+
+    with leasing.admin() as admin:
+        wait_for(has_seen_all, "runs with each kind of step")
 
 
 @pytest.mark.parametrize("option", ["sync", "dirsync"])

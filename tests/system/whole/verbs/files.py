@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.kit import acl_text
+from tests.kit.real import bursts
 from tests.kit.waiting import wait_for
 from tests.system.whole.model import AREAS, OpenFile, Place, area_of
 from tests.system.whole.plan import Kind, verb
@@ -178,6 +179,19 @@ def unlink(step: Step) -> None:
 @verb(Kind.FILES, weight=4)
 def rmdir(step: Step) -> None:
     step.call(os.rmdir, step.directory())
+
+
+@verb(Kind.FILES, weight=8)
+def burst(step: Step) -> None:
+    """Without the model's calls in between, so that the mount sends them as runs. A new directory comes with a lease."""
+
+    def fill_and_churn(directory: Path, *contents: bytes) -> None:
+        bursts.fill(directory, contents[0])
+        for data in contents[1:]:
+            bursts.churn(directory, data)
+
+    contents = [step.data(step.chance.randint(1, step.pick(SIZES[:3]))) for _ in range(step.pick([2, 2, 5]))]
+    step.call(fill_and_churn, step.new_name(), *contents)
 
 
 @verb(Kind.FILES, weight=2)

@@ -1,0 +1,51 @@
+"""Mixed changes of names in quick succession, which a mount with a lease sends as runs."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+
+def fill(directory: Path, data: bytes) -> None:
+    """Make a new directory and its contents. Nothing is removed, so nothing enters the trash."""
+    directory.mkdir()
+    _make_below(directory, data)
+    _write(directory / "new", data)
+    (directory / "new").rename(directory / "file")
+
+
+def churn(directory: Path, data: bytes) -> None:
+    """Replace all that `fill` has made, or an earlier `churn`."""
+    (directory / "below").rename(old := directory / "old")
+    _make_below(directory, data)
+    _write(old / "passing", data[::-1])
+    for name in ("small", "link", "passing", "empty"):
+        (old / name).unlink()
+    old.rmdir()
+    _write(old, data)
+    old.rename(directory / "file")
+
+
+def require_result(directory: Path, data: bytes) -> None:
+    """Require that the directory has exactly what `fill` or `churn` has made of this data."""
+    below = directory / "below"
+    assert (sorted(os.listdir(directory)), sorted(os.listdir(below))) == (["below", "file"], ["empty", "link", "small"])
+    assert [path.read_bytes() for path in (directory / "file", below / "link", below / "empty")] == [data, data[:100], b""]
+    assert (below / "small").stat().st_mode & 0o777 == 0o640
+
+
+def _make_below(directory: Path, data: bytes) -> None:
+    (made := directory / "new").mkdir()
+    _write(made / "small", data[:100])
+    (made / "small").chmod(0o640)
+    (made / "link").symlink_to("small")
+    made.rename(directory / "below")
+    _write(directory / "below" / "empty", b"")
+
+
+def _write(path: Path, data: bytes) -> None:
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
+    try:
+        assert os.write(fd, data) == len(data)
+    finally:
+        os.close(fd)
