@@ -60,16 +60,17 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
 @pytest.mark.parametrize(
     ("defect", "finding"),
     [
-        ("frees-what-snapshots-keep", "Input/output error|gives EIO|was freed"),  # by whatever needs it first
+        ("frees-what-snapshots-keep", "Input/output error|gives EIO|was freed|in the delete queue"),  # whichever is first
         ("moves-lose-times", r"differs from the model:\n.*mtime_ns is None"),
         ("misses-writes", r"has b.* at \d+ of \d+, not "),
     ],
     ids=["frees-what-snapshots-keep", "moves-lose-times", "misses-writes"],
 )
 def test_a_planted_defect_is_found(home: Path, defect: str, finding: str) -> None:
-    """The backups are not replayed after each step: this process lacks the defect, and would only get other digests."""
+    """The backups are not replayed after each step: this process lacks the defect, and would only get other digests.
+    For the same reason, the seed is one that draws no rehearsal and no disaster in its first thousand steps."""
     with pytest.raises(Failure, match=finding):
-        Run(home, seed=129, defect=defect, watches_backups=False).play(itertools.islice(plan.at_random(seed=129), 3000))
+        Run(home, seed=130, defect=defect, watches_backups=False).play(itertools.islice(plan.at_random(seed=130), 3000))
 
 
 @pytest.mark.soak
