@@ -251,6 +251,7 @@ def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool, is_po
 def happen_during_runs(stage: Stage, event: Event, name: str) -> None:
     """The first mount sends runs before, during and after the event. Then the second must show their result."""
     top, ended, made = stage.place(name).here, threading.Event(), dict[str, bytes]()
+    stage.run("quota", "set", top, "--bytes", "10GiB")  # the quota in FEATURES is too small for a lease
 
     def work() -> None:
         while not ended.is_set():
