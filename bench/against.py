@@ -4,8 +4,8 @@ Each checkout runs three nodes and two mounts, and they take turns with 16 threa
 these processes for one operation, until the followers have applied it and written their checkpoints, without what they use
 while they are idle.
 
-A server that has waited for a page of its state checks each read for a while (metaserver/store/prefetcher.py), which can double
-its CPU time. So the table counts the rounds in which the machine had taken pages from one of the two systems.
+A server that has waited for a page of its state checks each read for a while (metaserver/store/prefetcher.py), which costs
+CPU time. So the table counts the rounds in which the machine had taken pages from one of the two systems.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@ cost. A client is a token or certificate at one address. A server without TLS ca
 
 Each of the two is a leaky bucket, stored as the time at which it will be empty. So a client may hold up others for a twentieth
 of the time.
+
+Each step of a run counts as a change. A run of cheap steps would otherwise look like one costly change, and all mounts of the
+client would get only one change under way.
 """
 
 from __future__ import annotations
@@ -40,10 +43,10 @@ class Throttle:
     is_waiting: bool = False  # for `changes_max`, since the last review
     first_max: float = math.inf
 
-    def answered(self) -> None:
-        self.changes -= 1
+    def answered(self, count: int) -> None:
+        self.changes -= count
         if self.is_waiting:
-            self.changes_max = min(self.changes_max + 1, self.paced_max)
+            self.changes_max = min(self.changes_max + count, self.paced_max)
 
     def delayed(self, seconds: float, now_s: float) -> float:
         """Changes of others have waited for this client's acknowledgements. Returns its delay that is not forgiven yet."""

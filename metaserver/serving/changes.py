@@ -227,11 +227,12 @@ class LoggedChanges:
             weight += sum([len(getattr(step, "cred", ROOT).groups) for step in steps_of(op)]) // _UNIT_GROUPS
         if type(op) is not Clone:  # which waits outside the write queue, perhaps for minutes
             weight += 1 + int(self.writes.work_of(item, session.volume)) // _UNIT_WORK
-        done = partial(self._answer, stream, request.id, item, weight)
+        steps = len(op.steps) or 1 if type(op) is Run else 1
+        done = partial(self._answer, stream, request.id, item, weight, steps)
         if type(op) in (CommitSlices, Run) and (commit := getattr(request, kind)).reserved_bytes:
             self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.reserved_bytes)
             done = partial(self._answer_commit, item, done)
-        stream.lane.begin_write(weight)
+        stream.lane.begin_write(weight, steps)
         if type(op) is Clone:
             self.clones.submit(item, raw, session.volume, done, [one.clones for one in stream.budget.levels[::-1]])
         else:
@@ -242,10 +243,12 @@ class LoggedChanges:
         self.reservations.stays(item.session, item.seq)
         done(outcome)
 
-    def _answer(self, stream: Stream, request_id: int, item: Item, weight: int, outcome: Result | ReplicationError) -> None:
+    def _answer(
+        self, stream: Stream, request_id: int, item: Item, weight: int, steps: int, outcome: Result | ReplicationError
+    ) -> None:
         """Queue the result of a change for the next frame, as soon as no other mount shows the old state. The author of a
         change of contents waits for that by itself."""
-        stream.lane.end_write(weight)
+        stream.lane.end_write(weight, steps)
         if stream.guard is not None:
             self.admission.growth.end(item.session, stream.volume, item.seq, answered=isinstance(outcome, Result))
         if not isinstance(outcome, Result):

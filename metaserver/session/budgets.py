@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.base.log import get_logger
-from keelfs.core.entry import Item
+from keelfs.core.entry import Item, steps_of
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.limits.owners import CERTIFICATE, TokenOwner, excess, largest, owner_of
 from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, Throttle
@@ -149,7 +149,7 @@ class Budgets:
             if (session := self.sessions.get(items[at].session)) is not None and session.permit is not None:
                 throttle = self.throttle_of(session.permit.caller, session.id)
                 count, before_s = clients.get(throttle, (0, 0.0))
-                clients[throttle] = count + 1, before_s + seconds
+                clients[throttle] = count + (len(steps_of(items[at].op)) or 1), before_s + seconds
         for throttle, (count, seconds) in clients.items():
             throttle.applied(count, seconds, self.clock())
 

@@ -279,18 +279,18 @@ class Lane:
         else:
             self.stream.in_flight -= count
 
-    def begin_write(self, weight: int) -> None:
-        """Count a change that waits for its result, and charge the time that it will take."""
+    def begin_write(self, weight: int, steps: int = 1) -> None:
+        """Count a change that waits for its result, and charge the time that it will take. `steps`: of a run."""
         self.stream.in_flight += 1
-        self.throttle.changes += weight > 0
+        self.throttle.changes += steps if weight else 0
         self.share.writes += weight
         self.share.debt_s += weight * UNIT_S
 
-    def end_write(self, weight: int) -> None:
+    def end_write(self, weight: int, steps: int = 1) -> None:
         """Stop counting a change, and wake the lanes that may have waited for its place."""
         self.stream.in_flight -= 1
         if weight:
-            self.throttle.answered()
+            self.throttle.answered(steps)
         share = self.share
         share.writes -= weight
         if share.lanes or share.write_blocked:

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from typing import Any
 
 import pytest
@@ -127,6 +128,26 @@ async def test_a_client_with_costly_changes_gets_one_into_each_entry(site: Site,
     assert sizes == [1] * 10
     await other.ask([pb.Request(seq=at, unlink=pb.Unlink(parent=other.root, name=b"none")) for at in range(1, 200)])
     assert live(site, other).stream.lane.throttle.changes_max > 2 * throttle.CHANGES_FIRST
+
+
+@pytest.mark.parametrize(("step_s", "paced_max"), [(0.0002, math.inf), (0.002, 5)])
+async def test_a_run_paces_its_client_only_if_its_steps_are_costly(site: Site, step_s: float, paced_max: float) -> None:
+    """After `rm -r`, all mounts of a machine had only one change under way, for up to a minute."""
+    peer = await claim(site, "a")
+    run = ops.Run((ops.RmDir(peer.root, b"d", ops.ROOT),) * 200, (0,) * 200)
+    item = ops.Item(peer.attached.session, 1, 0, run)
+    for _ in range(3):
+        site.server.leader_state.tables.budgets.applied([item], {0: 200 * step_s})
+    assert live(site, peer).stream.lane.throttle.paced_max == pytest.approx(paced_max)
+
+
+async def test_the_steps_of_a_run_count_as_changes_under_way(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer, writes, counts = await claim(site, "a"), site.server.leader_state.writes, list[int]()
+    own, submit = live(site, peer).stream.lane.throttle, writes.submit
+    monkeypatch.setattr(writes, "submit", lambda *given: (counts.append(own.changes), submit(*given)))
+    steps = [pb.Request(mkdir=pb.MkDir(parent=peer.root, name=b"%d" % at)) for at in range(20)]
+    assert not (await peer.change(run=pb.Run(steps=steps))).errno
+    assert (max(counts), own.changes) == (20, 0)
 
 
 async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
