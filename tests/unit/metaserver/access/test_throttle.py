@@ -136,8 +136,7 @@ async def test_a_run_paces_its_client_only_if_its_steps_are_costly(site: Site, s
     peer = await claim(site, "a")
     run = ops.Run((ops.RmDir(peer.root, b"d", ops.ROOT),) * 200, (0,) * 200)
     item = ops.Item(peer.attached.session, 1, 0, run)
-    for _ in range(3):
-        site.server.leader_state.tables.budgets.applied([item], {0: 200 * step_s})
+    site.server.leader_state.tables.budgets.applied([item, item], {0: 200 * step_s, 1: 200 * step_s})
     assert live(site, peer).stream.lane.throttle.paced_max == pytest.approx(paced_max)
 
 
