@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 import sys
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Final
+
+_NAMES_MAX: Final = 256  # of a path. A link that leads through itself would make it longer for ever
 
 
 def installed_paths() -> list[Path]:
@@ -23,7 +25,7 @@ def open_to_others(paths: Iterable[Path]) -> Path | None:
     pending, seen = list(paths), set[Path]()
     while pending:
         path = pending.pop()
-        if path in seen or _is_loop(path):
+        if path in seen or len(path.parts) > _NAMES_MAX:
             continue
         seen.add(path)
         at = Path(path.anchor)
@@ -58,14 +60,6 @@ def _open_below(top: Path, links: list[Path]) -> Path | None:
                 return path
             pending += path.iterdir() if stat.S_ISDIR(found.st_mode) else ()
     return None
-
-
-def _is_loop(path: Path) -> bool:
-    try:
-        path.stat()
-    except OSError as error:
-        return error.errno == errno.ELOOP
-    return False
 
 
 def _is_open(found: os.stat_result) -> bool:

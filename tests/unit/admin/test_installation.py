@@ -59,6 +59,13 @@ def test_a_sticky_directory_protects_only_the_names_that_root_has_there(top: Pat
     assert installation.open_to_others([link]) == link
 
 
+def test_a_user_cannot_hide_a_directory_behind_a_loop(top: Path) -> None:
+    (top / "env/lib/plugin").symlink_to(top / "unrelated/plugin")
+    (top / "unrelated/plugin").symlink_to("plugin")
+    os.chown(top / "unrelated", 1000, 0)
+    assert installation.open_to_others([top / "env/lib"]) == top / "unrelated"
+
+
 def test_the_installation_includes_the_interpreter_and_the_libraries() -> None:
     for file in (sys.executable, os.__file__, pytest.__file__, keelfs.__file__):
         assert any(Path(file).is_relative_to(one) for one in installation.installed_paths()), file
