@@ -1,7 +1,7 @@
 """What signals mean to a mount (docs/reference/commands.md).
 
-A terminal or a job's scheduler signals every process that it has started, a mount included. None of its signals may kill the
-mount, because programs have closed files that are not stored yet.
+A terminal or a job's scheduler signals every process that it has started, a mount included. A signal that killed the mount
+would lose the files that programs have closed and that are not stored yet.
 """
 
 from __future__ import annotations

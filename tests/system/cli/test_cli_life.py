@@ -161,7 +161,7 @@ def test_umount_stores_data_that_was_not_fsynced(cluster: Cluster) -> None:
 def test_a_mount_outlasts_a_jobs_warnings_and_stores_everything_at_its_end(
     cluster: Cluster, ending: signal.Signals, options: tuple[str, ...]
 ) -> None:
-    """A scheduler signals all processes of a job, so also the watchdog or the worker."""
+    """A scheduler warns all processes of a job, so also the watchdog or the worker."""
     path = cluster.mount("terminated", *options)
     process = cluster.mounts.pop("terminated")
     pids = [process.pid, *children(process.pid)]
@@ -171,9 +171,7 @@ def test_a_mount_outlasts_a_jobs_warnings_and_stores_everything_at_its_end(
     fd = os.open(path / "g", os.O_CREAT | os.O_WRONLY)
     os.write(fd, data)
     assert [process.pid, *children(process.pid)] == pids
-    for pid in reversed(pids):
-        with suppress(ProcessLookupError):  # the first one has ended the mount
-            os.kill(pid, ending)
+    process.tell(ending)
     assert process.wait() == 0
     assert not os.path.ismount(path)
     with suppress(OSError):  # the mount has gone away under it
