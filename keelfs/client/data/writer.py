@@ -265,9 +265,8 @@ class Writer:
         raise AssertionError("failing without a failed upload")
 
     async def _wait_for_buffer(self) -> None:
-        while self._budget.over:
-            if self._failed:
-                raise self._failure()
+        """Wait for buffer space. The write has taken effect, so a failed upload is left for the next write or flush."""
+        while self._budget.over and not self._failed:
             if self._budget.idle_is_much:
                 self._hooks.pressed()
             await self._budget.changed()

@@ -175,6 +175,23 @@ async def test_the_buffer_is_bounded_and_writers_wait() -> None:
     assert world.path.stats()["dirty_bytes"] == 0
 
 
+async def test_a_write_that_has_taken_effect_does_not_fail_while_it_waits_for_the_buffer() -> None:
+    """Its caller would believe that the old bytes are still there, and would repeat an append."""
+    world = World(buffer_bytes=12 * BLOCK)  # 8 blocks of dirty data
+    file = world.open()
+    world.store.fail_puts = [ObjectStoreFull("full")]
+    waiting = file.write(0, memoryview(b"k" * 11 * BLOCK), False)
+    assert waiting is not None
+    writer = asyncio.ensure_future(waiting)
+    await world.settle()
+    await world.upload(1)
+    await writer
+    with pytest.raises(FsError, match="ENOSPC"):
+        file.write(0, memoryview(b"refused"), False)
+    await world.do(file.flush())
+    assert await read(file, 0, 12 * BLOCK, world.threads) == b"k" * 11 * BLOCK
+
+
 async def test_a_full_buffer_of_small_files_is_flushed() -> None:
     """Nothing here fills a block by itself, so without a push nothing would ever leave."""
     world = World(buffer_bytes=12 * BLOCK)
