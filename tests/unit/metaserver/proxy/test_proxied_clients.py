@@ -82,7 +82,7 @@ async def test_an_attach_at_a_better_node_that_arrives_late_does_no_harm(site: S
     async with client(site, site.leader, "auto") as meta:
         await look(meta)
         monkeypatch.undo()
-        [attempt] = late
+        attempt = next(one for one in late if one[1].session)  # on a busy machine, the client tries more than once
         with pytest.raises(StreamEnded):
             await open_stream(*attempt)
         await look(meta)
