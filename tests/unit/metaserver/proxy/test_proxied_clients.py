@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from keelfs.client.session import cache_lease, dialer, placement, receiver
+from keelfs.client.session import cache_lease, dialer, placement, receiver, redial
 from keelfs.client.session.connector import Connector
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
@@ -71,7 +71,7 @@ async def test_an_attach_at_a_better_node_that_arrives_late_does_no_harm(site: S
     late: list[tuple[Any, ...]] = []
 
     async def slow_proxies(*arguments: Any) -> Any:
-        if str(arguments[0]) == site.leader.listen:
+        if str(arguments[0]) not in [node.listen for node in site.followers]:
             return await open_stream(*arguments)
         late.append(arguments)
         raise StreamEnded(StreamEnd.LOST, "no answer", pending=True)
@@ -79,10 +79,12 @@ async def test_an_attach_at_a_better_node_that_arrives_late_does_no_harm(site: S
     monkeypatch.setattr(placement, "FEW", -1)
     monkeypatch.setattr(placement, "CROWD", -1)
     monkeypatch.setattr(dialer, "open_stream", slow_proxies)
+    # A read that waits for two ticks makes the client ask both followers whether they lead.
+    monkeypatch.setattr(redial, "STALL_TICKS", math.inf)
     async with client(site, site.leader, "auto") as meta:
         await look(meta)
         monkeypatch.undo()
-        attempt = next(one for one in late if one[1].session)  # on a busy machine, the client tries more than once
+        [attempt] = late
         with pytest.raises(StreamEnded):
             await open_stream(*attempt)
         await look(meta)
