@@ -176,6 +176,11 @@ def _check_rmdir(m: meta_pb2.RmDir) -> None:
         raise FsError(errno.EINVAL, "a mark is a user attribute")
 
 
+def _check_snapshot(m: meta_pb2.CreateSnapshot) -> None:
+    if len(m.path) + len(m.period) > PATH_BYTES_MAX:
+        raise FsError(errno.ENAMETOOLONG, f"the path and the period of a snapshot have at most {PATH_BYTES_MAX} bytes together")
+
+
 def _check_commit(m: meta_pb2.CommitSlices) -> None:
     _check_inline(m.slices, spills=m.spills)
 
@@ -346,6 +351,7 @@ _BY_HAND: Final[dict[str, tuple[Callable[[Any], None] | None, Callable[[Any], op
     "compact_chunk": (_check_compact, _compact_chunk),
     "repack": (_check_repack, _repack),
     "clone": (_check_clone, None),
+    "create_snapshot": (_check_snapshot, None),
 }
 
 

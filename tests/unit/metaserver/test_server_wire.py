@@ -297,6 +297,7 @@ def test_a_result_fills_what_it_has():
         ("setxattr", meta_pb2.SetXattr(name=b"x" * 256), errno.ERANGE),
         ("removexattr", meta_pb2.RemoveXattr(name=b"x" * 256), errno.ERANGE),
         ("create_snapshot", meta_pb2.CreateSnapshot(period="x" * 33), errno.EINVAL),
+        ("create_snapshot", meta_pb2.CreateSnapshot(path=b"/" * 4096, period="x"), errno.ENAMETOOLONG),
         ("compact_chunk", meta_pb2.CompactChunk(proof=bytes(33)), errno.EINVAL),
         ("unlink", meta_pb2.Unlink(name=b"x", cred=meta_pb2.Cred(enforce=True, groups=[1] * 65537)), errno.EINVAL),
         (
