@@ -3,9 +3,6 @@
 Each checkout runs three nodes and two mounts, and they take turns with 16 threads of mdload.c. A figure is the CPU time of all
 these processes for one operation, until the followers have applied it and written their checkpoints, without what they use
 while they are idle.
-
-A server that has waited for a page of its state checks each read for a while (metaserver/store/prefetcher.py), which costs
-CPU time. So the table counts the rounds in which the machine had taken pages from one of the two systems.
 """
 
 from __future__ import annotations
@@ -24,7 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.metadata import build
-from bench.processes import cpu_s, major_faults, with_descendants
+from bench.processes import cpu_s, with_descendants
 from bench.programs import run, spawn, stop, wait_until
 from bench.recording import record
 
@@ -36,7 +33,7 @@ PHASES: Final = (
     ("create", "dirsync", 1.0),
 )
 _SETTLE_S: Final = 1.5
-_HEAD: Final = "| operation | there, µs | here, µs | ratio | range | goal | rounds with page faults |\n" + "|---" * 7 + "|"
+_HEAD: Final = "| operation | there, µs | here, µs | ratio | range | goal |\n" + "|---" * 6 + "|"
 
 
 class Running(NamedTuple):
@@ -78,12 +75,12 @@ def main() -> None:
     parser.add_argument("checkout", type=Path)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--files", type=int, default=400, help="for each thread")
-    parser.add_argument("--durable", action="store_true", help="only the durable create")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    either = parser.add_mutually_exclusive_group()  # the recorded table needs all rows
+    either.add_argument("--durable", action="store_true", help="only the durable create")
+    either.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
     options = parser.parse_args()
     phases = PHASES[-1:] if options.durable else PHASES
     times_us: dict[tuple[str, str, int], list[float]] = defaultdict(list)
-    disturbed: dict[tuple[str, str], set[int]] = defaultdict(set)
     with contextlib.ExitStack() as stack:
         systems = [stack.enter_context(started(one.resolve())) for one in (options.checkout, Path(__file__).parent.parent)]
         program = str(build(systems[0].home))
@@ -94,18 +91,15 @@ def main() -> None:
                 files = options.files // (4 if option == "dirsync" else 1)
                 for at in (turn % 2, 1 - turn % 2):
                     os.makedirs(place := systems[at].home / option / str(turn), exist_ok=True)
-                    faults = major_faults(systems[at].pids)
                     seconds = used_s(systems[at], [program, str(place), str(THREADS), str(files), phase], idle[at])
                     times_us[phase, option, at].append(seconds * 1e6 / (THREADS * files))
-                    if major_faults(systems[at].pids) > faults:
-                        disturbed[phase, option].add(turn)
     rows = [_HEAD]
     for phase, option, goal in phases:
         there, here = times_us[phase, option, 0], times_us[phase, option, 1]
         ratios = [new / old for old, new in zip(there, here, strict=True)]
         figures = f"{statistics.median(there):.0f} | {statistics.median(here):.0f} | {statistics.median(ratios):.2f}"
         name, spread = phase + ", durable" * (option == "dirsync"), f"{min(ratios):.2f} to {max(ratios):.2f}"
-        rows.append(f"| {name} | {figures} | {spread} | {goal} | {len(disturbed[phase, option])} of {options.rounds} |")
+        rows.append(f"| {name} | {figures} | {spread} | {goal} |")
     print(table := "\n".join(rows))
     if options.record:
         record("against", table)

@@ -29,11 +29,6 @@ def cpu_s(pids: Iterable[int]) -> float:
     return total
 
 
-def major_faults(pids: Iterable[int]) -> int:
-    """How often the processes have waited for a page from the disk."""
-    return sum(int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[9]) for pid in pids)
-
-
 def threads_cpu_s(pids: Iterable[int]) -> dict[int, float]:
     """The CPU time of each living thread of the processes, by its id."""
     found = {}
