@@ -221,7 +221,7 @@ class HeldDirectories:
     def reset(self, *, connected: bool) -> None:
         """Drop all leases when a stream ends or begins. The service recalls everything on the new one."""
         self._stream = object() if connected else None
-        self.journal.late.until = self.journal.last
+        self.journal.late.leases_ended(self.journal.last)
         self.state.clear()
         self.gate = self.journal.last
 

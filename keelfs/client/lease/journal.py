@@ -80,6 +80,11 @@ class Losses:
         self._unreported |= {ANY, *inodes}
         self._why = why
 
+    def add_replay(self, why: str, inodes: Iterable[int]) -> None:
+        """Note a replay that has set changes aside. It fails every fsync that is waiting."""
+        self.add(why, inodes)
+        self.replays += 1
+
     def concern(self, ino: int) -> bool:
         """Whether an fsync of this inode has a loss to report."""
         return not self._unreported.isdisjoint((ANY, ino))
@@ -98,23 +103,34 @@ class Losses:
 
 class LateWrites:
     """The versions that late changes have given to their files at the service. A new leader would take these writes for another
-    mount's, so a replay names them as `seen`. `until`: the leases of the changes up to this one have ended."""
+    mount's, so a replay names them as `seen`."""
 
     def __init__(self) -> None:
-        self.until = 0
-        self.versions: dict[int, int] = {}  # by file; needed until the change `until` is answered
+        self._until = 0  # the last late change
+        self._versions: dict[int, int] = {}  # by file
 
-    def note(self, request: pb.Request, response: pb.Response) -> None:
-        """Remember the files that a late change has made or overwritten."""
+    def leases_ended(self, last: int) -> None:
+        """Treat the changes up to this one as late."""
+        self._until = last
+
+    def forget_if_answered(self, has_answers: Callable[[int], bool]) -> None:
+        """Drop the versions once no late change can be sent again."""
+        if self._versions and has_answers(self._until):
+            self._versions.clear()
+
+    def note(self, change: int, request: pb.Request, response: pb.Response) -> None:
+        """Remember the files that a change has made or overwritten, if it is late."""
+        if change > self._until:
+            return
         kind = request.WhichOneof("op") or ""
         for ino in footprint.written(kind, getattr(request, kind)):
-            self.versions[ino] = Attr(response.attr).version >> VERSION_SHIFT
+            self._versions[ino] = Attr(response.attr).version >> VERSION_SHIFT
 
     def seen_by(self, request: pb.Request) -> int:
         """The `seen` with which to send a change again."""
         kind = request.WhichOneof("op") or ""
         files = (*footprint.inodes(kind, getattr(request, kind)), footprint.victim(request, kind))
-        return max([request.seen, *(self.versions.get(ino, 0) for ino in files)])
+        return max([request.seen, *(self._versions.get(ino, 0) for ino in files)])
 
 
 class Journal:
@@ -339,8 +355,8 @@ class Journal:
         error = answer.exception()
         if error is None:
             # An adopted batch may have no changes left, if its process died while it dropped their records.
-            if changes and changes[0].version <= self.late.until:
-                self.late.note(request, answer.result())
+            if changes:
+                self.late.note(changes[0].version, request, answer.result())
             self._on_applied(request, answer.result())
             self._remove(changes)
         else:
@@ -400,8 +416,7 @@ class Journal:
         self._is_stopped = False
         await _survive(replay.finish(), replay)
         if replay.affected:
-            self.losses.add(replay.why, (self._link.attachment.root, *replay.affected))
-            self.losses.replays += 1
+            self.losses.add_replay(replay.why, (self._link.attachment.root, *replay.affected))
             self.on_set_aside([change.request for change in done])
             self._link.forget_all()
         self._replay = self._replaying = None
@@ -419,8 +434,7 @@ class Journal:
         answer = self._sender.write_back(request)
         self._sender.flush()
         response = await answer
-        if version <= self.late.until:
-            self.late.note(request, response)
+        self.late.note(version, request, response)
         self._on_applied(request, response)
 
     def _remove(self, changes: list[_Queued]) -> None:
@@ -429,8 +443,7 @@ class Journal:
             self.cost_bytes -= self._costs.pop(change.version)
         while self._order and self._order[0] not in self._costs:
             self._order.popleft()
-        if self.late.versions and self.has_answers(self.late.until):
-            self.late.versions.clear()
+        self.late.forget_if_answered(self.has_answers)
         while self._waiters and self.has_answers(self._waiters[0][0]):
             self._waiters.pop(0)[1]()
 
