@@ -22,7 +22,6 @@ from hypothesis import HealthCheck, settings
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server or a command
-from keelfs.metaserver.limits.watchdog import WATCHDOG
 from tests import groups, shards
 from tests.kit.real.cluster import DURABILITY, SUITE_SETTINGS, Cluster
 from tests.kit.real.zygote import REAL, zygote
@@ -39,8 +38,6 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # the same under nohup
     signal.signal(signal.SIGHUP, lambda *_: None)
 
 gc.set_threshold(20_000, 10, 10)
-# A server in this process must not blame a change for a collection, which can take seconds here: it would end the session.
-gc.callbacks.append(WATCHDOG._on_collection)  # noqa: SLF001
 
 os.environ.update(SUITE_SETTINGS)
 

@@ -4,7 +4,7 @@ A timer of the process's CPU time sends SIGPROF. Its handler runs on the event l
 same request is still running. A frozen or starved process uses no CPU time, and the garbage collector's time is left out, so
 neither blames a request. Such a step only reads the state, and nothing of the request is in the log yet.
 
-Signals belong to the process, so there is one watchdog. It does nothing outside `watching`.
+Signals belong to the process, so there is one watchdog. It interrupts nothing outside `watching`.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ class Watchdog:
         self._ticked_s = self._began_s = 0.0
         self._collected_s = 0.0  # by the garbage collector on the main thread
         self._collecting_s: float | None = None  # when it began
+        gc.callbacks.append(self._on_collection)  # `cpu_s` is also used outside `watching`
 
     def cpu_s(self) -> float:
         """The CPU time of this thread, without the garbage collector's."""
@@ -51,17 +52,15 @@ class Watchdog:
         """On the main thread only."""
         before, self._ticked_s = signal.signal(signal.SIGPROF, self._tick), self.cpu_s()
         signal.siginterrupt(signal.SIGPROF, False)
-        gc.callbacks.append(self._on_collection)
         signal.setitimer(signal.ITIMER_PROF, TICK_S, TICK_S)
         try:
             yield
         finally:
             signal.setitimer(signal.ITIMER_PROF, 0)
-            gc.callbacks.remove(self._on_collection)
             signal.signal(signal.SIGPROF, before or signal.SIG_IGN)  # by default, a late one would end the process
 
     def _on_collection(self, phase: str, _: object) -> None:
-        if threading.current_thread() is not threading.main_thread():
+        if threading.get_ident() != threading.main_thread().ident:
             return
         if phase == "start":
             self._collecting_s = time.thread_time()
