@@ -307,6 +307,11 @@ def steps_of(op: Op) -> tuple[Op, ...]:
     return op.steps if type(op) is Run else (op,)
 
 
+def change_count(op: Op) -> int:
+    """How many changes an operation counts as when its client is paced: one for each step, and at least one."""
+    return max(len(op.steps), 1) if type(op) is Run else 1
+
+
 @operation("setxattr", "ops.xattr.set_xattr", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.GROWS, Despite.NOTHING,
     visible=True, since=0, volume=None,
     sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,

@@ -25,6 +25,8 @@ LONG_S: Final = 0.02
 _CHEAP_S: Final = 0.0005  # a change that needs no pacing
 CHANGES_S: Final = 0.01
 PACED_MAX_S: Final = 60.0
+#: Changes that take less are not measured. They are bounded by the size of an entry.
+ORDINARY_S: Final = 150e-6
 #: As in TCP's slow start, a client begins with so many changes under way, and each result that it has waited for adds one.
 CHANGES_FIRST: Final = 8
 

@@ -114,7 +114,7 @@ class Work:
     def _enter(self, shape: _Shape, op: Any) -> int:
         """Find the depths of the directories in which an operation uses names. Returns how often it walks up from one."""
         parents, limit = set(), len(self._depths) + 2 * ancestors.REACH  # an operation with more is refused
-        for part in op.steps if shape.has_steps else (op,):
+        for part in ops.steps_of(op):
             for name in shape.parents:
                 parents.add(parent := getattr(part, name))
                 if parent not in self._depths and len(self._depths) <= limit:

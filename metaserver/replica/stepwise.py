@@ -13,14 +13,13 @@ from typing import Final
 from keelfs.core.entry import Entry, Result
 from keelfs.core.txn import WriteTxn
 from keelfs.core.write_buffer import RecordingBuffer, write_all
+from keelfs.metaserver.limits.throttle import ORDINARY_S
 from keelfs.metaserver.limits.watchdog import WATCHDOG
 from keelfs.metaserver.store.layered import LayeredStore
 
 Steps = Callable[[WriteTxn, Entry], Iterable[Result | None]]
 
 STEP_S: Final = 0.02
-#: Operations that take less are not measured. They are bounded by the size of an entry.
-ORDINARY_S: Final = 150e-6
 
 
 class _Target:

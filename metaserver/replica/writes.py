@@ -441,7 +441,7 @@ class Writes:
         switched = self._switched in self._in_progress  # as long as the entry that switched may still be refused
         now_ns, wall_ns = self._clock_ns(), self._wall_ns()
         payload = log_format.encode_payload(now_ns, batch, volume, switched, wall_ns)
-        hint = Proposal(now_ns, tuple([waiting.item for waiting in batch]), volume, switched, wall_ns)
+        hint = Proposal(now_ns, tuple(map(attrgetter("item"), batch)), volume, switched, wall_ns)
         self._replicator.submit(payload, hint, partial(self._answer, number))
 
     # --- results ---

@@ -26,6 +26,7 @@ from keelfs.core.entry import (
     Result,
     Run,
     SetLock,
+    change_count,
     steps_of,
 )
 from keelfs.core.errors import CorruptState, FsError
@@ -227,7 +228,7 @@ class LoggedChanges:
             weight += sum([len(getattr(step, "cred", ROOT).groups) for step in steps_of(op)]) // _UNIT_GROUPS
         if type(op) is not Clone:  # which waits outside the write queue, perhaps for minutes
             weight += 1 + int(self.writes.work_of(item, session.volume)) // _UNIT_WORK
-        steps = len(op.steps) or 1 if type(op) is Run else 1
+        steps = change_count(op)
         done = partial(self._answer, stream, request.id, item, weight, steps)
         if type(op) in (CommitSlices, Run) and (commit := getattr(request, kind)).reserved_bytes:
             self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.reserved_bytes)

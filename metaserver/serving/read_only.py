@@ -6,7 +6,7 @@ import errno
 
 from keelfs.core import footprint
 from keelfs.core.declaration import Does
-from keelfs.core.entry import Clone, CopyRange, Link, Op, Result, Run, SetLock
+from keelfs.core.entry import Clone, CopyRange, Link, Op, Result, Run, SetLock, steps_of
 from keelfs.core.errors import FsError
 from keelfs.core.lock.locks import F_UNLCK, F_WRLCK
 from keelfs.core.snapshots.namespace import INO_BITS, NAME, WithSnapshots, is_list, list_of
@@ -19,10 +19,11 @@ def refusal() -> FsError:
 
 def may_concern(op: Op) -> bool:
     """A quick test, which nearly every change fails."""
-    if type(op) is Run:
-        return any(map(may_concern, op.steps))
-    numbers = getattr(op, "ino", 0) | getattr(op, "parent", 0) | getattr(op, "ino2", 0) | getattr(op, "parent2", 0)
-    return bool(numbers >> INO_BITS) or NAME in (getattr(op, "name", b""), getattr(op, "name2", b""))
+    for one in steps_of(op):
+        numbers = getattr(one, "ino", 0) | getattr(one, "parent", 0) | getattr(one, "ino2", 0) | getattr(one, "parent2", 0)
+        if numbers >> INO_BITS or NAME in (getattr(one, "name", b""), getattr(one, "name2", b"")):
+            return True
+    return False
 
 
 def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:

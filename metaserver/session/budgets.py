@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.base.log import get_logger
-from keelfs.core.entry import Item, steps_of
+from keelfs.core.entry import Item, change_count
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.limits.owners import CERTIFICATE, TokenOwner, excess, largest, owner_of
-from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, Throttle
+from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, ORDINARY_S, Throttle
 from keelfs.metaserver.session import open_files
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import CACHES_AGAIN, OVERWATCHED, UNCACHED
@@ -146,10 +146,12 @@ class Budgets:
         """Charge the costly changes of an entry to their clients. `costs` has their CPU seconds, by position."""
         clients: dict[Throttle, tuple[int, float]] = {}
         for at, seconds in costs.items():
+            if seconds <= ORDINARY_S * (changes := change_count(items[at].op)):
+                continue  # a run of ordinary steps, which would lower the average of the costly changes
             if (session := self.sessions.get(items[at].session)) is not None and session.permit is not None:
                 throttle = self.throttle_of(session.permit.caller, session.id)
                 count, before_s = clients.get(throttle, (0, 0.0))
-                clients[throttle] = count + (len(steps_of(items[at].op)) or 1), before_s + seconds
+                clients[throttle] = count + changes, before_s + seconds
         for throttle, (count, seconds) in clients.items():
             throttle.applied(count, seconds, self.clock())
 

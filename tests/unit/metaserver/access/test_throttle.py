@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import math
 from typing import Any
@@ -140,6 +141,14 @@ async def test_a_run_paces_its_client_only_if_its_steps_are_costly(site: Site, s
     assert live(site, peer).stream.lane.throttle.paced_max == pytest.approx(paced_max)
 
 
+async def test_a_run_of_cheap_steps_does_not_hide_costly_changes(site: Site) -> None:
+    peer = await claim(site, "a")
+    step = ops.RmDir(peer.root, b"d", ops.ROOT)
+    items = [ops.Item(peer.attached.session, 1, 0, op) for op in (step, step, ops.Run((step,) * 256, (0,) * 256))]
+    site.server.leader_state.tables.budgets.applied(items, {0: 0.05, 1: 0.05, 2: 0.001})
+    assert live(site, peer).stream.lane.throttle.paced_max == 1
+
+
 async def test_the_steps_of_a_run_count_as_changes_under_way(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     peer, writes, counts = await claim(site, "a"), site.server.leader_state.writes, list[int]()
     own, submit = live(site, peer).stream.lane.throttle, writes.submit
@@ -180,6 +189,20 @@ async def test_a_change_that_stalls_the_nodes_takes_effect_once(site: Site, monk
     await hostile.send_requests(pb.Request(seq=1, mkdir=pb.MkDir(parent=hostile.root, name=b"d")))
     assert (await hostile.ending())[1] == "stalled"
     ino_of(await other.lookup(b"d"))
+
+
+def test_a_collection_is_not_measured_outside_watching_either() -> None:
+    class Cycle:
+        def __init__(self) -> None:
+            self.itself = self
+
+        def __del__(self) -> None:
+            burn(0.1)
+
+    before_s = WATCHDOG.cpu_s()
+    Cycle()
+    gc.collect(1)
+    assert WATCHDOG.cpu_s() - before_s < 0.05
 
 
 def test_neither_a_pause_nor_the_garbage_collector_is_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
