@@ -11,7 +11,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -21,6 +21,9 @@ setup-dev: $(VENV)/.dev        ## the same, and what the tests need
 
 setup-images:
 	PYTHON="$(PYTHON)" .ci/setup images
+
+setup-slurm:
+	PYTHON="$(PYTHON)" .ci/setup slurm
 
 setup-soak:
 	PYTHON="$(PYTHON)" .ci/setup soak
@@ -51,7 +54,8 @@ docs: setup-dev  ## the documentation site, in site/; a broken link fails it
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build
 
 examples: setup-dev $(PAGES) ## run the documents' examples, and rewrite the output that has changed; PAGES=README.md selects pages; needs root
-	KEELFS_TEST_REFRESH=1 $(if $(wildcard $(LIBRARIES)/.ready),KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python) \
+	KEELFS_TEST_REFRESH=1 $(if $(wildcard /usr/sbin/slurmctld),KEELFS_TEST_SLURM=1) \
+	$(if $(wildcard $(LIBRARIES)/.ready),KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python) \
 	$(BIN)/python -m pytest -m "$(if $(PAGES),$(foreach page,$(PAGES),examples(page='$(page)') or) examples(page=''),examples)"
 
 check: setup-dev ## before each commit: lint and the fast tests, in two minutes; needs no root
@@ -103,6 +107,9 @@ clouds: setup-dev ## the stores against MinIO, Azurite and an emulator of Google
 
 kubernetes: setup-dev setup-images ## all tests on a real Kubernetes, which they start; needs root and micromamba
 	KEELFS_TEST_KUBERNETES=required $(BIN)/python -m pytest tests/kubernetes
+
+slurm: setup-dev setup-slurm ## the Slurm guide and the users' page on a real Slurm, which they start; needs root and micromamba
+	KEELFS_TEST_SLURM=1 $(BIN)/python -m pytest tests/slurm
 
 ecosystem: setup-dev $(LIBRARIES)/.ready ## keel:// URLs in pandas, polars, zarr, datasets and PyTorch, which get their own venv; needs root
 	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python $(BIN)/python -m pytest tests/system/ecosystem

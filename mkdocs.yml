@@ -65,6 +65,9 @@ nav:
           - guides/three-nodes.md
           - guides/mount-at-boot.md
           - guides/kubernetes.md
+      - Slurm:
+          - guides/slurm.md
+          - guides/for-users.md
       - Access:
           - guides/give-access.md
           - guides/encrypt-a-volume.md

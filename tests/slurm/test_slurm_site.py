@@ -1,0 +1,139 @@
+"""An administrator follows docs/guides/slurm.md on a real Slurm, and three plain users follow docs/guides/for-users.md.
+
+A block that begins with ```console slurm_admin runs in the administrator's shell, slurm_all as root on every machine, and
+slurm_USER as that user on the login node.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+import pytest
+
+from tests.kit.examples.blocks import blocks_of
+from tests.kit.examples.reader import follow
+from tests.kit.waiting import wait_for
+from tests.slurm.machines import ADMIN, HERE, LIMIT_S, S3, USERS, Machine, started
+
+GUIDE, HANDOUT = "docs/guides/slurm.md", "docs/guides/for-users.md"
+pytestmark = [pytest.mark.examples(page=GUIDE), pytest.mark.examples(page=HANDOUT), pytest.mark.timeout(900)]
+
+Site = dict[str, Machine]
+
+#: The checkout may be a user's, which the mount helper refuses.
+_OWN: Final = {"https://s3.example.org": S3, "install-mount-helper": "install-mount-helper --force"}
+_DATA_SET: Final = """python3 -c '
+import lmdb, os
+with lmdb.open("/shared/projects/speech/data") as data, data.begin(write=True) as samples:
+    samples.put(b"sample", os.urandom(6 << 20))'
+"""
+#: A shell and `ls`, with their libraries.
+_IMAGE: Final = r"""
+mkdir /tmp/image
+cp --parents /bin/{sh,ls} $(ldd /bin/ls | grep -o '/\S*') /tmp/image
+apptainer build /shared/projects/speech/tools.sif /tmp/image
+"""
+
+
+def follow_as(user: str, site: Site, page: str) -> None:
+    follow(blocks_of(page, f"slurm_{user}"), partial(site["login"].output, user=user))
+
+
+def wait(machine: Machine, script: str, pattern: str) -> re.Match[str]:
+    """Repeat a script until its output contains the pattern."""
+    return wait_for(lambda: re.search(pattern, machine.output(script)), f"{pattern} from {script}", LIMIT_S, every_s=0.5)
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    with started(tmp_path_factory.mktemp("slurm")) as machines:
+        login = machines["login"]
+        shells = {"slurm_admin": [lambda script: login.output(ADMIN + script)]}
+        shells["slurm_all"] = [machine.output for machine in machines.values()]
+        for block in sorted([block for place in shells for block in blocks_of(GUIDE, place)], key=lambda block: block.line):
+            for shell in shells[block.place]:
+                follow([block], shell, _OWN)
+        login.run(_DATA_SET, "alice")
+        for user in USERS:
+            login.run(f"cp {HERE}/train.py .", user)
+        yield machines
+
+
+def test_users_have_no_keys(site: Site) -> None:
+    for machine in site.values():
+        assert "/etc/keelfs/mounts.key" in (
+            keys := machine.run("find /etc/keelfs /root/certs -name '*.key' 2>&- || true").split()
+        )
+        assert machine.run(f"for key in {' '.join(keys)}; do [ ! -r $key ] || echo $key; done", "bob") == ""
+
+
+def test_a_job_checkpoints_at_the_warning_and_resumes_on_the_other_node(site: Site) -> None:
+    login, log = site["login"], "cat ~alice/slurm-*.out"
+    follow_as("alice", site, HANDOUT)
+    job = login.run("squeue --me --noheader --format=%i", "alice")
+    first, state = wait(login, log, r"started (\w+) (\w{64})").groups()
+    [other] = site.keys() - {"login", first}
+    # Slurm itself sends the warning, once the time limit is near.
+    login.run(f"scontrol update node={first} state=drain reason=test; scontrol update job={job} timelimit=5")
+    wait(login, f"scontrol show job {job}", "JobState=PENDING")
+    login.run(f"scontrol update job={job} timelimit=240 starttime=now")  # a requeued job would wait for two minutes
+    wait(login, f"scontrol show job {job}", "JobState=COMPLETED")
+    login.run(f"scontrol update node={first} state=resume")
+    events = re.findall(r"(\w+) (gpu\d) (\w{64})", output := login.run(log))
+    assert events == [("started", first, state), ("SIGUSR1", first, state), ("resumed", other, state)]
+    assert len(re.findall(r"cached .*\(100%\)", output)) == 2, output
+
+
+def test_a_user_at_a_quota_finds_the_cause_and_restores_a_file(site: Site) -> None:
+    # Allocated space counts for quotas, and takes none in the store.
+    site["login"].run(
+        "mkdir -p .cache/models paper; fallocate -l 50GiB .cache/models/old; truncate -s -1MiB .cache/models/old", "bob"
+    )
+    site["login"].run("seq 9999 >paper/results.csv; echo first >paper/draft.tex", "bob")
+    follow_as("bob", site, HANDOUT)
+    site["login"].run("srun --nodes=2 sh -ec 'seq 9999 | cmp - paper/results.csv; grep -x first paper/draft.tex'", "bob")
+
+
+def test_a_job_mounts_with_a_token_that_ends_with_it(site: Site) -> None:
+    login = site["login"]
+    follow(blocks_of(GUIDE, "slurm_carol")[:1], partial(login.output, user="carol"))
+    job = login.run("squeue --me --noheader --format=%i", "carol")
+    name, state = wait(login, f"cat ~carol/slurm-{job}.out", r"started (\w+) (\w{64})").groups()
+    node, token = site[name], f"/run/keelfs-jobs/{job}"
+    assert "Permission denied" in node.output(f"cat {token}", "bob")
+    assert "Permission denied" in node.output(f"echo >{token}", "carol")  # the epilog relies on it
+    node.run(f"cp {token} kept.token; chmod 600 kept.token; mkdir /tmp/again", "carol")
+    mount = "keelfs mount -d --token-file kept.token keel://10.0.0.1/scratch/{} /tmp/again && keelfs umount /tmp/again"
+    node.run(mount.format("carol"), "carol")
+    assert "is mounted" not in node.output(mount.format("bob"), "carol")
+
+    login.run(f"scontrol update job={job} comment=none; scancel {job}", "carol")
+    wait(login, f"scontrol show job {job}", "JobState=CANCELLED")
+    checkpoint = login.file("/shared/scratch/carol/checkpoint")
+    assert hashlib.sha256(checkpoint.read_bytes()).hexdigest() == state
+    assert login.run("stat -c %U /shared/scratch/carol/checkpoint") == "carol"
+    assert "revoked" in node.output(mount.format("carol"), "carol")
+    assert not node.file(token).exists()
+    assert "scratch/carol" not in node.run("cat /proc/mounts")
+
+    again = login.run("sbatch --parsable --wait own-mount.sh", "carol")
+    assert re.search(rf"resumed \w+ {state}", login.run(f"cat slurm-{again}.out", "carol"))
+
+
+def test_containers_see_the_files(site: Site) -> None:
+    site["login"].run(_IMAGE)
+    site["login"].run("mkdir /shared/scratch/carol/results; touch /shared/scratch/carol/results/scores.csv", "carol")
+    follow(blocks_of(GUIDE, "slurm_carol")[1:], partial(site["login"].output, user="carol"))
+
+
+def test_an_nfs_client_and_a_mount_see_the_changes_of_each_other(site: Site) -> None:
+    node, url = site["gpu1"], "'nfs://10.0.0.1/projects/speech/{}?version=4&uid=52001&gid=52000'"
+    wait(node, f"nfs-ls {url.format('data')}", "data.mdb")
+    node.run(f"seq 99999 >/tmp/sent; nfs-cp /tmp/sent {url.format('sent')}; cmp /tmp/sent /shared/projects/speech/sent")
+    for text in ("short", "and longer"):
+        node.run(f"cd /shared/projects/speech; echo {text} >new; mv new sent", "alice")
+        assert node.run(f"nfs-cat {url.format('sent')}") == text
