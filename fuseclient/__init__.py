@@ -7,6 +7,7 @@ Each row imports only from the rows below it:
     takeover/, pyfuse3_driver.py           another process continues a live mount; the second driver
     kernel/, storing_status.py             the default driver, on /dev/fuse; progress for `keelfs umount`
     signals.py                             what signals mean to a mount
+    job.py                                 the processes of the batch job that has started a mount
 """
 
 if __name__ != "keelfs.fuseclient":  # from the repository's root

@@ -29,6 +29,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, keep_running
+from keelfs.base.user_namespace import outer_user
 from keelfs.client.assembly import (
     CONSISTENCY,
     ClientConfig,
@@ -122,19 +123,24 @@ class MountConfig(ClientConfig):
     statistics_socket: Path | None = None  # statistics/endpoint.py
     exporters: tuple[Exporter, ...] = ()
     worker: Worker | None = None  # if the mount has a holder (docs/concepts/takeover.md)
+    passed_fd: int | None = None  # the FUSE descriptor of a mount that the parent process has made
 
     @property
     def mounts(self) -> bool:
         """Whether this process calls mount(2). Otherwise the mount exists, and accessing it would wait for this process."""
-        return self.worker is None or self.worker.mounts
+        return self.passed_fd is None and (self.worker is None or self.worker.mounts)
 
     @property
     def cache_owner(self) -> str:
         return str(self.mountpoint)
 
     def under(self, terms: Terms) -> MountConfig:
-        """The configuration with the options that a grant implies."""
+        """The configuration with the options that a grant and a user namespace imply."""
         squash = Squash("all", terms.users[0], terms.groups[0]) if terms.squash else self.squash
+        if (user := outer_user()) is not None:
+            if squash.who == "none":  # under a grant with users, the server checks every caller anyway
+                squash = Squash("none" if terms.users else "all", *user)
+            squash = squash._replace(inside=(os.geteuid(), os.getegid()))
         return replace(self, squash=squash, options=(*self.options, "ro") if terms.read_only else self.options)
 
     def mount_options(self) -> kernel_mount.MountOptions:
@@ -183,7 +189,8 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
 async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> MetaClient:
     pid = os.getpid() if config.worker is None else os.getppid()  # the session outlasts a worker
     name = f"{socket.gethostname()}:{config.mountpoint} (process {pid})"
-    router = None if options.sync or options.dirsync else Router  # with leases, the mount answers before the servers do
+    leasing = partial(Router, writes_through=signals.JOB_IS_ENDING.is_set)
+    router = None if options.sync or options.dirsync else leasing  # with leases, the mount answers before the servers do
     attach = pb.Attach(consistency=CONSISTENCY[config.consistency])
     if config.worker is not None:
         return await config.worker.connect(
@@ -239,7 +246,7 @@ async def _serve_parts(
         operations = tree = _with_attached(config, options, VolumeClient(meta, files, operations), parts, set_aside, stack)
         status.attached = tree.volumes
     # Not later: once it is mounted, a look at the mountpoint would wait for this process.
-    watched = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None else None
+    watched = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None and config.mounts else None
 
     def announce() -> None:
         if watched is not None:
@@ -264,7 +271,7 @@ def _with_attached(
     stack: contextlib.AsyncExitStack,
 ) -> Junctions:
     async def adapt(meta: MetaClient) -> Callable[[FileSystem], Operations]:
-        if meta.settings.acl and options.default_permissions and not top.files.acl:
+        if meta.settings.acl and not config.squash.maps_all and not top.files.acl:
             why = f"volume {meta.url.volume!r} has ACLs, and this mount enforces none; mount that volume by itself"
             raise ClientError(why, exit_code=ExitCode.USAGE)
         await _require_outside(config, meta.settings)
@@ -278,7 +285,7 @@ def _with_attached(
 
 def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:
     """Whether SnapshotCalls serves the mount. Raises ClientError."""
-    needs_opens = config.driver != "kernel" or config.passthrough_bytes or config.squash.who != "none"
+    needs_opens = config.driver != "kernel" or config.passthrough_bytes or config.squash.who != "none" or config.squash.inside
     # Under a grant with users, only the server can check an open.
     wanted = bool(attachment.snapshot) and is_read_only and not needs_opens and not attachment.terms.users
     wanted = wanted and is_safe_without_opens(os.uname().release)
@@ -366,7 +373,8 @@ def _file_system(
     squashed, strong = config.squash.who != "none", config.consistency == "strong"
     entry_ttl_s = 0.0 if squashed or strong else config.entry_ttl_s
     # A kernel that enforces ACLs checks the caller's own uid, not the squashed one.
-    acl = meta.settings.acl and config.squash.who != "all"
+    # A passed mount may lack default_permissions, as Apptainer's does. With ACLs, the kernel turns that option on.
+    acl = (meta.settings.acl or config.passed_fd is not None) and not config.squash.maps_all
     chosen = FileSystemOptions(
         entry_ttl_s=entry_ttl_s,
         attr_ttl_s=0.0 if strong else config.attr_ttl_s,
@@ -398,6 +406,10 @@ async def _kernel_driver(
     if config.worker is not None:
         async with config.worker.driver(config.mountpoint, options, chosen, operations, meter) as recording:
             yield recording
+        return
+    if config.passed_fd is not None:
+        with open(config.passed_fd, "rb", buffering=0):  # noqa: ASYNC230  # it only closes the descriptor
+            yield KernelDriver(config.passed_fd, operations, chosen, meter=meter)
         return
     mounted = await asyncio.to_thread(kernel_mount.mount, config.mountpoint, options)
     try:

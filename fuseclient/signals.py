@@ -2,26 +2,96 @@
 
 A terminal or a job's scheduler signals every process that it has started, a mount included. A signal that killed the mount
 would lose the files that programs have closed and that are not stored yet.
+
+A job may answer SIGTERM with a last checkpoint. So a mount in a job blocks the stopping signals. A thread receives them, and
+raises them again when the job's programs have ended.
 """
 
 from __future__ import annotations
 
+import os
 import signal
+import threading
+from collections.abc import Callable
 from typing import Final
 
-#: Between the processes of one mount. No scheduler or terminal sends it.
-OWN_SIGNAL: Final = signal.SIGRTMIN
-#: These tell a job that its time is nearly over, and it will write a last checkpoint.
-_WARNINGS: Final = (signal.SIGUSR1, signal.SIGUSR2)
+from keelfs.fuseclient.job import BatchJob, JobProcess, lineage, own_job, running
 
-
-def ignore_warnings() -> None:
-    """Have this process, and those that it starts, outlast a scheduler's warning."""
-    for number in _WARNINGS:
-        signal.signal(number, signal.SIG_IGN)
+#: Between the processes of one mount. Linux does not use it, and schedulers have no name for it.
+OWN_SIGNAL: Final = signal.SIGSTKFLT
+#: Set by a stopping signal in a job. SIGKILL may follow as soon as the job's script has ended.
+JOB_IS_ENDING: Final = threading.Event()
+#: A user can choose any signal as the warning of a time limit. And a suspended mount would block all its programs.
+_IGNORED: Final = (
+    *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGIO),
+    *(signal.SIGPWR, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, *range(signal.SIGRTMIN, signal.SIGRTMAX + 1)),
+)
+_IGNORED_BITS: Final = sum(1 << number - 1 for number in _IGNORED)
+_LOOK_S: Final = 0.1
 
 
 def stopping() -> tuple[signal.Signals, ...]:
     """The signals on which a mount unmounts, stores its data and exits. Under nohup(1), a hangup is not among them."""
     hangup = () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)
-    return (signal.SIGTERM, signal.SIGINT, *hangup)
+    return (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, *hangup)
+
+
+def prepare() -> None:
+    """Have this process outlast a scheduler's warnings, and its job's programs. Call this before any thread starts."""
+    for number in _IGNORED:
+        signal.signal(number, signal.SIG_IGN)
+    job = own_job()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK if job is None else signal.SIG_BLOCK, stopping())
+    if job is not None:
+        threading.Thread(target=_delay, args=(job, stopping()), name="signals", daemon=True).start()
+
+
+def _delay(job: BatchJob, numbers: tuple[signal.Signals, ...]) -> None:
+    """Deliver each signal when the programs that it waits for have ended. A later signal replaces an earlier one."""
+    later = None
+    while True:
+        received, later = later or signal.sigwaitinfo(numbers), None
+        JOB_IS_ENDING.set()
+        is_awaited = _awaited(job, received)
+        while later is None and (pid := next(filter(is_awaited, map(int, filter(str.isdigit, os.listdir("/proc")))), 0)):
+            while later is None and is_awaited(pid):
+                later = signal.sigtimedwait(numbers, _LOOK_S)
+        if later is None:
+            signal.raise_signal(received.si_signo)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+            signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+
+
+def _awaited(job: BatchJob, received: signal.struct_siginfo) -> Callable[[int], bool]:
+    """A function that tells whether a signal waits for a process.
+
+    A scheduler's signal waits for the whole job. One from the job itself or its terminal may be meant for the mount alone, as
+    in `kill $mount; wait`. It waits only for programs that handle this signal, and not for the shells that it came from."""
+    sender = running(received.si_pid)
+    if sender is not None and _is_of_mount(sender):  # the holder, which has waited
+        return lambda _: False
+    # hidepid may hide a scheduler. The code of a terminal's signal is positive.
+    is_schedulers = received.si_code <= 0 and _exists(received.si_pid) if sender is None else not job.has(sender)
+    shells = lineage(os.getpid() if sender is None else sender.pid)
+
+    def is_awaited(pid: int) -> bool:
+        process = running(pid)
+        if process is None or _is_of_mount(process) or not job.has(process):
+            return False
+        return is_schedulers or (pid not in shells and bool(process.caught >> received.si_signo - 1 & 1))
+
+    return is_awaited
+
+
+def _is_of_mount(process: JobProcess) -> bool:
+    """Whether this is a mount, or a process that a mount has started. Two mounts of a job must not wait for each other."""
+    return process.ignored & _IGNORED_BITS == _IGNORED_BITS
+
+
+def _exists(pid: int) -> bool:
+    """Whether a process exists. True for 0, which stands for one outside our PID namespace."""
+    try:
+        os.getpgid(pid)
+    except ProcessLookupError:
+        return False
+    return True

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import re
 import shlex
 import shutil
 import socket
@@ -27,6 +28,7 @@ from keelfs.fuseclient.kernel.negotiation import MAX_READ_BYTES, PAGE_BYTES
 log = get_logger(__name__)
 
 DEVICE: Final = "/dev/fuse"
+_DEVICE_NUMBER: Final = os.makedev(10, 229)
 #: The most pages in a request. Linux 6.13 has made it a setting.
 PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")
 _PAGES_LIMIT_DEFAULT: Final = 256
@@ -120,6 +122,17 @@ def mount_over(path: str, options: MountOptions) -> KernelMount:
     fd = _mount_as_root(path, options)
     at = mounted_at(path)
     return KernelMount(path, fd, at.device if at else None)
+
+
+def passed_descriptor(mountpoint: Path) -> int | None:
+    """N for the mountpoint /dev/fd/N, which by libfuse's convention is mounted already. Raises MountError."""
+    found = re.fullmatch(r"/dev/fd/([0-9]{1,9})", str(mountpoint))
+    if found is None:
+        return None
+    if not mountpoint.is_char_device() or mountpoint.stat().st_rdev != _DEVICE_NUMBER:
+        raise MountError(f"{mountpoint} is not an open descriptor of {DEVICE}; pass one, or name a directory")
+    os.set_inheritable(fd := int(found[1]), False)
+    return fd
 
 
 def check_mountpoint(mountpoint: str | os.PathLike[str], options: MountOptions) -> str:

@@ -22,7 +22,7 @@ from keelfs.base.mount_table import mounted_at
 from keelfs.fuseclient.signals import OWN_SIGNAL
 
 _CONNECTIONS: Final = "/sys/fs/fuse/connections"
-_SCRIPT: Final = f"trap '' HUP INT TERM; trap 'echo 1; exit' {OWN_SIGNAL:d}; read _; echo 1"
+_SCRIPT: Final = f"trap '' HUP INT QUIT TERM; trap 'echo 1; exit' {OWN_SIGNAL:d}; read _; echo 1"
 _PR_SET_PDEATHSIG: Final = 1
 _FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432  # system calls
 _FSCONFIG_CMD_CREATE: Final = 6

@@ -49,12 +49,12 @@ class Child:
         self._is_closed = False
         self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent = os.getpid()
-        signal.pthread_sigmask(signal.SIG_BLOCK, signals.stopping())  # the child must not run the holder's handlers
+        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signals.stopping())  # the child must not run the holder's handlers
         self.pid = os.fork()
         if not self.pid:
             self.channel.close()
             _run(theirs, make, serve, parent if dies_with_parent else 0)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, signals.stopping())
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         theirs.close()
         self.channel.setblocking(False)
 
@@ -132,7 +132,7 @@ def _run(
     try:
         for number in signals.stopping():
             signal.signal(number, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, signals.stopping())
+        signals.prepare()
         if parent:
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
             if os.getppid() != parent:

@@ -1,8 +1,8 @@
 """The holder: the process that keeps a mount's FUSE descriptor, and forks a new worker when one dies
 (docs/concepts/takeover.md).
 
-It has no threads and no event loop, so it can fork, and it never accesses the mount. A forked worker needs no imports, and runs
-the holder's release even if another one has been installed since.
+It has no event loop and no thread but that of signals.py, so it can fork, and it never accesses the mount. A forked worker
+needs no imports, and runs the holder's release even if another one has been installed since.
 
 Besides its descriptor (descriptors.py) it serves `control.sock`, where a client sends one word:
 

@@ -34,6 +34,7 @@ _MTIME_NSEC: Final = 52
 _CTIME_NSEC: Final = 56
 _MODE: Final = 60
 _NLINK: Final = 64
+_OWNER: Final = 68
 _PARENT: Final = 96
 _DATA_VERSION: Final = 112
 _FLAGS: Final = 120
@@ -180,6 +181,11 @@ def as_junction(attr: Attr, permissions: int = 0o7777) -> Attr:
     _U32.pack_into(raw, _MODE, mode_of(attr) & (~0o7777 | permissions))
     _U32.pack_into(raw, _INODE_FLAGS, attr.inode_flags | JUNCTION)
     return Attr(bytes(raw))
+
+
+def with_owner(attr: Attr, uid: int, gid: int) -> Attr:
+    """The attributes with another owner and group."""
+    return Attr(attr.raw[:_OWNER] + _U32.pack(uid) + _U32.pack(gid) + attr.raw[_OWNER + 8 :])
 
 
 def with_atime(attr: Attr, atime_ns: int) -> Attr:

@@ -22,6 +22,7 @@ from keelfs.base.errors import ignoring
 from keelfs.client.attr import Attr
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.filesystem import FileSystem
+from keelfs.client.one_user import OneUserCalls
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
     FATTR_SIZE,
@@ -43,12 +44,18 @@ class Squash(NamedTuple):
     who: str = "none"
     anon_uid: int = NOBODY
     anon_gid: int = NOBODY
+    inside: tuple[int, int] | None = None  # anon's uid and gid in its own user namespace, if the mount is there (one_user.py)
+
+    @property
+    def maps_all(self) -> bool:
+        return self.who == "all" or self.inside is not None
 
     def maps(self, caller: Caller) -> bool:
-        return self.who == "all" or (self.who == "root" and caller.uid == 0)
+        return self.maps_all or (self.who == "root" and caller.uid == 0)
 
     def wrap(self, files: FileSystem) -> Operations:
-        return files if self.who == "none" else SquashedCalls(files, self)
+        calls: Operations = files if self.who == "none" else SquashedCalls(files, self)
+        return calls if self.inside is None else OneUserCalls(calls, files, (self.anon_uid, self.anon_gid), self.inside)
 
     @property
     def anon(self) -> Caller:

@@ -15,6 +15,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from keelfs.base.user_namespace import outer_user
 from keelfs.client.session.node_note import NodeNote
 from keelfs.config.runtime_dir import runtime_dir
 
@@ -25,7 +26,9 @@ if TYPE_CHECKING:
 
 
 def _digest(mountpoint: Path) -> str:
-    return hashlib.blake2b(os.fsencode(mountpoint), digest_size=8).hexdigest()
+    """A short name. Two jobs of one user may mount on the same path, each in its own namespace."""
+    namespace = b"" if outer_user() is None else os.readlink(b"/proc/self/ns/user")
+    return hashlib.blake2b(namespace + os.fsencode(mountpoint), digest_size=8).hexdigest()
 
 
 def _name(mountpoint: Path) -> str:

@@ -16,15 +16,16 @@ import stat
 from pathlib import Path
 
 from keelfs.base.errors import ClientError
+from keelfs.base.user_namespace import own_user
 
 
 def runtime_dir(shared: Path = Path("/tmp")) -> Path:
     """The directory, created if it is missing. Raises ClientError if other users could have access to it. `shared`: the
     directory for temporary files of all users."""
-    user = os.geteuid()
+    user = own_user()[0]
     above, mode = (Path("/run"), 0o755) if user == 0 else (Path(os.environ.get("XDG_RUNTIME_DIR") or os.devnull), 0o700)
     with contextlib.suppress(OSError):  # after su(1) the variable still names the other user's directory
-        if above.is_dir() and above.stat().st_uid == user:
+        if above.is_dir() and above.stat().st_uid == os.geteuid():
             (above / "keelfs").mkdir(mode=mode, exist_ok=True)
             return above / "keelfs"
     return private_dir(shared / f"keelfs-{user}")

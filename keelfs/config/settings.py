@@ -22,6 +22,7 @@ from keelfs.client.blocks.cache_settings import CacheSettings, parse_directories
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TOKEN_VARIABLE, TokenSource, token_in
 from keelfs.config import own_certificates
+from keelfs.config.cache_dir import ROOTS_CACHE, default_cache_dir
 from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
 
 if TYPE_CHECKING:
@@ -58,7 +59,7 @@ class Settings:
     session_ttl: str = "60s"
     delete_delay: str = "30s"
     max_sessions: str = "16384"
-    cache_dir: str = ""  # empty: /var/cache/keelfs for root, ~/.cache/keelfs for others
+    cache_dir: str = ""  # empty: see cache_dir.py
     cache_size: str = "10GiB"
     cache_free: str = "17%"  # the kubelet evicts pods below 15%
     buffer_size: str = "300MiB"
@@ -90,8 +91,14 @@ class Settings:
         """The cache's settings. Each caller parses `cache_size` into `limit_bytes` with its own error. Raises ClientError."""
         if self.cache_dir:
             directories = parse_directories(self.cache_dir)
+        elif (usual := default_cache_dir()) is not None:
+            directories = (usual,)
         else:
-            directories = (Path("/var/cache/keelfs") if os.geteuid() == 0 else Path.home() / ".cache/keelfs",)
+            if limit_bytes:
+                from keelfs.base.log import get_logger  # here: it is slow to import
+
+                get_logger(__name__).warning("no local disk was found, so the block cache is off; name one with --cache-dir")
+            directories, limit_bytes = (ROOTS_CACHE,), 0
         return CacheSettings(directories, limit_bytes, parse_free_share(self.cache_free))
 
     def store_limits(self) -> StoreLimits:
@@ -169,7 +176,10 @@ def read_settings() -> Settings:
         given |= {name.lower(): (value, path) for name, value in _read_file(path).items()}
     given |= {names[variable.upper()]: (os.environ[variable], variable) for variable in os.environ if variable.upper() in names}
     given |= {name: (value, "options") for name, value in _overrides.items() if name != "token"}
-    return Settings(**{name: _checked(name, *found) for name, found in given.items()})
+    values = {name: _checked(name, *found) for name, found in given.items()}
+    # A mount leaves its working directory.
+    files = {name: os.path.abspath(values[name]) for name in ("tls_ca", "tls_cert", "tls_key") if values.get(name)}
+    return Settings(**values | files)
 
 
 #: The same, read once.

@@ -55,6 +55,7 @@ class KeySource:
     file: str = ""
     command: str = ""
     text: bytes = field(default=b"", repr=False)
+    directory: str = os.curdir  # in which the command runs, while it exists
 
     def __str__(self) -> str:
         return self.file or ("the output of the key command" if self.command else KEY_VARIABLE)
@@ -96,6 +97,7 @@ class KeySource:
         try:
             done = subprocess.run(
                 ["/bin/sh", "-c", self.command],
+                cwd=self.directory if os.access(self.directory, os.X_OK) else None,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 timeout=COMMAND_S,

@@ -34,7 +34,9 @@ class HeldMount:
         run: Callable[[MountConfig, Callable[[], None]], int],
         report: ReadyPipe,
         on_ready: Callable[[], None],
+        started_in: str,
     ) -> None:
+        self._started_in = started_in
         self._config = config
         self._run = run
         self._report = report
@@ -66,7 +68,9 @@ class HeldMount:
         words = [word for word in sys.argv[1:] if not word.startswith(_DESCRIPTORS)]
         words += [f"{option}{fd}" for option, fd in zip(_DESCRIPTORS, (ready_fd, fuse_fd, -1), strict=True)]
         passed = [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in (ready_fd, fuse_fd) if fd >= 0]
-        os.posix_spawn(sys.executable, [sys.executable, "-P", "-m", "keelfs", *words], self._environment, file_actions=passed)
+        # The arguments may have relative paths.
+        shell = ["/bin/sh", "-c", 'cd -P "$0"; exec "$@"', self._started_in]
+        os.posix_spawn(shell[0], [*shell, sys.executable, "-P", "-m", "keelfs", *words], self._environment, file_actions=passed)
 
     def replaced_by(self, pid: int) -> None:
         tell_systemd(self._environment.get("NOTIFY_SOCKET", ""), f"MAINPID={pid}")

@@ -25,7 +25,7 @@ class CacheOptions:
         typer.Option(
             metavar="DIR[:DIR...]",
             help="Directories of the block cache, one on each disk.",
-            show_default="/var/cache/keelfs for root, else ~/.cache/keelfs",
+            show_default="/var/cache/keelfs for root, else /var/tmp/keelfs-cache-UID",
         ),
     ] = ""
     cache_size: Annotated[

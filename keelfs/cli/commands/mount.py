@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 import typer
 
 from keelfs import __version__
+from keelfs.admin.mounting import working_directory
 from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError, failing_as
@@ -151,9 +152,10 @@ def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
 
 def mount(
     url: Annotated[str, typer.Argument(metavar="URL", help="keel://host[:port]/volume[/subdir]")],
-    mountpoint: Annotated[Path, mountpoint_argument("Empty directory.")],
+    mountpoint: Annotated[Path, mountpoint_argument("Empty directory, or /dev/fd/N for a mounted FUSE descriptor.")],
     *,
     background: BackgroundOption = False,
+    _foreground: Annotated[bool, typer.Option("-f", help="Ignored. Apptainer adds it to ask for the foreground.")] = False,
     options: KernelOptions = [],  # noqa: B006
     read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only, as -o ro does.")] = False,
     cache: Group[CacheOptions],
@@ -169,21 +171,28 @@ def mount(
 ) -> None:
     """Mount a volume. Ctrl-C or `keelfs umount` ends it."""
     parsed, mountpoint = VolumeUrl.parse(url), Path(os.path.abspath(mountpoint))
+    if mountpoint.parent == Path("/dev/fd") and (background or options or read_only or driver or takeover != TakeoverOptions()):
+        why = f"another program has mounted {mountpoint}; leave out -d, -o, --read-only, --driver and the takeover options"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
     if background:
         # The child does not inherit the descriptor of a token. It finds the token in its environment.
         mount_in_background(url, mountpoint, [*sys.argv[1:], *(["--token-fd=-1"] if token_environment() else [])])
         return
-    signals.ignore_warnings()
+    signals.prepare()
     defaults = settings()
     logs.configure()
 
+    from keelfs.fuseclient.kernel.mount import passed_descriptor
     from keelfs.fuseclient.mount import MountConfig
 
     with reporting(ReadyPipe(ready_fd)) as ready:
+        if (passed_fd := passed_descriptor(mountpoint)) is not None:  # its record and sockets need a name of their own
+            mountpoint, driver = Path(f"/proc/{os.getpid()}/fd/{passed_fd}"), "kernel"
         config = MountConfig(
             url=parsed,
             source=url,
             mountpoint=mountpoint,
+            passed_fd=passed_fd,
             options=_mount_options(options, read_only),
             cache=cache.cache(),
             group=cache.group(),
@@ -205,7 +214,7 @@ def mount(
             statistics_socket=statistics_socket_path(mountpoint),
             exporters=_exporters(metrics, trace_slow),
         )
-        state = takeover.directory(config)
+        state = takeover.directory(config) if passed_fd is None else None
         raise typer.Exit(_run_recorded(config, ready, state, attach=takeover.attach, fuse_fd=fuse_fd))
 
 
@@ -222,6 +231,9 @@ def reporting(ready: ReadyPipe) -> Iterator[ReadyPipe]:
 def _run_recorded(config: MountConfig, ready: ReadyPipe, state: Path | None, *, attach: bool, fuse_fd: int) -> int:
     """Serve the mount, with a holder if it has a `state` directory. Returns the exit code."""
     record = MountRecord(config.mountpoint)
+    started_in = working_directory.leave(config.mountpoint)
+    if config.keys is not None:
+        config = replace(config, keys=replace(config.keys, directory=started_in))
 
     def on_ready() -> None:
         record.write(config.source, config.access, config.cache if config.cache.limit_bytes else None, state)
@@ -232,7 +244,7 @@ def _run_recorded(config: MountConfig, ready: ReadyPipe, state: Path | None, *, 
     else:
         from keelfs.admin.mounting.holding import HeldMount
 
-        code = HeldMount(config, _run, ready, on_ready).hold(state, attach=attach, fuse_fd=fuse_fd)
+        code = HeldMount(config, _run, ready, on_ready, started_in).hold(state, attach=attach, fuse_fd=fuse_fd)
     if not code:  # otherwise the record tells `keelfs umount` that not everything was stored
         record.remove()
         node_note(config.mountpoint, config.url).remove_if_needless()

@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
+from keelfs.base import user_namespace
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import NS, Attr
@@ -221,7 +222,8 @@ class SetAsideFiles:
             draft.put(piece.start, piece.end, [piece])
             draft.size = max(draft.size, piece.end)
         path, aside = self.path(name, wanted), name_aside(name[1])
-        own_user = pb.Cred(uid=os.geteuid(), gid=os.getegid())
+        uid, gid = user_namespace.own_user()
+        own_user = pb.Cred(uid=uid, gid=gid)
         for is_beside in (True, False) if await self._may_go_beside(draft) else (False,):
             with contextlib.suppress(FsError):
                 parent = name[0] if is_beside else await self.private_directory(own_user)

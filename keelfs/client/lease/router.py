@@ -51,7 +51,11 @@ _log = get_logger(__name__)
 class Router:
     """Implements LeaseRouter (session/meta_client.py). Pass the class to `MetaClient.connect`."""
 
-    def __init__(self, link: SessionLink, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
+    def __init__(
+        self, link: SessionLink, clock_ns: Callable[[], int] = time.monotonic_ns, *, writes_through: Callable[[], bool] = bool
+    ) -> None:
+        """`writes_through`: whether changes have to wait for the service now, as they do without leases."""
+        self._writes_through = writes_through
         self.held = HeldDirectories(link, clock_ns)
         self.state = self.held.state
         self.journal = self.held.journal
@@ -74,7 +78,7 @@ class Router:
         return self.journal.reached(self.journal.last)
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
-        return self.journal.batcher.closing(ino)
+        return self.drained() if self._writes_through() else self.journal.batcher.closing(ino)
 
     def released(self, ino: int) -> None:
         self.journal.batcher.released(ino)
@@ -195,6 +199,8 @@ class Router:
             return self._pass_through(request, kind)
         message, state = getattr(request, kind), self.state
         named, subdirectories = footprint.reach(state.store, kind, message)
+        if self._writes_through():
+            return self._change_there(request, kind, named)
         if not state.inodes.issuperset(named):
             waiting = self._acquire(footprint.parents(kind, message) + subdirectories, named) if may_acquire else []
             if waiting:
@@ -209,7 +215,7 @@ class Router:
 
     def commit_here(self, request: pb.Request) -> pb.Response | None:
         named = [request.commit_slices.ino]
-        if named[0] not in self.state.inodes or self.journal.overload():
+        if named[0] not in self.state.inodes or self.journal.overload() or self._writes_through():
             return None
         cost_bytes = self._local_cost("commit_slices", request.commit_slices, named, [])
         try:

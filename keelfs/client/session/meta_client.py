@@ -25,6 +25,7 @@ from typing import Protocol, Self, TypedDict, Unpack
 
 from keelfs.base.clock import Clock, LoopClock
 from keelfs.base.errors import FsError
+from keelfs.base.user_namespace import own_user
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.connector import Connector
 from keelfs.client.session.dialer import Dialer
@@ -46,7 +47,8 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 
 def own_cred() -> pb.Cred:
     """This process's user, whose permissions the service checks."""
-    return pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
+    uid, gid = own_user()
+    return pb.Cred(uid=uid, gid=gid, groups=os.getgroups(), enforce=True)
 
 
 class WriteBack(Protocol):

@@ -1,0 +1,75 @@
+"""Finds the processes of the batch job in which a mount was started. They have its ID in their environment."""
+
+from __future__ import annotations
+
+import functools
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+#: Of Slurm, PBS, LSF, Grid Engine, Flux and HTCondor, and one for all other schedulers.
+_VARIABLES: Final = (
+    *(b"SLURM_JOB_ID=", b"PBS_JOBID=", b"LSB_JOBID=", b"SGE_JOB_SPOOL_DIR=", b"FLUX_JOB_ID=", b"_CONDOR_JOB_AD="),
+    b"KEELFS_JOB=",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class JobProcess:
+    """A running process. `ignored` and `caught` have the bit N-1 for the signal N."""
+
+    pid: int
+    parent: int
+    group: int
+    ignored: int
+    caught: int
+
+
+@dataclass(frozen=True, slots=True)
+class BatchJob:
+    variable: bytes  # NAME=VALUE
+    group: int  # the process group that has started the mount. Some programs clear or overwrite their environment
+
+    def has(self, process: JobProcess) -> bool:
+        return process.group == self.group or self.variable in _environment(process.pid)
+
+
+@functools.cache
+def own_job() -> BatchJob | None:
+    """The job of this process or of an ancestor. Call this first while `keelfs mount -d` still waits for this process."""
+    for pid in lineage(os.getpid()):
+        for variable in _environment(pid):
+            if variable.startswith(_VARIABLES):
+                starter = running(os.getppid()) if os.getsid(0) == os.getpid() else None
+                return BatchJob(variable, os.getpgrp() if starter is None else starter.group)
+    return None
+
+
+def running(pid: int) -> JobProcess | None:
+    """The process with this number. None if it has ended, or is not visible."""
+    try:
+        lines = Path(f"/proc/{pid}/status").read_bytes().split(b"\n")
+        fields = {words[0]: words[1] for words in map(bytes.split, lines) if len(words) > 1}
+        group = os.getpgid(pid)
+    except OSError:
+        return None
+    if fields[b"State:"] == b"Z" and fields[b"Threads:"] == b"1":
+        return None
+    return JobProcess(pid, int(fields[b"PPid:"]), group, int(fields[b"SigIgn:"], 16), int(fields[b"SigCgt:"], 16))
+
+
+def lineage(pid: int) -> list[int]:
+    """A process and its visible ancestors."""
+    found: list[int] = []
+    while pid not in found and (process := running(pid)) is not None:
+        found.append(pid)
+        pid = process.parent
+    return found
+
+
+def _environment(pid: int) -> list[bytes]:
+    try:
+        return Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+    except OSError:
+        return []

@@ -1,0 +1,158 @@
+"""A mount that a job makes: under the scheduler's signals, in a user namespace, and on a passed descriptor."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from keelfs.fuseclient.job import running
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.team import Team
+from tests.kit.waiting import DEADLINE_S, wait_for
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+KEELFS = f"{sys.executable} -m keelfs"
+WARNINGS = (signal.SIGXCPU, signal.SIGALRM, signal.SIGURG, signal.SIGRTMIN, signal.SIGRTMAX, signal.SIGTSTP, signal.SIGCONT)
+
+
+def members(home: Path) -> list[int]:
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if f"SLURM_JOB_ID={home}\0".encode() in (process / "environ").read_bytes():
+                found.append(int(process.name))
+    return found
+
+
+def send(pids: list[int], *numbers: int) -> None:
+    for number in numbers:
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+
+@contextlib.contextmanager
+def job(cluster: Cluster, home: Path, script: str) -> Iterator[subprocess.Popen[bytes]]:
+    (home / "m").mkdir()
+    env = os.environ | {"SLURM_JOB_ID": str(home), "MOUNT": f"{KEELFS} mount {cluster.url} m --cache-dir cache"}
+    with subprocess.Popen(["bash", "-c", script], cwd=home, env=env, stdin=subprocess.PIPE, start_new_session=True) as shell:
+        try:
+            yield shell
+        finally:
+            send(members(home), signal.SIGKILL)
+            subprocess.run(["umount", "-l", home / "m"], check=False, capture_output=True)
+
+
+@pytest.mark.parametrize(
+    ("options", "ending"), [("", signal.SIGTERM), pytest.param("--takeover", signal.SIGQUIT, marks=pytest.mark.soak)], ids=str
+)
+def test_a_job_writes_a_new_checkpoint_after_the_last_signal(cluster: Cluster, home: Path, options: str, ending: int) -> None:
+    script = f"$MOUNT -d {options}; trap '' TERM QUIT; : > ready; read; echo last > m/draft && mv m/draft m/{home.name}"
+    with job(cluster, home, script) as shell:
+        wait_for((home / "ready").exists, "the mount")
+        mounts = [pid for pid in members(home) if pid != shell.pid]
+        assert {os.readlink(f"/proc/{pid}/cwd") for pid in mounts} == {"/"}
+        send(mounts, *WARNINGS)
+        send(members(home), ending)
+        for number in range(20):
+            (home / "m" / f"{home.name}.{number}").write_text("state")
+        assert all(map(running, mounts))
+        shell.communicate(b"\n", DEADLINE_S)
+        wait_for(lambda: not members(home), "the end of the mount")
+        assert not os.listdir(home / "m")
+    assert (cluster.mountpoint / home.name).read_text() == "last\n"
+
+
+@pytest.mark.soak
+def test_files_that_are_closed_after_sigterm_survive_sigkill(cluster: Cluster, home: Path) -> None:
+    with job(cluster, home, "$MOUNT -d; trap '' TERM; : > ready; read"):
+        wait_for((home / "ready").exists, "the mount")
+        pids, leased = members(home), home / "m/killed"
+        leased.mkdir()
+        for number in range(100):
+            (leased / str(number)).write_bytes(b"x" * 9000)
+            if number == 50:
+                send(pids, signal.SIGTERM)
+        send(pids, signal.SIGKILL)
+    assert [one.read_bytes() for one in (cluster.mountpoint / "killed").iterdir()] == [b"x" * 9000] * 100
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("options", ["", "--takeover"])
+def test_a_job_can_end_its_own_mount_and_wait_for_it(cluster: Cluster, home: Path, options: str) -> None:
+    script = f"trap : TERM; sleep 999 & $MOUNT {options} & until mountpoint -q m && ls m; do sleep .1; done; kill $!; wait $!"
+    with job(cluster, home, script) as shell:
+        assert shell.wait(DEADLINE_S) == 0
+
+
+@pytest.mark.soak
+def test_relative_paths_survive_an_upgrade(cluster: Cluster, home: Path) -> None:
+    with job(cluster, home, f"$MOUNT -d --state-dir state && {KEELFS} client upgrade m && ls m && {KEELFS} umount m") as shell:
+        assert shell.wait(DEADLINE_S) == 0
+
+
+def test_a_passed_descriptor_is_served_and_the_kernel_checks_permissions(cluster: Cluster, home: Path) -> None:
+    (cluster.mountpoint / "passed").write_text("secret")
+    (cluster.mountpoint / "passed").chmod(0o640)
+    (path := home / "m").mkdir()
+    with open("/dev/fuse", "r+b", buffering=0) as device:
+        words = f"fd={(fd := device.fileno())},rootmode=40000,user_id=0,group_id=0,allow_other"
+        assert not ctypes.CDLL(None).mount(b"fuse", bytes(path), b"fuse", ctypes.c_ulong(6), words.encode())
+        mount = subprocess.Popen([*KEELFS.split(), "mount", cluster.url, f"/dev/fd/{fd}", "-f"], pass_fds=[fd])
+    try:
+        for group, seen in ((0, b"secret"), (33, b"")):
+            read = subprocess.run(
+                ["cat", "passed"], cwd=path, user=33, group=group, extra_groups=[], capture_output=True, check=False
+            )
+            assert read.stdout == seen
+    finally:
+        subprocess.run(["umount", "-l", path], check=True)
+    assert mount.wait(DEADLINE_S) == 0
+
+
+AS_USER = """
+mount -t tmpfs none dev && mknod -m 666 dev/fuse c 10 229 && mount --bind dev/fuse /dev/fuse
+exec setpriv --reuid 33 --regid 33 --clear-groups unshare -Urm sh -ec "$0"
+"""
+IN_NAMESPACE = """
+$KEELFS mount -d $URL m --token-file token --tls-ca ca.crt --cache-dir cache
+trap 'cd; $KEELFS umount m' EXIT
+cd m; echo new > mine; chmod 600 mine; cp -p mine copy; chown 0:0 copy; mkdir d; ln -s ../mine d/link; echo more >> shared
+cat d/link old; ls -ln | awk 'NR > 1 {print $3, $4}' | uniq
+for attack in 'cat secret' 'echo x >> old' 'chmod 666 old' 'truncate -s 0 old' 'ls closed' 'touch closed/x'; do
+    if sh -c "$attack"; then echo "$attack"; fi
+done
+"""
+
+
+@pytest.mark.parametrize("terms", [("--users", 33, "--groups", 33), pytest.param((), marks=pytest.mark.soak)], ids=len)
+def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Path, terms: tuple[object, ...]) -> None:
+    probe = f"cd {home} && unshare -Urm {sys.executable} -c 'import keelfs'"
+    os.chown(home, 33, 33)
+    if subprocess.run(["sh", "-c", probe], user=33, group=33, check=False).returncode:
+        pytest.skip("a plain user cannot run this installation in a user namespace")
+    team = Team(cluster, f"inside{len(terms)}", *terms)
+    (team.whole / "closed").mkdir(mode=0o700)
+    for name, mode in (("secret", 0o600), ("shared", 0o660)):
+        (team.whole / name).write_text(name)
+        (team.whole / name).chmod(mode)
+        os.chown(team.whole / name, 34, 33)
+    shutil.copyfile(team.token, home / "token")
+    shutil.copyfile(cluster.plan.client_tls.ca, home / "ca.crt")
+    for name in ("m", "dev"):
+        (home / name).mkdir()
+    env = {"PATH": os.environ["PATH"], "HOME": str(home), "XDG_RUNTIME_DIR": str(home), "KEELFS": KEELFS, "URL": team.url}
+    command = ["unshare", "-m", "sh", "-c", AS_USER, IN_NAMESPACE]
+    done = subprocess.run(command, cwd=home, env=env, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (0, "new\nold\n0 0\n"), done.stderr
+    assert {(team.whole / name).lstat()[4:6] for name in ("mine", "copy", "d", "d/link")} == {(33, 33)}
+    assert (team.whole / "shared").read_text() == "sharedmore\n"
