@@ -396,6 +396,10 @@ class AdminClient:
         """The grants that the caller can use now."""
         return list(self._call_node("OwnGrants", admin_pb2.OwnGrantsRequest()).grants_json)
 
+    def revoke_token(self, text: str) -> bool:
+        """Revoke a token, and return whether it was revoked before."""
+        return bool(self._call("RevokeToken", admin_pb2.RevokeTokenRequest(token=text)).was_revoked)
+
     def revoke_grant(self, request: admin_pb2.RevokeGrantRequest) -> list[str]:
         """Revoke grants, and return them as JSON."""
         return list(self._call("RevokeGrant", request).grants_json)

@@ -165,6 +165,11 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.RevokeGrantReply.FromString,
                 _registered_method=True)
+        self.RevokeToken = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/RevokeToken',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RevokeTokenRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RevokeTokenReply.FromString,
+                _registered_method=True)
         self.OwnGrants = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/OwnGrants',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
@@ -467,6 +472,12 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RevokeGrant(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeToken(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -796,6 +807,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RevokeGrant,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.RevokeGrantRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.RevokeGrantReply.SerializeToString,
+            ),
+            'RevokeToken': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeToken,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RevokeTokenRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RevokeTokenReply.SerializeToString,
             ),
             'OwnGrants': grpc.unary_unary_rpc_method_handler(
                     servicer.OwnGrants,
@@ -1640,6 +1656,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/RevokeGrant',
             keelfs_dot_protos_dot_admin__pb2.RevokeGrantRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.RevokeGrantReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeToken(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/RevokeToken',
+            keelfs_dot_protos_dot_admin__pb2.RevokeTokenRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RevokeTokenReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -65,6 +65,7 @@ class AdminStub:
     """
     ListGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]
     RevokeGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]
+    RevokeToken: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeTokenRequest, _admin_pb2.RevokeTokenReply]
     OwnGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]
     """those that the caller can use now; from any node, without a majority"""
     ListGroups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListGroupsRequest, _admin_pb2.ListGroupsReply]
@@ -158,6 +159,7 @@ class AdminAsyncStub(AdminStub):
     """
     ListGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
     RevokeGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]  # type: ignore[assignment]
+    RevokeToken: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeTokenRequest, _admin_pb2.RevokeTokenReply]  # type: ignore[assignment]
     OwnGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
     """those that the caller can use now; from any node, without a majority"""
     ListGroups: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListGroupsRequest, _admin_pb2.ListGroupsReply]  # type: ignore[assignment]
@@ -404,6 +406,13 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RevokeGrantRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RevokeGrantReply, _abc.Awaitable[_admin_pb2.RevokeGrantReply]]: ...
+
+    @_abc_1.abstractmethod
+    def RevokeToken(
+        self,
+        request: _admin_pb2.RevokeTokenRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RevokeTokenReply, _abc.Awaitable[_admin_pb2.RevokeTokenReply]]: ...
 
     @_abc_1.abstractmethod
     def OwnGrants(

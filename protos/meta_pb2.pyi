@@ -285,6 +285,7 @@ class OnBehalf(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     GRANT_JSON_FIELD_NUMBER: _builtins.int
     ISSUER_FIELD_NUMBER: _builtins.int
+    TOKEN_ID_FIELD_NUMBER: _builtins.int
     identity: _builtins.str
     address: _builtins.str
     """its IP address"""
@@ -292,6 +293,8 @@ class OnBehalf(_message.Message):
     """what the mirror allows it; the source allows no more"""
     issuer: _builtins.str
     """of its token, if that is another name: it must be an administrator"""
+    token_id: _builtins.str
+    """the source may know of its revocation before the mirror does"""
     def __init__(
         self,
         *,
@@ -299,10 +302,11 @@ class OnBehalf(_message.Message):
         address: _builtins.str = ...,
         grant_json: _builtins.str = ...,
         issuer: _builtins.str = ...,
+        token_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "grant_json", b"grant_json", "identity", b"identity", "issuer", b"issuer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "grant_json", b"grant_json", "identity", b"identity", "issuer", b"issuer", "token_id", b"token_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

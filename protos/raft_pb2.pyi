@@ -90,6 +90,7 @@ class Item(_message.Message):
     SWEEP_FIELD_NUMBER: _builtins.int
     ADD_GRANT_FIELD_NUMBER: _builtins.int
     REVOKE_GRANT_FIELD_NUMBER: _builtins.int
+    REVOKE_TOKEN_FIELD_NUMBER: _builtins.int
     RAISE_FORMAT_FIELD_NUMBER: _builtins.int
     SKIP_NUMBERS_FIELD_NUMBER: _builtins.int
     SET_BACKUPS_FIELD_NUMBER: _builtins.int
@@ -164,6 +165,8 @@ class Item(_message.Message):
     @_builtins.property
     def revoke_grant(self) -> Global___RevokeGrant: ...
     @_builtins.property
+    def revoke_token(self) -> Global___RevokeToken: ...
+    @_builtins.property
     def raise_format(self) -> Global___RaiseFormat: ...
     @_builtins.property
     def skip_numbers(self) -> Global___SkipNumbers: ...
@@ -219,6 +222,7 @@ class Item(_message.Message):
         sweep: Global___Sweep | None = ...,
         add_grant: Global___AddGrant | None = ...,
         revoke_grant: Global___RevokeGrant | None = ...,
+        revoke_token: Global___RevokeToken | None = ...,
         raise_format: Global___RaiseFormat | None = ...,
         skip_numbers: Global___SkipNumbers | None = ...,
         set_backups: Global___SetBackups | None = ...,
@@ -231,11 +235,11 @@ class Item(_message.Message):
         raise_numbers: Global___RaiseNumbers | None = ...,
         set_junction: Global___SetJunction | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "set_backups", b"set_backups", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "mirror_source", "remove_tree", "sweep", "add_grant", "revoke_grant", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "set_junction"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "mirror_source", "remove_tree", "sweep", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "set_junction"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -470,6 +474,31 @@ class AddGrant(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AddGrant: _TypeAlias = AddGrant  # noqa: Y015
+
+@_typing.final
+class RevokeToken(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    EXPIRES_S_FIELD_NUMBER: _builtins.int
+    NOW_S_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
+    expires_s: _builtins.int
+    now_s: _builtins.int
+    def __init__(
+        self,
+        *,
+        token: _builtins.str = ...,
+        expires_s: _builtins.int = ...,
+        now_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_s", b"expires_s", "now_s", b"now_s", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeToken: _TypeAlias = RevokeToken  # noqa: Y015
 
 @_typing.final
 class RevokeGrant(_message.Message):

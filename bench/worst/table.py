@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import itertools
 import json
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
@@ -26,9 +27,11 @@ from keelfs.core.ops.repair import digest
 from keelfs.core.ops.snapshot import DIRECTORY_MAX
 from keelfs.core.snapshots.catalog import slot_of
 from keelfs.core.snapshots.namespace import list_of, number_in
+from keelfs.metaserver.access import tokens
 from keelfs.metaserver.admin import summaries, trash_admin
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
+from keelfs.tls.certificates import load_certificates
 
 Row = Callable[[Inputs], Iterator[None]]
 Fields = dict[str, Any]
@@ -386,6 +389,14 @@ def _evict(w: Inputs) -> Iterator[None]:
         w.leader.settle()
 
 
+def _revoked_token(w: Inputs) -> Iterator[None]:
+    limit, certs = grants.Grant(TENANT, grants.Role.MOUNT, VOLUME, _WIDE), w.leader.plan.certs
+    chain, key = load_certificates(certs / f"{TENANT}.crt"), (certs / f"{TENANT}.key").read_bytes()
+    token = tokens.create(limit, "job", time.time(), 3600, chain, key)
+    yield
+    w.admin.call("Admin.RevokeToken", token=token)
+
+
 def _grants(w: Inputs) -> Iterator[None]:
     grant = grants.Grant(TENANT, grants.Role.MOUNT, VOLUME, _WIDE)
     yield
@@ -508,6 +519,7 @@ WORST: Final[dict[str, Row]] = {
     "Admin.GetVolume": _in_volume("Admin.GetVolume", "name"),
     **_rows("Admin.SetVolume SetVolume", _in_volume("Admin.SetVolume", "name", settings_json='{"trash_days": 2}')),
     **_rows("Admin.AddGrant AddGrant Admin.RevokeGrant RevokeGrant", _grants),
+    **_rows("Admin.RevokeToken RevokeToken", _revoked_token),
     **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Status", "ListVolumes", "ListGrants", "OwnGrants", "Members")},
     **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Checkpoint", "SlicesInUse", "SaveImage")},
     **_rows("Admin.MarkDigest Admin.Digest", _digest),

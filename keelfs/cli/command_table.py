@@ -98,6 +98,7 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "grant revoke": CommandEntry("grant.revoke", _TLS),
         "token": Lists("Create short-lived credentials for programs without a certificate."),
         "token create": CommandEntry("token.create", _TLS),
+        "token revoke": CommandEntry("token.revoke", _TLS),
         "token login": CommandEntry("token.login", _TLS),
         "token show": CommandEntry("token.show", (TokenOptions,)),
     },

@@ -24,6 +24,16 @@ class RevokeGrant(Op):
     path: bytes = b""
 
 
+@operation("revoke_token", "access.revoked_tokens.revoke", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
+class RevokeToken(Op):
+    """`now_s`: the time by which the proposer judges tokens. Unlike the entry's, it does not follow a jump of the clock."""
+
+    token: str  # its ID
+    expires_s: int
+    now_s: int
+
+
 @operation("skip_numbers", "cluster.forks.skip", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
     visible=False, since=0, volume="none", sent=None)  # fmt: skip
 class SkipNumbers(Op):

@@ -78,6 +78,7 @@ RAFT_GROUP: Final = b"0"
 PLACE: Final = b"1"
 MOVE: Final = b"2"
 JUNCTION: Final = b"3"
+REVOKED_TOKEN: Final = b"4"
 
 TABLE: Final = (
     KeyKind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -179,6 +180,7 @@ TABLE: Final = (
         MOVE, "move of a volume", "`v`, volume u32; `k`, volume u32, received key", "version u8, phase u8, JSON; version u8"
     ),
     KeyKind(JUNCTION, "junction", "volume u32, name of the attached volume", "ino u64"),
+    KeyKind(REVOKED_TOKEN, "revoked token", "its ID", "its expiry in seconds u64"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -325,6 +327,10 @@ def queued(account: bytes, turn: int) -> bytes:
 
 def mirrored_by(cluster: str) -> bytes:
     return MIRRORED_BY + cluster.encode()
+
+
+def revoked_token(token: str) -> bytes:
+    return REVOKED_TOKEN + token.encode()
 
 
 def grants(name: str) -> bytes:

@@ -28,6 +28,7 @@ class Token:
     expires_s: int  # no later than the certificates
     chain: tuple[x509.Certificate, ...]
     attached: tuple[str, ...]  # names of volumes, or ALL_VOLUMES
+    id: str  # core/access/revoked_tokens.py
 
     @property
     def identity(self) -> str:
@@ -55,6 +56,7 @@ class RemoteCaller:
     dashboard: RemoteCaller | None = None  # that makes the call for this visitor
     looks_only: bool = False  # a visitor's login allows no actions
     token: Token | None = None  # below a junction, `limit` is not the token's own
+    token_id: str = ""  # also of a token that only a mirror has seen
 
     @property
     def name(self) -> str:

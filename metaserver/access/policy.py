@@ -16,7 +16,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.time_of_day import JUMP_NS
-from keelfs.core.access import grant_table
+from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.access.grant import NODE, Grant, Mode, Role, intersect
 from keelfs.core.cluster import catalog
 from keelfs.core.txn import ReadTxn
@@ -92,9 +92,14 @@ class Policy:
         """The grants that the caller can use now, from its address. `caller.limit` is not applied."""
         if caller.insecure:
             return [grant_table.FIRST_ADMIN]
+        if self._is_revoked(caller):
+            return []
         if caller.dashboard is not None and not (self._is_logged_in(caller) and self.may_host(caller.dashboard)):
             return []
         return [one for one in self.grants_of_name(caller.name) if one.admits(caller.address)]
+
+    def _is_revoked(self, caller: RemoteCaller) -> bool:
+        return bool(caller.token_id) and revoked_tokens.contains(self._txn, caller.token_id)
 
     def _is_logged_in(self, visitor: RemoteCaller) -> bool:
         return self.clock() < visitor.expires_s and self.trust.accepts(visitor.certificate)
@@ -137,6 +142,8 @@ class Policy:
             return (
                 "this client has shown neither a KeelFS certificate nor a token; give --tls-cert and --tls-key, or --token-file"
             )
+        if self._is_revoked(caller):
+            return "the token was revoked; create a new one with `keelfs token create`"
         place = _place(volume, path)
         for one in self._unrevoked(caller.name):
             if one.covers(volume, path):

@@ -3,6 +3,7 @@
     header    alg: ES256, typ: keelfs+jwt, x5c: the issuer's certificate, then any intermediate ones
     claims    aud: keelfs, nbf, exp, label, limit: a mount grant (core/access/grant.py)
               attached (optional): further volumes, which it covers whole and on the same terms, to cross junctions
+              jti (optional): random, so that two tokens with the same terms can be revoked one by one
 
 A token proves only who has issued it. policy.py decides what it allows, from the grants of the moment. No error quotes a token.
 
@@ -19,6 +20,7 @@ import functools
 import hashlib
 import json
 import re
+import secrets
 import weakref
 from collections.abc import Sequence
 from dataclasses import replace
@@ -43,7 +45,6 @@ from keelfs.tls.certificates import Principal, alternative_names, principals
 
 ALGORITHM: Final = "ES256"
 TYPE: Final = "keelfs+jwt"
-LIFETIME_MAX_S: Final = 24 * 3600
 SKEW_S: Final = 60  # by which the issuer's clock may be ahead
 LABEL: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 ATTACHED_MAX: Final = 128  # each session keeps its token in memory
@@ -59,14 +60,15 @@ class _Kind(NamedTuple):
     audience: str
     claims: dict[str, type]
     command: str  # that creates one
+    lifetime_max_h: int
 
     def invalid(self, why: str) -> Denied:
         return Denied(f"the token is not valid: {why}; create a new one with `{self.command}`")
 
 
 _TIMED: Final = {"aud": str, "nbf": int, "exp": int}
-_MOUNT: Final = _Kind("keelfs", {**_TIMED, "label": str, "limit": dict}, "keelfs token create")
-_LOGIN: Final = _Kind("keelfs-dashboard", {**_TIMED, "actions": bool}, "keelfs token login")
+_MOUNT: Final = _Kind("keelfs", {**_TIMED, "label": str, "limit": dict}, "keelfs token create", 90 * 24)
+_LOGIN: Final = _Kind("keelfs-dashboard", {**_TIMED, "actions": bool}, "keelfs token login", 24)  # it cannot be revoked
 
 
 class _Signer(NamedTuple):
@@ -98,7 +100,7 @@ def create(
 ) -> str:
     """Sign a token. Raises Denied if no server would accept it."""
     claims = {"label": label, "limit": grants.to_fields(limit), **({"attached": [*attached]} if attached else {})}
-    text = _sign(_MOUNT, claims, now_s, ttl_s, chain, key_pem)
+    text = _sign(_MOUNT, claims | {"jti": secrets.token_hex(8)}, now_s, ttl_s, chain, key_pem)
     parse(text)
     return text
 
@@ -116,7 +118,9 @@ def parse(text: str) -> Token:
     if not LABEL.fullmatch(claims["label"]):
         raise _MOUNT.invalid("its label must be 1 to 64 letters, digits, '.', '_' and '-'")
     limit, attached = _limit(claims["limit"]), _attached(claims.get("attached", []))
-    return Token(issuer, claims["label"], limit, claims["nbf"], expires_s, chain, attached)
+    # Without the signature, which a bearer can turn into another valid one.
+    digest = hashlib.sha256(text.rpartition(".")[0].encode()).hexdigest()[:32]
+    return Token(issuer, claims["label"], limit, claims["nbf"], expires_s, chain, attached, f"{issuer}/{digest}")
 
 
 def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float, *, volume: str) -> RemoteCaller:
@@ -124,7 +128,9 @@ def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float,
     digest = hashlib.sha256(text[: TOKEN_BYTES_MAX + 1].encode()).digest()  # `parse` refuses a longer text
     token = _IN_USE[digest] = _IN_USE.get(digest) or parse(text)
     issuer = "" if token.issuer == token.limit.name else token.issuer
-    bearer = RemoteCaller(token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer, token=token)
+    bearer = RemoteCaller(
+        token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer, token=token, token_id=token.id
+    )
     return _verified(_MOUNT, bearer, token.starts_s, token.chain, authorities, now_s)
 
 
@@ -208,8 +214,8 @@ def _require_claims(kind: _Kind, claims: Any) -> None:
         raise kind.invalid("it is for another service")
     if not isinstance(claims, dict) or any(type(claims.get(name)) is not wanted for name, wanted in kind.claims.items()):
         raise kind.invalid(f"it needs the claims {', '.join(kind.claims)}")
-    if not 0 < claims["nbf"] < claims["exp"] <= min(claims["nbf"] + LIFETIME_MAX_S, _TIME_MAX_S):
-        raise kind.invalid(f"its lifetime must be between 1 s and {LIFETIME_MAX_S // 3600} h")
+    if not 0 < claims["nbf"] < claims["exp"] <= min(claims["nbf"] + 3600 * kind.lifetime_max_h, _TIME_MAX_S):
+        raise kind.invalid(f"its lifetime must be between 1 s and {kind.lifetime_max_h} h")
 
 
 def _limit(fields: object) -> Grant:

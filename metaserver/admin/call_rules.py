@@ -126,6 +126,7 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Admin", "MoveVolume MoveStep Introduce", CallRule()),
     **_rows("Admin", "ReadCatalog SetPlace", CallRule()),
     "Admin.ListGrants": CallRule(exempt=lambda name, request: bool(request.name == name)),
+    "Admin.RevokeToken": CallRule(_MOUNT, shows=True),
     "Admin.OwnGrants": CallRule(_MIRROR + _OPERATOR + _MOUNT),
     "Admin.Status": CallRule(_OPERATOR, hide=_hide_in_status),
     **_rows("Admin", "Checkpoint MarkDigest Digest", CallRule(_OPERATOR)),
@@ -156,7 +157,7 @@ RULES: Final[dict[str, CallRule]] = {
 
 #: The calls that the first Raft group answers.
 OF_CATALOG: Final = frozenset(
-    _rows("Admin", "AddGrant RevokeGrant ListGroups SetGroup ReadCatalog SetPlace SetBackups", CallRule())
+    _rows("Admin", "AddGrant RevokeGrant RevokeToken ListGroups SetGroup ReadCatalog SetPlace SetBackups", CallRule())
 )
 #: Besides streams, these read a volume for long, and change nothing.
 LONG_READS: Final = frozenset(_rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo", CallRule()))

@@ -1,4 +1,4 @@
-"""The administrative calls that add, list and revoke grants (docs/concepts/grants.md)."""
+"""The administrative calls that add, list and revoke grants, and revoke tokens (docs/concepts/grants.md)."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.access import grant as grants
-from keelfs.core.access import grant_table
+from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
 from keelfs.core.cluster import catalog, mirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.caller import RemoteCaller
+from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin import status
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
@@ -81,6 +82,28 @@ class GrantAdmin(AdminPortService):
                 errno.ENOENT, "no-grant", f"{request.name[:80]!r} has no such grant; `keelfs grant list` shows all"
             )
         return admin_pb2.RevokeGrantReply(grants_json=revoked)
+
+    @answering
+    async def RevokeToken(self, request: admin_pb2.RevokeTokenRequest, call: Call) -> admin_pb2.RevokeTokenReply:
+        from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
+
+        await self._require_source()
+        try:
+            token, now_s = tokens.parse(request.token), int(self._resources.policy.clock())
+        except Denied as error:
+            raise AdminError(errno.EINVAL, "bad-token", str(error)) from error
+        if call.role is not Role.ADMIN:
+            if call.caller.name != token.issuer:
+                raise Denied(f"only an administrator and {token.issuer}, who has issued this token, may revoke it")
+            if not revoked_tokens.has_room(self._txn, token.id, now_s):
+                why = f"{token.issuer} has too many revoked tokens that have not expired; ask an administrator to revoke it"
+                raise AdminError(errno.E2BIG, "too-many-tokens", f"the token stays valid: {why}, and use a shorter --ttl")
+        if not (was_revoked := revoked_tokens.contains(self._txn, token.id)):
+            await self._apply(ops.RevokeToken(token.id, max(token.expires_s, 0), now_s), call)
+            _log.info("token revoked", identity=token.identity, by=call.identity)
+        if why := await self._unconfirmed():
+            raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {why}")
+        return admin_pb2.RevokeTokenReply(was_revoked=was_revoked)
 
     async def _unconfirmed(self) -> str:
         """Wait until the other Raft groups have the change. Returns a message if some do not."""

@@ -31,7 +31,7 @@ POLL_S: Final = 2.0
 #: The wait between two surveys. A survey releases a reserved name that the survey before also found unused.
 SURVEY_S: Final = 10.0
 #: The catalog consists of the keys with these prefixes.
-PREFIXES: Final = (keys.RAFT_GROUP, keys.PLACE, keys.GRANTS, keys.BACKUPS)
+PREFIXES: Final = (keys.RAFT_GROUP, keys.PLACE, keys.GRANTS, keys.REVOKED_TOKEN, keys.BACKUPS)
 
 
 class GroupLeader(Protocol):

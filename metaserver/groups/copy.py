@@ -17,7 +17,7 @@ from keelfs.base.tasks import run_together
 from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.access import grant as grants
-from keelfs.core.access import grant_table
+from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.cluster import backups, catalog, formats
 from keelfs.core.cluster.catalog import FIRST, How, Place
 from keelfs.core.errors import CorruptState, FsError
@@ -100,7 +100,10 @@ class CatalogCopy(Catalog):
             await self._log_ops([ops.RaiseFormat(formats.OLDEST)])
         wanted = {key: b"" for prefix in PREFIXES for key, _ in txn.scan(prefix)} if reply.whole else {}
         wanted.update(zip(reply.keys, reply.values, strict=False))
-        changes = [op for key, value in wanted.items() if value != (txn.get(key) or b"") for op in _changes(txn, key, value)]
+        now_s = int(self._resources.policy.clock())
+        changes = [
+            op for key, value in wanted.items() if value != (txn.get(key) or b"") for op in _changes(txn, key, value, now_s)
+        ]
         await self._log_ops(changes)
         if not catalog.exists(txn):
             await self._log_ops([ops.JoinCatalog(self._resources.config.group, tuple(reply.counters))])
@@ -120,8 +123,9 @@ class CatalogCopy(Catalog):
             require_success(result)
 
 
-def _changes(txn: ReadTxn, key: bytes, value: bytes) -> Iterator[ops.Op]:
-    """The operations that give a key of the catalog this value; empty: none. Groups and the settings of backups stay.
+def _changes(txn: ReadTxn, key: bytes, value: bytes, now_s: int) -> Iterator[ops.Op]:
+    """The operations that give a key of the catalog this value; empty: none. Groups, the settings of backups and revoked
+    tokens stay.
 
     A damaged value must not hold back the others. Damaged grants allow nothing, as in the first group. A damaged place or
     group keeps its old value.
@@ -135,6 +139,8 @@ def _changes(txn: ReadTxn, key: bytes, value: bytes) -> Iterator[ops.Op]:
             yield ops.SetGroup(*catalog.decode_group(key, value))
         elif key == keys.BACKUPS and value:
             yield backups.decode_settings(value).op()
+        elif key[:1] == keys.REVOKED_TOKEN and value and revoked_tokens.ID.fullmatch(name):
+            yield ops.RevokeToken(name, revoked_tokens.expiry_of(value), now_s)
         elif key[:1] == keys.GRANTS:
             new = grant_table.decode(key, value) if value else grant_table.by_default(name)
     if key[:1] == keys.GRANTS:

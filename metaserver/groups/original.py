@@ -74,7 +74,8 @@ class Original(Catalog):
 
     @property
     def handlers(self) -> Handlers:
-        return dict.fromkeys((ops.AddGrant, ops.RevokeGrant, ops.SetGroup, ops.SetPlace, ops.SetBackups), self._on_changed)
+        changing = ops.AddGrant, ops.RevokeGrant, ops.RevokeToken, ops.SetGroup, ops.SetPlace, ops.SetBackups
+        return dict.fromkeys(changing, self._on_changed)
 
     def _on_changed(self, item: ops.Item, _: ops.Result) -> None:
         match item.op:
@@ -82,6 +83,8 @@ class Original(Catalog):
                 self._changed.appendleft(keys.grants(grants.decode(text).name))
             case ops.RevokeGrant(name=name):
                 self._changed.appendleft(keys.grants(name))
+            case ops.RevokeToken(token=token):
+                self._changed.appendleft(keys.revoked_token(token))
             case ops.SetGroup(number=number):
                 self._changed.appendleft(keys.raft_group(number))
             case ops.SetPlace(name=name):

@@ -162,6 +162,7 @@ class ForwardedSessions:
         client = relayed.on_behalf
         client.identity, client.address = permit.caller.identity, permit.caller.address
         client.grant_json, client.issuer = grants.encode(permit.grant), permit.caller.issuer
+        client.token_id = permit.caller.token_id
         why = "it does not answer in time"
         try:
             async with asyncio.timeout(_ATTACH_S if self._is_reachable() else _ATTACH_S / 3):

@@ -12,7 +12,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core.access import grant as grants
-from keelfs.core.entry import AddGrant, Item, Result, RevokeGrant
+from keelfs.core.entry import AddGrant, Item, Result, RevokeGrant, RevokeToken
 from keelfs.metaserver.limits.owners import owner_of
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.resources import ServerResources
@@ -49,7 +49,13 @@ class Supervision:
 
     @property
     def handlers(self) -> Handlers:
-        return dict.fromkeys((AddGrant, RevokeGrant), self._on_grant_changed)
+        return {AddGrant: self._on_grant_changed, RevokeGrant: self._on_grant_changed, RevokeToken: self._on_token_revoked}
+
+    def _on_token_revoked(self, item: Item, _: Result) -> None:
+        assert isinstance(item.op, RevokeToken)
+        for session in self._tables.all_sessions():
+            if session.permit is not None and session.permit.caller.token_id == item.op.token:
+                self.review(session)
 
     def _on_grant_changed(self, item: Item, _: Result) -> None:
         """Apply a new or revoked grant before the administrator gets the answer."""

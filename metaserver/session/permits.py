@@ -4,6 +4,7 @@ Grants, the time and the tree change while a stream lasts. So the leader reviews
 1,024 sessions every second (invariant A5):
 
     the grant is revoked or has expired                the session is fenced and closed
+    the token is revoked                               the same
     the grant has other terms, or another directory    the stream ends; the client resumes under the new terms
     the certificate or token has expired               the stream ends; the client resumes if it has a new one
     its CA has expired or was removed                  the same
@@ -76,7 +77,8 @@ class Permits:
             return connected
         self.policy.mirror_mode(connected)
         client = attach.on_behalf
-        if not all(map(_IDENTITY.fullmatch, (client.identity, client.issuer))) or not _ADDRESS.fullmatch(client.address):
+        names = client.identity, client.issuer, client.token_id
+        if not all(map(_IDENTITY.fullmatch, names)) or not _ADDRESS.fullmatch(client.address):
             raise Denied("the mirror has sent an invalid identity or address")
         try:
             limit = grants.decode(client.grant_json)
@@ -90,6 +92,7 @@ class Permits:
             mirror=connected,
             certificate=connected.certificate,
             issuer=client.issuer,
+            token_id=client.token_id,
         )
 
     def _token_bearer(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:

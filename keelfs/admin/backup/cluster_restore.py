@@ -158,7 +158,7 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
     if wanted.until_ns:
         done.remarks += [
             "files and snapshots that were deleted after that time may lack their data; `keelfs fsck URL` lists them",
-            "grants that were revoked after that time are valid again; see `keelfs grant list`",
+            "tokens and grants that were revoked after that time are valid again; see `keelfs grant list`",
         ]
     for group in sorted(directories, reverse=True):  # the server starts on the first group's directory
         node = wanted.node and group_directory.settings(wanted.node, group)

@@ -1,4 +1,4 @@
-"""`keelfs token create|login|show`: short-lived credentials for programs that have no certificate (docs/concepts/grants.md)."""
+"""`keelfs token create|revoke|login|show`: credentials for programs that have no certificate (docs/concepts/grants.md)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def create(
     target: Annotated[str, typer.Argument(help="A directory, as keel://host[:port]/volume[/path] or a path on a mount.")],
     *,
     terms: Group[TermOptions],
-    ttl: Annotated[str, typer.Option(help="Lifetime, at most 24h.")] = "1h",
+    ttl: Annotated[str, typer.Option(help="Lifetime, at most 90d.")] = "1h",
     label: Annotated[str, typer.Option(help="Sessions and the changelog show the holder as NAME/LABEL.")] = "token",
     name: Annotated[
         str, typer.Option("--grant", metavar="NAME", help="Use the grants of another name. Needs the role admin.")
@@ -75,6 +75,18 @@ def create(
     else:
         _replace(out, text)
     say(f"the token for {token.identity} expires on {second_text(token.expires_s)}")
+
+
+def revoke(
+    file: Annotated[Path, typer.Argument(help="File with the token.", readable=False)],
+    server: ServerArgument = "",
+    admin_at: AdminOption = "",
+) -> None:
+    """Revoke a token, and end the sessions that use it. Its issuer and administrators may do that."""
+    text = TokenSource.of_file(file).current()
+    with asked(server, admin_at) as client:
+        was_revoked = client.revoke_token(text)
+    say(f"the token for {tokens.parse(text).identity} {'was already' if was_revoked else 'is'} revoked")
 
 
 def login(

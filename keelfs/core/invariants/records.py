@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, quarantine
-from keelfs.core.access import grant, grant_table
+from keelfs.core.access import grant, grant_table, revoked_tokens
 from keelfs.core.cluster import backups, formats, mirror, moves, positions, succession
 from keelfs.core.cluster import catalog as groups
 from keelfs.core.data import digests, extents, slice_uses
@@ -169,6 +169,7 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.MOVE: RecordKind(1 + _U32, 2 + 3 * _U64 + NAME_MAX, _move),
     keys.JUNCTION: RecordKind(_U32 + 1, _U32 + _VOLUME_NAME_MAX, _value(codec.decode_counter)),
     keys.GRANTS: RecordKind(1, grant.NAME_BYTES_MAX, grant_table.decode),
+    keys.REVOKED_TOKEN: RecordKind(1, revoked_tokens.ID_BYTES_MAX, _value(codec.decode_counter)),
     keys.RAFT_GROUP: _exactly(1, groups.decode_group),
     keys.PLACE: RecordKind(1, _VOLUME_NAME_MAX, _value(groups.decode_place)),
 }

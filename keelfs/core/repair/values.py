@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from keelfs.core import keys
-from keelfs.core.access import grant_table
+from keelfs.core import codec, keys
+from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.data import extents
 from keelfs.core.invariants import State
 from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
@@ -48,6 +48,8 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
             continue
         if key == keys.grants(grant_table.FIRST_ADMIN.name):
             planned.put(key, grant_table.EMPTY)  # without the key, a revoked administrator would be back
+        elif prefix == keys.REVOKED_TOKEN and revoked_tokens.ID.fullmatch(key[1:].decode("latin-1")):
+            planned.put(key, codec.encode_counter(revoked_tokens.expiry_of(value or b"")))
         else:
             planned.delete(key)
         if key == keys.BACKUPS:

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.config.settings import settings
 from keelfs.fuseclient.job import running
-from tests.kit.real.cluster import Cluster
+from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.team import Team
 from tests.kit.waiting import DEADLINE_S, wait_for
 
@@ -147,7 +148,7 @@ def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Pa
         (team.whole / name).chmod(mode)
         os.chown(team.whole / name, 34, 33)
     shutil.copyfile(team.token, home / "token")
-    shutil.copyfile(cluster.plan.client_tls.ca, home / "ca.crt")
+    shutil.copyfile(settings().tls_files([cluster.address]).ca, home / "ca.crt")
     for name in ("m", "dev"):
         (home / name).mkdir()
     env = {"PATH": os.environ["PATH"], "HOME": str(home), "XDG_RUNTIME_DIR": str(home), "KEELFS": KEELFS, "URL": team.url}
@@ -156,3 +157,21 @@ def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Pa
     assert (done.returncode, done.stdout) == (0, "new\nold\n0 0\n"), done.stderr
     assert {(team.whole / name).lstat()[4:6] for name in ("mine", "copy", "d", "d/link")} == {(33, 33)}
     assert (team.whole / "shared").read_text() == "sharedmore\n"
+
+
+@pytest.mark.soak
+def test_a_token_of_weeks_stays_revoked_after_a_failover(home: Path) -> None:
+    with Cluster(home, nodes=3) as cluster:
+        cluster.start_mounted()
+        team = Team(cluster, "job")
+        team.renew("--ttl", "30d")
+        path = team.mount()
+        cluster.kill(first := cluster.leader())
+        (path / "before").write_text("state")
+        assert "is revoked" in keelfs("token", "revoke", team.token, cluster.url).stderr
+        wait_for(lambda: not os.access(path / "before", os.R_OK), "the end of the session")
+        cluster.kill_mount("job")
+        cluster.start_nodes([first])
+        cluster.kill(cluster.leader())
+        cluster.leader()
+        assert "was revoked" in keelfs("mount", team.url, path, "--token-file", team.token, check=False).stderr

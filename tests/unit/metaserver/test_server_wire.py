@@ -154,6 +154,7 @@ SERVICE_OPS = st.one_of(
     st.just(ops.SetJunction(Ino(5), b"j", "other")),
     st.just(ops.JoinCatalog(2, (5, 1 << 50))),
     st.builds(ops.AddGrant, st.text(max_size=20)),
+    st.builds(ops.RevokeToken, st.text(max_size=65), st.integers(0, 2**63), st.integers(0, 2**36)),
     st.builds(ops.RevokeGrant, st.text(max_size=20), st.text(max_size=9), st.text(max_size=9), NAME),
     st.builds(ops.OpenSession, U64, U64, st.binary(max_size=40), st.text(max_size=20)),
     st.builds(ops.CloseSession, U64, st.booleans()),

@@ -18,6 +18,7 @@ from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.mirrored import copied, equal
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import until
+from tests.unit.metaserver.access.token_site import LIMIT, signed
 from tests.unit.metaserver.admin_calls import Failure, line
 
 
@@ -69,3 +70,18 @@ async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):
         assert succession.fence(source.server.store) is None
         await source.grant("node:m1", Role.MIRROR)
         await until(lambda: promotion.successor(resources))
+
+
+async def test_a_revoked_token_ends_at_a_mirror(tmp_path):
+    async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source:
+        await source.grant("team")
+        await equal(source, copy)
+        team = copy.client("team")
+        token = signed(source.certs, limit=LIMIT | {"path": ""})
+        peer = await team.peer(token=token)
+        await at_source.ok("Admin.RevokeToken", token=token)
+        await peer.ending()
+        await until(lambda: all(one.identity != "team/job" for one in source.server.leader_state.sessions))
+        await equal(source, copy)
+        with pytest.raises(Exception, match="was revoked"):
+            await team.peer(token=token)

@@ -47,6 +47,7 @@ EXPECTED = {
     "Admin.AddGrant": ("", {"grant_json": '{"name": "eve", "role": "admin"}'}),
     "Admin.ListGrants": ("", {}),
     "Admin.OwnGrants": ("operator mirror reader mount", {}),
+    "Admin.RevokeToken": ("mount", {}),
     "Admin.RevokeGrant": ("", {"name": "eve"}),
     "Admin.ListGroups": ("operator mirror reader", {}),
     "Admin.SetGroup": ("", {"number": 99}),

@@ -21,7 +21,9 @@ import pytest
 from keelfs.base.errors import ClientError
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TokenSource
+from keelfs.core.access import revoked_tokens
 from keelfs.core.access.grant import Mode, Role
+from keelfs.core.entry import RevokeToken
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.limits.owners import owner_of
@@ -36,6 +38,7 @@ from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.stream_peer import Peer, ino_of
 from tests.kit.waiting import until
 from tests.unit.metaserver.access.token_site import LIMIT, signed
+from tests.unit.metaserver.admin_calls import line
 
 GARBAGE = (None, True, -1, 10**400, 1.5, float("nan"), "", "\ud800", "a/b", [], [[]], [7], ["AAAA"], {}, {"a": {}})
 
@@ -135,7 +138,7 @@ async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> Non
         "neither": [""],
         "expired": [signed(certs, nbf=now - 100, exp=now), signed(certs, "old")],
         "not valid yet": [signed(certs, nbf=now + 500)],
-        "lifetime": [signed(certs, nbf=now, exp=now + 86401)],
+        "lifetime": [signed(certs, nbf=now, exp=now + 90 * 86400 + 1)],
         "altered": [
             f"{head}.{signed(certs, label='other').split('.')[1]}.{signature}",
             signed(certs, "admin", key="team"),
@@ -297,3 +300,31 @@ async def test_refusals_are_counted_by_name_and_not_all_logged(holder: Holder, t
                 await holder.attach(signed(holder.certs))
     assert holder.site.server.policy.refusals == {"team": 4, "(unauthenticated)": 1}
     assert [one["event"] for one in lines].count("a client was refused") == 1
+
+
+async def test_a_revoked_token_ends_alone_and_no_other_signature_revives_it(holder: Holder) -> None:
+    site, times = holder.site, {"nbf": int(time.time()), "exp": int(time.time()) + 30 * 86400}
+    token, twin, other = (signed(holder.certs, jti=one, **times) for one in "aab")
+    ended, kept = await holder.attach(token), await holder.attach(other)
+    await site.grant("eve")
+    async with line(site.client("eve")) as eve, line(site.client("team")) as team:
+        assert "only an administrator and team" in (await eve("Admin.RevokeToken", token=token)).text
+        assert [(await team.ok("Admin.RevokeToken", token=token)).was_revoked for _ in range(2)] == [False, True]
+    assert (await ended.ending())[1] == "denied"
+    await until(lambda: site.server.leader_state.sessions.get(ended.attached.session) is None)
+    for text in (token, twin):
+        assert "revoked" in await holder.refusal(text)
+    await holder.refusal(token + "==")
+    assert ino_of(await kept.create(b"file"))
+
+
+async def test_revoked_tokens_are_limited_and_forgotten_after_expiry(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(revoked_tokens, "BUCKET_MAX", 1)
+    site, token, now = holder.site, signed(holder.certs), int(time.time())
+    old, live = (tokens.parse(token).id[:-30] + digit * 30 for digit in "01")
+    await site.apply(RevokeToken(old, now - 2 * revoked_tokens.KEPT_S, now))
+    await site.apply(RevokeToken(live, now, now))
+    async with line(site.client("team")) as team, line(site.admin) as admin:
+        assert "stays valid" in (await team("Admin.RevokeToken", token=token)).text
+        await admin.ok("Admin.RevokeToken", token=token)
+    assert [revoked_tokens.contains(site.server.store, one) for one in (old, live)] == [False, True]

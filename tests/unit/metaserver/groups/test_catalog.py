@@ -14,12 +14,13 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core import keys
 from keelfs.core.access import grant as grants
-from keelfs.core.access import grant_table
+from keelfs.core.access import grant_table, revoked_tokens
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import How, Place
 from keelfs.core.entry import SetPlace
 from keelfs.core.ops.repair import digest
+from keelfs.metaserver.access import tokens
 from keelfs.metaserver.config import ServerError
 from keelfs.metaserver.groups import catalog as leaders_catalog
 from keelfs.metaserver.groups import original
@@ -29,6 +30,7 @@ from keelfs.protos import admin_pb2, changelog_pb2, raft_pb2
 from tests.kit.servers.granted import secured
 from tests.kit.servers.raft_groups import Groups, groups, mkdir
 from tests.kit.waiting import until
+from tests.unit.metaserver.access.token_site import LIMIT, signed
 
 
 async def grant(cluster: Groups, one: Grant, *, at: int = 1) -> admin_pb2.AddGrantReply:
@@ -261,3 +263,21 @@ async def test_the_directory_of_one_group_does_not_start_as_another(tmp_path: Pa
     with pytest.raises(ServerError, match="holds Raft group 2, not 1"):
         async with secured(tmp_path / "2"):
             pass
+
+
+async def test_a_revoked_token_reaches_every_group_also_one_that_was_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await cluster.create("a", 2)
+        limit, site = LIMIT | {"name": "admin", "volume": "a", "path": ""}, cluster.sites[2]
+        first, second = (signed(site.certs, "admin", limit=limit, jti=one) for one in "ab")
+        peer = await site.admin.stranger().attach("a", token=first)
+        await cluster.admin(lambda client: client.revoke_token(first), at=2)
+        assert (await peer.ending())[1] == "denied"
+        await cluster.stop(2)
+        monkeypatch.setattr(original, "CONFIRM_S", 0.05)
+        with pytest.raises(ClientError, match="have not confirmed"):
+            await cluster.admin(lambda client: client.revoke_token(second))
+        store = (await cluster.start(2)).server.store
+        await until(lambda: all(revoked_tokens.contains(store, tokens.parse(one).id) for one in (first, second)))

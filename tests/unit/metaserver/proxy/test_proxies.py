@@ -18,6 +18,7 @@ from keelfs.tls.certificates import make_client
 from keelfs.tls.contexts import TlsFiles, contexts_of
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import until
+from tests.unit.metaserver.access.token_site import LIMIT, signed
 from tests.unit.metaserver.proxy_site import Mount, Raw, Site, leader_answers, nodes, site
 from tests.unit.metaserver.raft_nodes import grown
 
@@ -195,6 +196,17 @@ async def test_a_grant_holds_at_a_proxy_and_so_does_its_revocation(site: Site) -
         await stub.RevokeGrant(admin_pb2.RevokeGrantRequest(name="tenant"))
     assert (await tenant.ending())[1] == "denied"
     await tenant.close()
+
+
+async def test_a_revoked_token_ends_at_a_proxy(site: Site) -> None:
+    proxy = site.followers[0]
+    token = signed(proxy.data.parent / "certs", "admin", limit=LIMIT | {"name": "admin", "volume": site.volume, "path": ""})
+    bearer = await site.mount(proxy, token=token)
+    async with site.leader.harness.admin_stub() as stub:
+        await stub.RevokeToken(admin_pb2.RevokeTokenRequest(token=token))
+    assert (await bearer.ending())[1] == "denied"
+    with pytest.raises(Disconnected, match="was revoked"):
+        await proxy.harness.stranger().attach(site.volume, token=token, acknowledges=True, any_node=True)
 
 
 async def test_only_a_node_gets_a_link(site: Site) -> None:

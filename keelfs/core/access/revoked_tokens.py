@@ -1,0 +1,60 @@
+"""The tokens that were revoked, until they have expired.
+
+A token's ID is ISSUER/DIGEST, with 32 hex digits. The first two of them divide an issuer's tokens into buckets. A revocation
+reads only its own bucket, both to count the tokens and to remove the expired ones.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import re
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context
+from keelfs.core.entry import Result, RevokeToken
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+ID: Final = re.compile(r"[a-z0-9-]{1,32}/[0-9a-f]{32}")
+ID_BYTES_MAX: Final = 65
+#: The first bucket of an issuer is full at about 50,000 tokens.
+BUCKET_MAX: Final = 256
+#: How long a token stays after its expiry. Another node's clock may be behind.
+KEPT_S: Final = 24 * 3600
+
+
+def contains(txn: ReadTxn, token: str) -> bool:
+    return txn.get(keys.revoked_token(token)) is not None
+
+
+def has_room(txn: ReadTxn, token: str, now_s: int) -> bool:
+    """Whether this token's revocation stays within its issuer's limit."""
+    return contains(txn, token) or sum(not is_over for _, is_over in _bucket(txn, token, now_s)) < BUCKET_MAX
+
+
+def revoke(txn: WriteTxn, _ctx: Context, op: RevokeToken) -> Result:
+    """Record a revocation (result: existed). EINVAL for an invalid ID."""
+    if not ID.fullmatch(op.token):
+        raise FsError(errno.EINVAL, "this is not the ID of a token")
+    existed = contains(txn, op.token)
+    for key in [key for key, is_over in _bucket(txn, op.token, op.now_s) if is_over]:
+        txn.delete(key)
+    txn.put(keys.revoked_token(op.token), codec.encode_counter(op.expires_s))
+    return Result(existed=existed)
+
+
+def expiry_of(value: bytes) -> int:
+    """When a revoked token expires. With a damaged record, it stays revoked."""
+    with contextlib.suppress(CorruptState):
+        return codec.decode_counter(value)
+    return 2**63
+
+
+def _bucket(txn: ReadTxn, token: str, now_s: int) -> Iterator[tuple[bytes, bool]]:
+    """The keys in a token's bucket, each with whether it may be removed."""
+    for key, value in islice(txn.scan(keys.revoked_token(token[:-30])), 4 * BUCKET_MAX):
+        yield key, expiry_of(value) + KEPT_S < now_s
