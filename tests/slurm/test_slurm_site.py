@@ -74,7 +74,7 @@ def test_users_have_no_keys(site: Site) -> None:
 def test_a_job_checkpoints_at_the_warning_and_resumes_on_the_other_node(site: Site) -> None:
     login, log = site["login"], "cat ~alice/slurm-*.out"
     follow_as("alice", site, HANDOUT)
-    job = login.run("squeue --me --noheader --format=%i", "alice")
+    job = login.run("squeue --name=train.sh --noheader --format=%i", "alice")
     first, state = wait(login, log, r"started (\w+) (\w{64})").groups()
     [other] = site.keys() - {"login", first}
     # Slurm itself sends the warning, once the time limit is near.
@@ -101,8 +101,8 @@ def test_a_user_at_a_quota_finds_the_cause_and_restores_a_file(site: Site) -> No
 def test_a_job_mounts_with_a_token_that_ends_with_it(site: Site) -> None:
     login = site["login"]
     follow(blocks_of(GUIDE, "slurm_carol")[:1], partial(login.output, user="carol"))
-    job = login.run("squeue --me --noheader --format=%i", "carol")
-    name, state = wait(login, f"cat ~carol/slurm-{job}.out", r"started (\w+) (\w{64})").groups()
+    job = login.run("squeue --name=own-mount.sh --noheader --format=%i", "carol")
+    process, name, state = wait(login, f"cat ~carol/slurm-{job}.out", r"process (\d+).*\nstarted (\w+) (\w{64})").groups()
     node, token = site[name], f"/run/keelfs-jobs/{job}"
     assert "Permission denied" in node.output(f"cat {token}", "bob")
     assert "Permission denied" in node.output(f"echo >{token}", "carol")  # the epilog relies on it
@@ -111,6 +111,7 @@ def test_a_job_mounts_with_a_token_that_ends_with_it(site: Site) -> None:
     node.run(mount.format("carol"), "carol")
     assert "is mounted" not in node.output(mount.format("bob"), "carol")
 
+    node.run(f"kill -USR1 {process}; kill -TERM {process}")  # as a Slurm does that signals all processes of a job
     login.run(f"scontrol update job={job} comment=none; scancel {job}", "carol")
     wait(login, f"scontrol show job {job}", "JobState=CANCELLED")
     checkpoint = login.file("/shared/scratch/carol/checkpoint")
@@ -133,7 +134,9 @@ def test_containers_see_the_files(site: Site) -> None:
 def test_an_nfs_client_and_a_mount_see_the_changes_of_each_other(site: Site) -> None:
     node, url = site["gpu1"], "'nfs://10.0.0.1/projects/speech/{}?version=4&uid=52001&gid=52000'"
     wait(node, f"nfs-ls {url.format('data')}", "data.mdb")
-    node.run(f"seq 99999 >/tmp/sent; nfs-cp /tmp/sent {url.format('sent')}; cmp /tmp/sent /shared/projects/speech/sent")
+    node.run(f"nfs-cat {url.format('data/data.mdb')} | cmp - /shared/projects/speech/data/data.mdb")
+    # With NFSv4, libnfs 4.0 cannot send more than 4 KiB.
+    node.run(f"seq 500 >/tmp/sent; nfs-cp /tmp/sent {url.format('sent')}; cmp /tmp/sent /shared/projects/speech/sent")
     for text in ("short", "and longer"):
         node.run(f"cd /shared/projects/speech; echo {text} >new; mv new sent", "alice")
         assert node.run(f"nfs-cat {url.format('sent')}") == text
