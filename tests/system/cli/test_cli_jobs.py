@@ -147,6 +147,7 @@ def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Pa
         (team.whole / name).write_text(name)
         (team.whole / name).chmod(mode)
         os.chown(team.whole / name, 34, 33)
+    subprocess.run(["chown", "-R", "33", cluster.home / "objects"], check=True)
     shutil.copyfile(team.token, home / "token")
     shutil.copyfile(settings().tls_files([cluster.address]).ca, home / "ca.crt")
     for name in ("m", "dev"):
@@ -161,7 +162,7 @@ def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Pa
 
 @pytest.mark.soak
 def test_a_token_of_weeks_stays_revoked_after_a_failover(home: Path) -> None:
-    with Cluster(home, nodes=3) as cluster:
+    with Cluster(home, 3) as cluster:
         cluster.start_mounted()
         team = Team(cluster, "job")
         team.renew("--ttl", "30d")

@@ -205,8 +205,9 @@ async def test_a_revoked_token_ends_at_a_proxy(site: Site) -> None:
     async with site.leader.harness.admin_stub() as stub:
         await stub.RevokeToken(admin_pb2.RevokeTokenRequest(token=token))
     assert (await bearer.ending())[1] == "denied"
-    with pytest.raises(Disconnected, match="was revoked"):
-        await proxy.harness.stranger().attach(site.volume, token=token, acknowledges=True, any_node=True)
+    for node, why in ((proxy, "not-leader"), (site.leader, "was revoked")):  # a proxy leaves refusals to the leader
+        with pytest.raises(Disconnected, match=why):
+            await node.harness.stranger().attach(site.volume, token=token, acknowledges=True, any_node=True)
 
 
 async def test_only_a_node_gets_a_link(site: Site) -> None:
