@@ -93,6 +93,11 @@ OPTIONS: Final = {
     "noexec": ("noexec", True),
     "exec": ("noexec", False),
     "noatime": ("atime", NOATIME),
+    "atime": ("atime", RELATIME),
+    "nodiratime": ("nodiratime", True),
+    "diratime": ("nodiratime", False),
+    "nosymfollow": ("nosymfollow", True),
+    "symfollow": ("nosymfollow", False),
     "relatime": ("atime", RELATIME),
     "strictatime": ("atime", STRICTATIME),
     "async": ("sync", False),  # as in mount(8), it does not undo `dirsync`
@@ -145,15 +150,16 @@ class MountConfig(ClientConfig):
 
     def mount_options(self) -> kernel_mount.MountOptions:
         """Convert `options` to the form that the kernel mount takes. Raises ClientError."""
-        unknown = [option for option in self.options if option not in OPTIONS]
+        labels = tuple(option for option in self.options if option.startswith(kernel_mount.LABELS))
+        unknown = [option for option in self.options if option not in (*OPTIONS, *labels)]
         if unknown:
             known = ", ".join(sorted(OPTIONS))
             raise ClientError(
                 f"there is no mount option {', '.join(unknown)}; the options are {known}", exit_code=ExitCode.USAGE
             )
         # Only root, or /etc/fuse.conf, can give other users access to a mount.
-        chosen: dict[str, Any] = {"allow_other": os.geteuid() == 0}
-        chosen.update(OPTIONS[option] for option in self.options)
+        chosen: dict[str, Any] = {"allow_other": os.geteuid() == 0, "labels": labels}
+        chosen.update(OPTIONS[option] for option in self.options if option in OPTIONS)
         # If all users are squashed, the caller's uid says nothing about its permissions: the kernel must not check them.
         checks = self.squash.who != "all"
         return kernel_mount.MountOptions(fsname=self.source or str(self.url), default_permissions=checks, **chosen)
@@ -189,7 +195,7 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
 async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> MetaClient:
     pid = os.getpid() if config.worker is None else os.getppid()  # the session outlasts a worker
     name = f"{socket.gethostname()}:{config.mountpoint} (process {pid})"
-    leasing = partial(Router, writes_through=signals.JOB_IS_ENDING.is_set)
+    leasing = partial(Router, writes_through=signals.JOB_IS_ENDING)
     router = None if options.sync or options.dirsync else leasing  # with leases, the mount answers before the servers do
     attach = pb.Attach(consistency=CONSISTENCY[config.consistency])
     if config.worker is not None:
@@ -381,6 +387,7 @@ def _file_system(
         prefetch=config.prefetch,
         strong=strong,
         atime=NOATIME if options.read_only else options.atime,
+        diratime=not options.nodiratime,
         acl=acl if config.worker is None else config.worker.has_acl(acl),
     )
     return FileSystem(meta, data, chosen, reservation=reservation)

@@ -459,12 +459,13 @@ class Pyfuse3Driver:
 
 def _words(options: MountOptions) -> set[str]:
     # No max_read: libfuse requires the same value in its init callback, and pyfuse3 cannot set it there.
-    words = {options.fsname_option, f"subtype={options.subtype}"}
+    words = {options.fsname_option, f"subtype={options.subtype}", *options.labels}
     switches = (
         (options.default_permissions, "default_permissions"),
         (options.allow_other, "allow_other"),
         (options.read_only, "ro"),
         (options.noexec, "noexec"),
+        (options.nosymfollow, "nosymfollow"),
         (options.sync, "sync"),
         (options.dirsync, "dirsync"),
         (options.atime == "noatime", "noatime"),

@@ -26,7 +26,7 @@ _IGNORED: Final = (
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGIO),
     *(signal.SIGPWR, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, *range(signal.SIGRTMIN, signal.SIGRTMAX + 1)),
 )
-_IGNORED_BITS: Final = sum(1 << number - 1 for number in _IGNORED)
+_IGNORED_BITS: Final[int] = sum(1 << number - 1 for number in _IGNORED)
 _LOOK_S: Final = 0.1
 
 

@@ -33,9 +33,11 @@ _DEVICE_NUMBER: Final = os.makedev(10, 229)
 PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")
 _PAGES_LIMIT_DEFAULT: Final = 256
 _FUSERMOUNT: Final = "fusermount3"
+#: The options of SELinux, which only the kernel reads.
+LABELS: Final = ("context=", "fscontext=", "defcontext=", "rootcontext=")
 
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_NOATIME = 1, 2, 4, 8, 1024
-_MS_SYNCHRONOUS, _MS_DIRSYNC = 16, 128
+_MS_SYNCHRONOUS, _MS_REMOUNT, _MS_DIRSYNC, _MS_NOSYMFOLLOW, _MS_NODIRATIME = 16, 32, 128, 256, 2048
 _MS_STRICTATIME = 1 << 24
 _MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8
 
@@ -56,6 +58,9 @@ class MountOptions:
     nosuid: bool = True
     nodev: bool = True
     noexec: bool = False
+    nosymfollow: bool = False
+    nodiratime: bool = False
+    labels: tuple[str, ...] = ()
     atime: str = "relatime"  # or noatime, strictatime: for display only, because the file system itself maintains access times
     sync: bool = False  # shown by findmnt, like `dirsync`; the file system itself does what they say
     dirsync: bool = False
@@ -201,13 +206,33 @@ def _mount_as_root(path: str, options: MountOptions) -> int:
 def _mount_call(path: str, fd: int, options: MountOptions) -> None:
     words = [f"fd={fd}", f"rootmode={stat.S_IFDIR:o}", f"user_id={os.geteuid()}", f"group_id={os.getegid()}"]
     words += _common_words(options)
-    flags = sum(
+    flags = _flags(options)
+    libc = ctypes.CDLL(None, use_errno=True)
+    fstype = f"fuse.{options.subtype}".encode()
+    if libc.mount(os.fsencode(options.fsname), os.fsencode(path), fstype, ctypes.c_ulong(flags), ",".join(words).encode()):
+        raise _refused(path, ctypes.get_errno())
+
+
+def remount(path: str, options: MountOptions) -> None:
+    """Change the kernel's flags of a mount, as root. Raises MountError."""
+    if ctypes.CDLL(None, use_errno=True).mount(
+        None, os.fsencode(path), None, ctypes.c_ulong(_MS_REMOUNT | _flags(options)), None
+    ):
+        code = ctypes.get_errno()
+        busy = f"files are open for writing; end their programs (fuser -vm {shlex.quote(path)})"
+        raise MountError(f"cannot remount {path}: {busy if code == errno.EBUSY else os.strerror(code)}")
+
+
+def _flags(options: MountOptions) -> int:
+    return sum(
         bit
         for wanted, bit in (
             (options.read_only, _MS_RDONLY),
             (options.nosuid, _MS_NOSUID),
             (options.nodev, _MS_NODEV),
             (options.noexec, _MS_NOEXEC),
+            (options.nosymfollow, _MS_NOSYMFOLLOW),
+            (options.nodiratime, _MS_NODIRATIME),
             (options.sync, _MS_SYNCHRONOUS),
             (options.dirsync, _MS_DIRSYNC),
             (options.atime == "noatime", _MS_NOATIME),
@@ -215,10 +240,6 @@ def _mount_call(path: str, fd: int, options: MountOptions) -> None:
         )
         if wanted
     )
-    libc = ctypes.CDLL(None, use_errno=True)
-    fstype = f"fuse.{options.subtype}".encode()
-    if libc.mount(os.fsencode(options.fsname), os.fsencode(path), fstype, ctypes.c_ulong(flags), ",".join(words).encode()):
-        raise _refused(path, ctypes.get_errno())
 
 
 def _refused(path: str, code: int) -> MountError:
@@ -233,7 +254,7 @@ def _refused(path: str, code: int) -> MountError:
 
 
 def _common_words(options: MountOptions) -> list[str]:
-    words = [f"max_read={options.max_read}"]
+    words = [f"max_read={options.max_read}", *options.labels]
     if options.default_permissions:
         words.append("default_permissions")
     if options.allow_other:
@@ -284,7 +305,8 @@ def _helper_words(options: MountOptions) -> list[str]:
         (options.atime == "noatime", "noatime", "atime"),
     )
     words = [on if wanted else off for wanted, on, off in switches]
-    words += [word for wanted, word in ((options.sync, "sync"), (options.dirsync, "dirsync")) if wanted]
+    others = (options.sync, "sync"), (options.dirsync, "dirsync"), (options.nosymfollow, "nosymfollow")
+    words += [word for wanted, word in others if wanted]
     return [*words, options.fsname_option, f"subtype={options.subtype}", *_common_words(options)]
 
 

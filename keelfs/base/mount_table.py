@@ -17,6 +17,7 @@ class MountedAt(NamedTuple):
     device: str  # major:minor
     path: str
     fstype: str
+    options: tuple[str, ...] = ()  # of the file system, then of this mount
 
 
 def mount_lines(table: Path = Path(_MOUNTINFO)) -> list[str]:
@@ -32,7 +33,8 @@ def mounted_at(path: str) -> MountedAt | None:
         columns = fields.split(" ")
         where = unescape(columns[4])
         if where == path:
-            found = MountedAt(columns[2], where, rest.split(" ", 1)[0])
+            options = f"{rest.rpartition(' ')[2]},{columns[5]}".split(",")
+            found = MountedAt(columns[2], where, rest.split(" ", 1)[0], tuple(options))
     return found
 
 

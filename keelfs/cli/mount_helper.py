@@ -5,33 +5,44 @@
 It mounts in the background and returns when the mount answers, with mount(8)'s exit codes. Every setting of `keelfs mount` is
 an option, `cache_size=50GiB` for example; the rest are options of the kernel, or for fstab and ignored. At boot there is no
 environment, so `credentials=FILE` names a file of variables, as systemd's EnvironmentFile= has them.
+A machine may boot before its servers, so with `_netdev` or `nofail` it keeps trying; `retry=DURATION` limits that.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import stat
 import sys
 from collections.abc import Sequence
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
 from dotenv import dotenv_values
 
-from keelfs.base.console import fail, fail_by_bug
+from keelfs.admin.mounting.bare_mountpoint import immutable
+from keelfs.admin.mounting.remounting import remount
+from keelfs.admin_client import patiently
+from keelfs.base.console import fail, fail_by_bug, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, MountExitCode
-from keelfs.cli.commands.mount import FSTAB_NOISE, SETTINGS, SWITCHES, mount_in_background
+from keelfs.base.quantity import parse_duration
+from keelfs.cli.commands.mount import SETTINGS, SWITCHES, effective_options, mount_in_background
+from keelfs.fuseclient.kernel.mount import LABELS
+from keelfs.fuseclient.mount import OPTIONS as KERNELS
 
 CREDENTIALS: Final = "credentials"
+RETRY: Final = "retry"
 
 
 class Translation(NamedTuple):
-    """The translated options: arguments of `keelfs mount`, and the file with credentials."""
+    """The translated options: arguments of `keelfs mount`, the file with credentials, and how long to keep trying."""
 
     arguments: list[str]
     credentials: str
+    retry_s: float
 
 
 class _Parser(argparse.ArgumentParser):
@@ -55,29 +66,28 @@ def _parser() -> argparse.ArgumentParser:
 
 def translate(options: str, *, sloppy: bool = False) -> Translation:
     """Translate fstab options into arguments of `keelfs mount`. Raises ClientError for an unknown option."""
-    from keelfs.fuseclient.mount import OPTIONS as KERNELS
-
     arguments: list[str] = []
     plain: list[str] = []
     credentials = ""
-    for option in filter(None, options.split(",")):
+    retry_s = math.inf if {"_netdev", "nofail"} & {*options.split(",")} else 0.0
+    for option in effective_options(options):
         name, is_set, value = option.partition("=")
         if name == CREDENTIALS:
             credentials = value
+        elif name == RETRY:
+            retry_s = parse_duration(value, lambda why: ClientError(f"{RETRY}: {why}", exit_code=ExitCode.USAGE))
         elif name in SETTINGS and is_set:
             arguments.append(f"--{name.replace('_', '-')}={value}")
         elif option in SWITCHES:
             arguments.append(f"--{option.replace('_', '-')}")
-        elif option in KERNELS:
+        elif option in KERNELS or option.startswith(LABELS):
             plain.append(option)
-        elif name == "remount":
-            raise ClientError("a mounted volume cannot be changed: unmount it, and mount it again")
         elif name in SETTINGS and not sloppy:
             raise ClientError(f"the mount option {name} needs a value: {name}=VALUE", exit_code=ExitCode.USAGE)
-        elif not (sloppy or name in FSTAB_NOISE or name.startswith("x-")):
-            known = ", ".join(sorted((*SETTINGS, *SWITCHES, CREDENTIALS, *KERNELS)))
+        elif not sloppy:
+            known = ", ".join(sorted((*SETTINGS, *SWITCHES, CREDENTIALS, RETRY, *KERNELS)))
             raise ClientError(f"there is no mount option {name!r}; the options are {known}", exit_code=ExitCode.USAGE)
-    return Translation([*arguments, *(("-o", ",".join(plain)) if plain else ())], credentials)
+    return Translation([*arguments, *(("-o", ",".join(plain)) if plain else ())], credentials, retry_s)
 
 
 def read_credentials(path: Path) -> dict[str, str]:
@@ -97,13 +107,25 @@ def run(words: Sequence[str]) -> None:
     given = _parser().parse_args(words)
     if given.namespace:
         raise ClientError("-N is not supported; run mount in that namespace: nsenter --mount=...", exit_code=ExitCode.USAGE)
-    translation = translate(",".join(given.options), sloppy=given.sloppy)
+    mountpoint, options = os.path.abspath(given.directory), ",".join(given.options)
+    if "remount" in options.split(","):
+        if not given.fake:
+            remount(mountpoint, [one for one in effective_options(options) if one != "remount"])
+        return
+    translation = translate(options, sloppy=given.sloppy)
     if translation.credentials:
         os.environ.update(read_credentials(Path(translation.credentials)))
     if given.fake:
         return
-    mountpoint = os.path.abspath(given.directory)
-    mount_in_background(given.source, Path(mountpoint), ["mount", given.source, mountpoint, *translation.arguments])
+    attempt = partial(
+        mount_in_background, given.source, Path(mountpoint), ["mount", given.source, mountpoint, *translation.arguments]
+    )
+    say_once = lru_cache(16)(say)
+    with immutable(mountpoint) as is_protected:
+        meanwhile = "" if is_protected else f" (programs can write into the bare directory {mountpoint})"
+        patiently(
+            attempt, translation.retry_s, tell=lambda error: say_once(f"not mounted yet, trying again{meanwhile}: {error}")
+        )
 
 
 def main() -> None:

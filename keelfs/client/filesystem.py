@@ -63,6 +63,7 @@ class FileSystemOptions:
     page_entries: int = PAGE_ENTRIES
     prefetch: bool = True  # cache/lookahead.py
     strong: bool = False  # lookup, getattr and opendir always ask the server, even when the answer is cached
+    diratime: bool = True  # listings count as reads
     acl: bool = False  # POSIX ACLs: enabled on the volume, and the driver makes the kernel enforce them
 
 
@@ -111,7 +112,7 @@ class FileSystem:
         self.entry_ttl_s, self.attr_ttl_s = options.entry_ttl_s, options.attr_ttl_s
         self._data = data
         cache = self.cache = _caches(meta, data, reservation, options)
-        times = self._times = AccessTimes(cache, options.atime)
+        times = self._times = AccessTimes(cache, options.atime, diratime=options.diratime)
         self.listings = Listings(cache, times, clock, options.page_entries, options.entry_ttl_s, options.prefetch)
         self.names = Namespace(cache, self.listings)
         self.table = FileTable(cache)

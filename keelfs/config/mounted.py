@@ -78,7 +78,13 @@ class MountRecord:
         self._mountpoint = mountpoint
 
     def write(
-        self, url: str, access: ConnectionSecurity, cache: CacheSettings | None = None, state_dir: Path | None = None
+        self,
+        url: str,
+        access: ConnectionSecurity,
+        cache: CacheSettings | None = None,
+        state_dir: Path | None = None,
+        *,
+        writes: bool = False,
     ) -> None:
         """Record that this process serves the mountpoint."""
         files = {f"tls_{name}": path for name, path in asdict(access.tls.files).items()} if access.tls is not None else {}
@@ -91,7 +97,11 @@ class MountRecord:
                 record |= {"cache_dirs": [*map(os.path.abspath, cache.directories)], "cache_free": cache.free_share}
             if state_dir is not None:
                 record["state_dir"] = os.path.abspath(state_dir)
-            self._path.write_text(json.dumps(record | {"credentials": credentials}))
+            self._path.write_text(json.dumps(record | {"credentials": credentials, "writes": writes}))
+
+    def writes(self) -> bool:
+        """Whether the mount's process was started for writing."""
+        return bool(self._read().get("writes"))
 
     def cache_dirs(self) -> dict[Path, float]:
         """The directories of the mount's block cache, which need not exist, each with the share of its disk that stays free."""

@@ -49,7 +49,7 @@ class Supervision:
 
     @property
     def handlers(self) -> Handlers:
-        return {AddGrant: self._on_grant_changed, RevokeGrant: self._on_grant_changed, RevokeToken: self._on_token_revoked}
+        return {**dict.fromkeys((AddGrant, RevokeGrant), self._on_grant_changed), RevokeToken: self._on_token_revoked}
 
     def _on_token_revoked(self, item: Item, _: Result) -> None:
         assert isinstance(item.op, RevokeToken)

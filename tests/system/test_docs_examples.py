@@ -42,6 +42,8 @@ for directory in /etc/keelfs /etc/prometheus /var/lib/keelfs /var/cache/keelfs /
   mkdir -p $directory
   mount -t tmpfs -o mode=755 none $directory
 done
+echo 'PRUNEFS="fuse.keelfs"' > updatedb.conf  # or install-mount-helper would change this machine's
+if [ -e /etc/updatedb.conf ]; then mount --bind updatedb.conf /etc/updatedb.conf; fi
 cp /etc/fstab fstab 2>/dev/null || touch fstab
 mount --bind fstab /etc/fstab
 cp -a "$(realpath /sbin)" sbin  # keelfs client install-mount-helper writes there
@@ -101,6 +103,6 @@ def test_a_reader_can_follow(page: str, tmp_path: Path) -> None:
             timeout=_TIMEOUT_S,
         ).stdout
 
-    own = {"https://s3.example.org": _S3, "/opt/keelfs/bin": str(Path(sys.executable).parent)}
+    own = {"https://s3.example.org": _S3, "/opt/keelfs/.venv/bin": str(Path(sys.executable).parent)}
     own["install-mount-helper"] = "install-mount-helper --force"  # the checkout may be a user's
     follow(blocks_of(page), run, own)

@@ -1,15 +1,40 @@
-"""Finds out whether a user other than root can change the installed program. mount(8) runs it as root."""
+"""Prepares a machine for mounts at boot: checks that only root can change the installed program, and configures updatedb."""
 
 from __future__ import annotations
 
+import errno
 import os
+import re
 import stat
 import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-_NAMES_MAX: Final = 256  # of a path. A link that leads through itself would make it longer for ever
+from keelfs.base.local_files import drafting
+from keelfs.config.target import FS_TYPE
+
+_LINKS_MAX: Final = 40  # in one path, as in the kernel
+_UV_LOCK: Final = ".lock"  # uv lets everybody write this file, and nothing reads it
+_PRUNED_TYPES: Final = re.compile(rb'^[ \t]*PRUNEFS[ \t]*=[ \t]*"([^"]*)', re.MULTILINE)
+
+
+def hide_from_updatedb(config: Path) -> bool:
+    """Add KeelFS to PRUNEFS in updatedb.conf(5). Returns whether that has changed the file. Raises OSError."""
+    if not config.exists():
+        return False
+    text, name = config.read_bytes(), FS_TYPE.encode()
+    found = _PRUNED_TYPES.search(text)
+    if found is None:
+        text += b'\nPRUNEFS="%s"\n' % name
+    elif name in found[1].lower().split():
+        return False
+    else:
+        text = b"%s %s%s" % (text[: found.end()], name, text[found.end() :])
+    with drafting(config.resolve()) as file:
+        os.fchmod(file.fileno(), config.stat().st_mode)
+        file.write(text)
+    return True
 
 
 def installed_paths() -> list[Path]:
@@ -22,16 +47,16 @@ def installed_paths() -> list[Path]:
 def open_to_others(paths: Iterable[Path]) -> Path | None:
     """A file or directory by which another user than root could change what these absolute paths lead to, or anything below
     them. None if there is none. A path need not exist. Raises OSError."""
-    pending, seen = list(paths), set[Path]()
+    pending, seen = [(path, 0) for path in paths], set[Path]()
     while pending:
-        path = pending.pop()
-        if path in seen or len(path.parts) > _NAMES_MAX:
+        path, links = pending.pop()
+        if path in seen:
             continue
         seen.add(path)
         at = Path(path.anchor)
         for depth, name in enumerate(path.parts[1:], 2):
             above, at = at, at.parent if name == ".." else at / name
-            exists = os.path.lexists(at)
+            exists = _exists(at)
             # In a sticky directory, such as /tmp, others can only add names.
             if _is_open(found := above.lstat()) and not (exists and found.st_uid == 0 and found.st_mode & stat.S_ISVTX):
                 return above
@@ -40,7 +65,9 @@ def open_to_others(paths: Iterable[Path]) -> Path | None:
             if at.is_symlink():
                 if at.lstat().st_uid != 0:
                     return at
-                pending.append(above.joinpath(at.readlink(), *path.parts[depth:]))
+                if links == _LINKS_MAX:
+                    raise OSError(errno.ELOOP, f"{at} leads through too many symbolic links; remove it")
+                pending.append((above.joinpath(at.readlink(), *path.parts[depth:]), links + 1))
                 break
         else:
             if (weak := _open_below(at, pending)) is not None:
@@ -48,14 +75,23 @@ def open_to_others(paths: Iterable[Path]) -> Path | None:
     return None
 
 
-def _open_below(top: Path, links: list[Path]) -> Path | None:
+def _exists(path: Path) -> bool:
+    """Like os.path.lexists, but raises OSError if it cannot tell, as for a very long path."""
+    try:
+        path.lstat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
+def _open_below(top: Path, links: list[tuple[Path, int]]) -> Path | None:
     """The same for a path without symbolic links. Adds those that it meets to `links`."""
     pending = [top]
     while pending:
         found = (path := pending.pop()).lstat()
         if stat.S_ISLNK(found.st_mode):
-            links.append(path)
-        elif stat.S_ISDIR(found.st_mode) or stat.S_ISREG(found.st_mode):
+            links.append((path, 0))
+        elif stat.S_ISDIR(found.st_mode) or (stat.S_ISREG(found.st_mode) and (path == top or path.name != _UV_LOCK)):
             if _is_open(found):
                 return path
             pending += path.iterdir() if stat.S_ISDIR(found.st_mode) else ()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import sys
 from dataclasses import dataclass, replace
 from functools import partial
@@ -36,8 +37,14 @@ if TYPE_CHECKING:
     from keelfs.client.statistics.reports import Statistics
     from keelfs.fuseclient.mount import Exporter, MountConfig
 
-#: Options of mount(8) and fstab that `-o` accepts besides the kernel's (ro, rw, noexec, ...).
-FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "comment"}
+#: Options that concern only mount(8) and fstab, or have no effect on a FUSE mount.
+_IGNORED: Final = frozenset(
+    (
+        *("defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "owner", "group", "comment"),
+        *("lazytime", "nolazytime", "iversion", "noiversion", "mand", "nomand", "silent", "loud"),
+        *("norelatime", "nostrictatime"),
+    )
+)
 #: Options of `keelfs mount` with a value, in fstab's spelling.
 SETTINGS: Final = frozenset(
     (
@@ -51,6 +58,7 @@ SETTINGS: Final = frozenset(
 SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch", "no_group_encryption"))
 #: The program that mount(8) runs for file systems of type keelfs.
 _HELPER = "mount.keelfs"
+_UPDATEDB: Final = Path("/etc/updatedb.conf")
 
 BackgroundOption = Annotated[
     bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
@@ -137,9 +145,14 @@ def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) ->
     say(f"{url} is mounted on {mountpoint} (process {pid}, log {log})")
 
 
+def effective_options(text: str) -> list[str]:
+    """Split mount options at the commas outside quotes, and drop those that KeelFS ignores."""
+    options: list[str] = re.findall(r'(?:"[^"]*"|[^,])+', text)
+    return [one for one in options if one.partition("=")[0] not in _IGNORED and not one.startswith(("x-", "X-"))]
+
+
 def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
-    options = [part for text in texts for part in text.split(",") if part and part not in FSTAB_NOISE]
-    options = [part for part in options if not part.startswith("x-")]
+    options = effective_options(",".join(texts))
     for option in options:
         name, is_set, value = option.partition("=")
         if name.replace("-", "_") in SETTINGS | SWITCHES:
@@ -236,7 +249,8 @@ def _run_recorded(config: MountConfig, ready: ReadyPipe, state: Path | None, *, 
         config = replace(config, keys=replace(config.keys, directory=started_in))
 
     def on_ready() -> None:
-        record.write(config.source, config.access, config.cache if config.cache.limit_bytes else None, state)
+        cache = config.cache if config.cache.limit_bytes else None
+        record.write(config.source, config.access, cache, state, writes=not config.mount_options().read_only)
         ready.tell()
 
     if state is None:
@@ -301,7 +315,6 @@ def install_mount_helper(
     from keelfs.admin.mounting import installation
 
     program = Path(sys.executable).parent / _HELPER
-    link = directory / _HELPER
     if not program.exists():
         raise ClientError(f"{program} is missing: install KeelFS again, with pip")
     with failing_as("cannot check who may change this installation"):
@@ -309,15 +322,19 @@ def install_mount_helper(
     if weak is not None:
         raise ClientError(
             f"the mount helper was not installed: root would run it, and another user can change {weak}. Install KeelFS "
-            "as root, for example in /opt/keelfs, and repeat this command from there. If you trust that user, add --force"
+            "as root, for example in /opt/keelfs/.venv, and repeat this command from there. If you trust that user, add --force"
         )
-    with failing_as(f"cannot create {link}"):
-        if link.exists() and not link.is_symlink():
-            raise ClientError(f"{link} exists and is not a symbolic link; remove it first")
-        draft = directory / f".{_HELPER}.{os.getpid()}"
-        draft.symlink_to(program)
-        draft.replace(link)
+    for link in (directory / "mount.fuse.keelfs", directory / _HELPER):  # a remount uses the type that the kernel shows
+        with failing_as(f"cannot create {link}"):
+            if link.exists() and not link.is_symlink():
+                raise ClientError(f"{link} exists and is not a symbolic link; remove it first")
+            draft = directory / f".{_HELPER}.{os.getpid()}"
+            draft.symlink_to(program)
+            draft.replace(link)
     say(f"{link} points to {program}; 'mount -t keelfs' and /etc/fstab work now")
+    with failing_as(f"cannot add fuse.keelfs to PRUNEFS in {_UPDATEDB}"):
+        if directory.resolve() == Path("/sbin").resolve() and installation.hide_from_updatedb(_UPDATEDB):
+            say(f"added fuse.keelfs to PRUNEFS in {_UPDATEDB}, so that updatedb skips KeelFS mounts")
 
 
 def upgrade(mountpoint: Annotated[Path, mountpoint_argument("Where the volume is mounted, with --takeover.")]) -> None:

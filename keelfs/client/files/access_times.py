@@ -35,7 +35,7 @@ _DAY_NS: Final = 24 * 3600 * NS
 
 
 class AccessTimes:
-    def __init__(self, cache: MetadataCache, policy: str) -> None:
+    def __init__(self, cache: MetadataCache, policy: str, *, diratime: bool) -> None:
         self._cache = cache
         self._strict = policy == STRICTATIME
         self._read: dict[int, None] = {}
@@ -43,6 +43,7 @@ class AccessTimes:
         self._alarm = Alarm(self._send)
         self._reporting = BackgroundTasks(awaited=True)
         self.counted = policy != NOATIME
+        self.counts_listings = self.counted and diratime
 
     def due(self, attr: Attr) -> bool:
         """Whether a read of an inode with these attributes counts."""

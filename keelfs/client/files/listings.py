@@ -116,7 +116,7 @@ class Listings:
     def _may_keep(self, ino: int, listing: KernelListing) -> bool:
         """Whether the kernel may keep its listing. The version shows this mount's changes; a due atime needs a READDIR."""
         attr, directory = self._attrs.get(ino), self._dirs.get(ino)
-        if attr is None or directory is None or not directory.exact or (self._times.counted and self._times.due(attr)):
+        if attr is None or directory is None or not directory.exact or (self._times.counts_listings and self._times.due(attr)):
             return False
         return attr.version == listing.version and self._clock() < listing.until_s
 
@@ -139,7 +139,7 @@ class Listings:
             if not cookie and (attr := self._attrs.get(ino)) is not None:
                 handle.fills.version = attr.version
                 handle.fills.until_s = self._clock() + self._entry_ttl_s
-        if not cookie and self._times.counted:
+        if not cookie and self._times.counts_listings:
             self._times.note_if_due(ino)
         directory = handle.window or self._dirs.at(ino)
         directory.used = True

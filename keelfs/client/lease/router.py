@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -52,10 +53,14 @@ class Router:
     """Implements LeaseRouter (session/meta_client.py). Pass the class to `MetaClient.connect`."""
 
     def __init__(
-        self, link: SessionLink, clock_ns: Callable[[], int] = time.monotonic_ns, *, writes_through: Callable[[], bool] = bool
+        self,
+        link: SessionLink,
+        clock_ns: Callable[[], int] = time.monotonic_ns,
+        *,
+        writes_through: threading.Event | None = None,
     ) -> None:
-        """`writes_through`: whether changes have to wait for the service now, as they do without leases."""
-        self._writes_through = writes_through
+        """`writes_through`: once it is set, changes wait for the service, as they do without leases."""
+        self._writes_through = (writes_through or threading.Event()).is_set
         self.held = HeldDirectories(link, clock_ns)
         self.state = self.held.state
         self.journal = self.held.journal

@@ -21,7 +21,10 @@ mount --bind "$1/sbin" "$(realpath /sbin)"
 mount --fstab "$1/fstab" --verbose "$1/boot"
 mount --fstab "$1/fstab" --all  # mounts nothing twice: the source is as fstab has it, and not in its canonical form
 echo from fstab > "$1/boot/file"
+mount --fstab "$1/fstab" --options remount,ro "$1/boot"
+touch "$1/boot/file" && exit 98
 umount "$1/boot"
+rmdir "$1/boot" && mkdir "$1/boot"  # it is no longer immutable
 mount --types keelfs --options ro,cache_siez=1 "$2" "$1/boot" && exit 99
 echo "exit code $?"
 """

@@ -120,12 +120,13 @@ def test_a_passed_descriptor_is_served_and_the_kernel_checks_permissions(cluster
     assert mount.wait(DEADLINE_S) == 0
 
 
+USERS = "--users 33 --groups 33"
 AS_USER = """
 mount -t tmpfs none dev && mknod -m 666 dev/fuse c 10 229 && mount --bind dev/fuse /dev/fuse
 exec setpriv --reuid 33 --regid 33 --clear-groups unshare -Urm sh -ec "$0"
 """
 IN_NAMESPACE = """
-$KEELFS mount -d $URL m --token-file token --tls-ca ca.crt --cache-dir cache
+$KEELFS mount -d $URL m --token-file token --tls-ca ca.crt --cache-dir cache $OPTIONS
 trap 'cd; $KEELFS umount m' EXIT
 cd m; echo new > mine; chmod 600 mine; cp -p mine copy; chown 0:0 copy; mkdir d; ln -s ../mine d/link; echo more >> shared
 cat d/link old; ls -ln | awk 'NR > 1 {print $3, $4}' | uniq
@@ -135,13 +136,19 @@ done
 """
 
 
-@pytest.mark.parametrize("terms", [("--users", 33, "--groups", 33), pytest.param((), marks=pytest.mark.soak)], ids=len)
-def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Path, terms: tuple[object, ...]) -> None:
+@pytest.mark.parametrize(
+    ("terms", "options"),
+    [
+        (USERS, ""),
+        *(pytest.param(*one, marks=pytest.mark.soak) for one in (("", ""), (USERS, "--takeover"), (USERS, "--driver pyfuse3"))),
+    ],
+)
+def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Path, terms: str, options: str) -> None:
     probe = f"cd {home} && unshare -Urm {sys.executable} -c 'import keelfs'"
     os.chown(home, 33, 33)
     if subprocess.run(["sh", "-c", probe], user=33, group=33, check=False).returncode:
         pytest.skip("a plain user cannot run this installation in a user namespace")
-    team = Team(cluster, f"inside{len(terms)}", *terms)
+    team = Team(cluster, f"inside{len(terms + options)}", *terms.split())
     (team.whole / "closed").mkdir(mode=0o700)
     for name, mode in (("secret", 0o600), ("shared", 0o660)):
         (team.whole / name).write_text(name)
@@ -154,7 +161,7 @@ def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Pa
         (home / name).mkdir()
     env = {"PATH": os.environ["PATH"], "HOME": str(home), "XDG_RUNTIME_DIR": str(home), "KEELFS": KEELFS, "URL": team.url}
     command = ["unshare", "-m", "sh", "-c", AS_USER, IN_NAMESPACE]
-    done = subprocess.run(command, cwd=home, env=env, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=home, env=env | {"OPTIONS": options}, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "new\nold\n0 0\n"), done.stderr
     assert {(team.whole / name).lstat()[4:6] for name in ("mine", "copy", "d", "d/link")} == {(33, 33)}
     assert (team.whole / "shared").read_text() == "sharedmore\n"

@@ -29,7 +29,7 @@ def top() -> Iterator[Path]:
             (made / directory).mkdir(mode=0o755)
         for file in ("env/lib/module.py", "source/other.py"):
             (made / file).touch(mode=0o644)
-        for link, target in (("linked", "../../source"), ("here", "."), ("loop", "loop"), ("longer", "longer/x")):
+        for link, target in (("linked", "../../source"), ("here", "."), ("loop", "loop")):
             (made / "env/lib" / link).symlink_to(target)
         yield made
 
@@ -78,4 +78,35 @@ def test_the_mount_helper_is_not_installed_from_a_users_environment(top: Path, m
         install_mount_helper(top / "unrelated")
     assert not os.listdir(top / "unrelated")
     install_mount_helper(top / "unrelated", force=True)
-    assert os.listdir(top / "unrelated") == ["mount.keelfs"]
+    assert sorted(os.listdir(top / "unrelated")) == ["mount.fuse.keelfs", "mount.keelfs"]
+
+
+def test_a_link_with_many_names_is_followed_and_an_endless_one_is_refused(top: Path) -> None:
+    (top / "unrelated").chmod(0o777)
+    (top / "env/lib/far").symlink_to("../lib/" * 200 + "../../unrelated")
+    assert installation.open_to_others([top / "env/lib"]) == top / "unrelated"
+    (top / "source/longer").symlink_to("longer/x")
+    with pytest.raises(OSError, match="too many symbolic links"):
+        installation.open_to_others([top / "source"])
+
+
+def test_the_lock_of_uv_counts_only_if_a_link_leads_to_it(top: Path) -> None:
+    (lock := top / "env/.lock").touch()
+    lock.chmod(0o666)
+    assert installation.open_to_others([top / "env"]) is None
+    (top / "env/lib/locked.py").symlink_to(lock)
+    assert installation.open_to_others([top / "env"]) == lock
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [('PRUNEFS = "nfs" # a\n', 'PRUNEFS = "nfs fuse.keelfs" # a\n'), ('#PRUNEFS=""', '#PRUNEFS=""\nPRUNEFS="fuse.keelfs"\n')],
+)
+def test_updatedb_is_told_once(tmp_path: Path, before: str, after: str) -> None:
+    config = tmp_path / "updatedb.conf"
+    assert not installation.hide_from_updatedb(config)
+    config.write_text(before)
+    config.chmod(0o644)
+    for changes in (True, False):
+        assert installation.hide_from_updatedb(config) == changes
+        assert (config.read_text(), config.stat().st_mode & 0o777) == (after, 0o644)

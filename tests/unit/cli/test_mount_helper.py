@@ -29,6 +29,7 @@ def test_every_setting_of_the_command_is_an_option() -> None:
         ("rw,_netdev,nofail,x-systemd.automount,x-systemd.after=a.service,comment=ours", ["-o", "rw"]),
         ("cache_size=50GiB,ro,noatime,insecure", ["--cache-size=50GiB", "--insecure", "-o", "ro,noatime"]),
         ("tls_ca=/etc/ca=1.crt", ["--tls-ca=/etc/ca=1.crt"]),
+        ('lazytime,X-mount.mkdir,user=ann,nodiratime,context="a:c1,c2"', ["-o", 'nodiratime,context="a:c1,c2"']),
         ("rw,sync,dirsync", ["-o", "rw,sync,dirsync"]),
     ],
 )
@@ -49,9 +50,8 @@ def test_a_setting_without_a_value_is_refused_unless_mount_is_sloppy() -> None:
     assert translate("cache_size", sloppy=True).arguments == []
 
 
-def test_a_mounted_volume_cannot_be_changed() -> None:
-    with pytest.raises(ClientError, match="unmount it, and mount it again"):
-        translate("remount,ro")
+def test_only_a_mount_for_the_boot_waits_by_default() -> None:
+    assert [translate(one).retry_s for one in ("ro", "_netdev", "retry=2m,nofail")] == [0, float("inf"), 120]
 
 
 def test_credentials_are_read_from_a_file_that_is_closed_to_others(tmp_path: Path) -> None:
