@@ -109,7 +109,7 @@ def _install(machine: Machine, address: str, munge_key: str) -> None:
     machine.run(f"""
         ip address add {address}/24 dev eth0; ip link set eth0 up
         echo '{hosts}' >/etc/hosts; : >/etc/fstab
-        rm -rf /opt/keelfs /sbin/mount.keelfs; ln -s {sys.prefix} /opt/keelfs
+        rm -rf /opt/keelfs /sbin/mount.keelfs; mkdir /opt/keelfs; ln -s {sys.prefix} /opt/keelfs/.venv
         sed -i -E '/^({"|".join(USERS)}|speech):/d' /etc/passwd /etc/group
         echo speech:x:52000:{",".join(USERS)} >>/etc/group
         id=52000

@@ -140,3 +140,13 @@ def test_an_nfs_client_and_a_mount_see_the_changes_of_each_other(site: Site) -> 
     for text in ("short", "and longer"):
         node.run(f"cd /shared/projects/speech; echo {text} >new; mv new sent", "alice")
         assert node.run(f"nfs-cat {url.format('sent')}") == text
+
+
+def test_the_prolog_drains_a_node_that_lacks_a_mount(site: Site) -> None:
+    login, node = site["login"], site["gpu2"]
+    node.run("umount /shared/scratch")
+    job = login.run("sbatch --parsable --nodelist=gpu2 --wrap='touch ran'", "bob")
+    wait(login, "sinfo --list-reasons", "Prolog error .* gpu2")
+    wait(login, f"scontrol show job {job}", "JobState=PENDING")
+    assert not login.file("/shared/home/bob/ran").exists()
+    node.run(f"scancel {job}; mount /shared/scratch; scontrol update node=gpu2 state=resume")
