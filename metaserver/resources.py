@@ -12,6 +12,7 @@ from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica.distances import Restart
 from keelfs.metaserver.replica.replication import NodeReplicator
+from keelfs.metaserver.session.admin_calls import AdminCalls
 from keelfs.metaserver.session.stalls import Stalls
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
@@ -43,6 +44,7 @@ class ServerResources:
     syncs: Callable[[], Durations] = Durations  # of the log, since the start
     totals: NodeTotals = field(default_factory=NodeTotals)
     stalls: Stalls = field(default_factory=Stalls)
+    admin_calls: AdminCalls = field(default_factory=AdminCalls)
     restart: Restart = field(default_factory=Restart)
 
     def addresses(self) -> list[str]:

@@ -42,6 +42,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.activity.history import UsageHistory
 from keelfs.metaserver.admin import stall_notices
+from keelfs.metaserver.admin import session_calls
 from keelfs.metaserver.admin.activity_service import ActivityService
 from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.admin.changelog_service import ChangelogService
@@ -181,6 +182,7 @@ class Server:
         self._history = UsageHistory(self.store, config.data_dir, self._time)
         activity = ActivityService(resources, self._leadership, self._history)
         self._feed = ChangelogService(resources, self._leadership, changelog)
+        resources.admin_calls.methods.update(session_calls.methods(resources, self.admin, self._feed))
         mirrors = MirrorService(resources, self._leadership)
         gate, refer = Gate(resources, self._leadership), partial(referrals.for_attach, resources)
         self.ports: Final = Ports(

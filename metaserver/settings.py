@@ -8,6 +8,7 @@ capacity_inodes  the same for inodes; 0 = as capacity_bytes implies
 acl              whether POSIX ACLs are in force
 backup_interval_s, backup_count   how often the volume gets an earlier backup (0 = never), and how many of these are kept
 trash_days       for how many days what is removed can be had back, 0 = not at all
+user_snapshots   how many snapshots each user other than root may create
 durability       the mount option that applies to all mounts: dirsync or sync; with async each mount chooses
 data_access      direct: mounts have keys of the store; presigned: they get URLs from the leader
 compression, encryption   of objects (core/data/encoding.py). Both are absent if the volume never had any
@@ -30,6 +31,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from keelfs.core.data import encoding, sources
 from keelfs.core.errors import FsError
+from keelfs.core.settings import USER_SNAPSHOTS
 from keelfs.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
 from keelfs.metaserver.errors import AdminError
 from keelfs.objects.cloud.bucket import CLOUDS
@@ -182,6 +184,7 @@ _FIELDS: Final[dict[str, tuple[Any, Callable[[Any], Any]]]] = {
     "backup_interval_s": (3600, _number("backup_interval_s", 0, 1 << 31)),
     "backup_count": (24, _number("backup_count", 1, 100_000)),
     "trash_days": (0, _number("trash_days", 0, TRASH_DAYS_MAX)),
+    "user_snapshots": (USER_SNAPSHOTS[0], _number("user_snapshots", 0, USER_SNAPSHOTS[1])),
     "durability": ("async", _durability),
     "data_access": ("direct", _data_access),
 }

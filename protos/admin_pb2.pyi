@@ -1408,17 +1408,22 @@ class ListQuotasRequest(_message.Message):
 
     VOLUME_FIELD_NUMBER: _builtins.int
     ALL_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     all: _builtins.bool
+    """also users and groups without limits"""
+    path: _builtins.bytes
+    """a path that a session's user knows, perhaps through directories that it cannot list"""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
         all: _builtins.bool = ...,
+        path: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "path", b"path", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1571,13 +1576,10 @@ class SummaryReply(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
     PARTIAL_FIELD_NUMBER: _builtins.int
-    TOTAL_ONLY_FIELD_NUMBER: _builtins.int
     truncated: _builtins.bool
     """the directory itself first, every other one after its parent"""
     partial: _builtins.bool
     """for a dashboard: a directory has too many entries, and the unread ones count as further entries"""
-    total_only: _builtins.bool
-    """the caller's grant hides the entries"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SummaryNode]: ...
     def __init__(
@@ -1586,11 +1588,10 @@ class SummaryReply(_message.Message):
         nodes: _abc.Iterable[Global___SummaryNode] | None = ...,
         truncated: _builtins.bool = ...,
         partial: _builtins.bool = ...,
-        total_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "partial", b"partial", "total_only", b"total_only", "truncated", b"truncated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "partial", b"partial", "truncated", b"truncated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -42,6 +42,7 @@ READS: Final[Mapping[str, ReadFacts]] = {
         timed=True),
     "list_changed": ReadFacts(Does.NOTHING, Mode.READ_ONLY, _ino(May.READ), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE,
         timed=True),
+    "admin_call": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=False),
     "join_group": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),
     "probe_store": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),
     "slice_urls": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),

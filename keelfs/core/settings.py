@@ -23,8 +23,10 @@ _FIELDS: Final = {
     "capacity_inodes": (0, 2**63 - 1),
     "inline_bytes": (4096, INLINE_MAX),
 }
+#: How many snapshots a user other than root may create in a volume: the default, and the maximum.
+USER_SNAPSHOTS: Final = (16, 30_000)
 #: Fields that other parts use and that can be changed later. They are checked here, but not stored separately.
-_OTHERS: Final = {"backup_interval_s": (0, 2**31), "backup_count": (1, 100_000)}
+_OTHERS: Final = {"backup_interval_s": (0, 2**31), "backup_count": (1, 100_000), "user_snapshots": USER_SNAPSHOTS}
 
 
 def parse_settings(text: str) -> StateSettings:
@@ -40,6 +42,11 @@ def parse_settings(text: str) -> StateSettings:
     trash_days = _field(fields, "trash_days", 0, TRASH_DAYS_MAX)
     limits = [_field(fields, name, *bounds) for name, bounds in _FIELDS.items()]
     return StateSettings._make([*limits, has_acl, trash_days, _field(fields, "slices_min", 0, 2**63 - 1)])
+
+
+def user_snapshots(text: str) -> int:
+    """How many snapshots these settings allow each user other than root."""
+    return _field(parse_object(text), "user_snapshots", *USER_SNAPSHOTS)
 
 
 def parse_object(text: str) -> dict[str, object]:

@@ -41,6 +41,15 @@ class Token:
 
 
 @dataclass(frozen=True, slots=True)
+class Delegation:
+    """A mount of the path `mounted` acts for one of its users, within `limit`. `top`: the inode of the limit's directory."""
+
+    mounted: bytes
+    limit: Grant
+    top: int
+
+
+@dataclass(frozen=True, slots=True)
 class RemoteCaller:
     """Who is calling. `identity` is the name in the certificate, NAME/LABEL for a token, and empty without either."""
 
@@ -55,10 +64,15 @@ class RemoteCaller:
     dashboard: RemoteCaller | None = None  # that makes the call for this visitor
     looks_only: bool = False  # a visitor's login allows no actions
     token: Token | None = None  # below a junction, `limit` is not the token's own
+    delegation: Delegation | None = None
 
     @property
     def name(self) -> str:
         return name_of(self.identity)
+
+    def as_mount(self, path: bytes) -> tuple[RemoteCaller, bytes]:
+        """The caller of a session at `path` without any delegation, and the path that selects its grant."""
+        return (self, path) if self.delegation is None else (replace(self, delegation=None), self.delegation.mounted)
 
     def depends_on(self, name: str) -> bool:
         """Whether a change of this name's grants concerns the caller."""

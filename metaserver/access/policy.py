@@ -106,6 +106,9 @@ class Policy:
     def mount_grant(self, caller: RemoteCaller, volume: str, path: bytes) -> Grant:
         """What the caller may do at a path of a volume. Of several grants, the one with the longest path applies; an
         administrator may do everything. Raises Denied."""
+        if caller.delegation is not None:
+            mount, mounted = caller.as_mount(path)
+            return _delegated(self.mount_grant(mount, volume, mounted), caller.delegation.limit, volume, path)
         if caller.issuer:
             self._require_issuer(caller)
         grant = covering_grant(self.grants(caller), volume, path)
@@ -182,6 +185,15 @@ def _limited(grant: Grant, limit: Grant, address: str, volume: str, path: bytes)
     narrowed = intersect(grant, limit)
     if narrowed is None:
         raise Denied(f"the grant of {grant.name} does not allow the token's users and groups; create a token with others")
+    return narrowed
+
+
+def _delegated(grant: Grant, limit: Grant, volume: str, path: bytes) -> Grant:
+    """Narrow a mount's grant to one of its users. Raises Denied."""
+    if not (grant.covers(volume, limit.path) and limit.covers(volume, path)):
+        raise Denied("the path is outside the mount; name one below its mountpoint")
+    if (narrowed := intersect(grant, limit)) is None:
+        raise Denied("the mount's grant does not include your user, or any of your groups; ask an administrator")
     return narrowed
 
 

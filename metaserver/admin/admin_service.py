@@ -12,6 +12,7 @@ import contextlib
 import errno
 import uuid
 from collections.abc import AsyncGenerator
+from dataclasses import replace
 from typing import Final
 
 from keelfs.base.clock import Alarm
@@ -49,6 +50,7 @@ from keelfs.metaserver.replica import log_format, quota_accounts
 from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_stores, check_volume_name, fill, without_keys
+from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
 _log = get_logger(__name__)
@@ -256,24 +258,29 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
     async def GetQuota(self, request: admin_pb2.QuotaRequest, call: Call) -> admin_pb2.Quota:
         await self._reported(request.volume, call)
         volume, found = self._account(request, call, changes=False)
-        return (await self._quotas(volume, [found], call))[0]
+        return (await self._quotas(volume, [found], call, request.path))[0]
 
     @streaming
     async def ListQuotas(self, request: admin_pb2.ListQuotasRequest, call: Call) -> AsyncGenerator[admin_pb2.QuotaPage, None]:
         await self._reported(request.volume, call)
-        if call.tenant is not None:
-            call.tenant.scopes(request.volume)  # refuses before the volume is looked up
+        tenant = call.tenant
+        owners = [] if tenant is None else tenant.owners(request.volume)  # refuses before the volume is looked up
         volume = self._find(request.volume)
         async for page in quota_accounts.limited(self._txn, volume, everybody=request.all):
-            if shown := page if call.tenant is None else call.tenant.accounts(volume.name, page):
-                yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, shown, call))
+            found = await self._quotas(volume, page if tenant is None else tenant.accounts(volume.name, page), call, request.path)
+            if shown := [one for one in found if one.kind or one.path or tenant is None or not tenant.session_top]:
+                yield admin_pb2.QuotaPage(quotas=shown)
+        accounts = [quota_accounts.account(self._txn, volume, *owner) for owner in owners]
+        if own := [one for one in accounts if request.all or one.held.limits is not None]:
+            yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, own, call))
 
-    async def _quotas(self, volume: Volume, accounts: list[quota_accounts.OwnedAccount], call: Call) -> list[admin_pb2.Quota]:
+    async def _quotas(self, volume: Volume, accounts: list[quota_accounts.OwnedAccount], call: Call, named: bytes = b"") -> list[admin_pb2.Quota]:
+        """Describe accounts. A tenant gets only the paths that it has `named`, or could find."""
         found = await quota_accounts.with_paths(self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max)
         for quota in found:
             quota.since_ns = self._resources.time.shown_ns(quota.since_ns)
         if call.tenant is not None:
-            scopes = call.tenant.scopes(volume.name)
+            scopes = [replace(one, named=named[: wire.PATH_BYTES_MAX]) for one in call.tenant.scopes(volume.name)]
             for quota in found:
                 if not any(scope.lists(quota.path) for scope in scopes):
                     quota.path = b""
@@ -283,10 +290,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
     async def Summary(self, request: admin_pb2.SummaryRequest, call: Call) -> admin_pb2.SummaryReply:
         await self._reported(request.volume, call)
         inode, scope = self._seen(request, call)
-        hides = scope is not None and scope.limits_users and inode.is_dir and request.depth > 0
-        reply = await summaries.summary(self._txn, inode.ino, 0 if hides else request.depth, request.entries, call.entries_max)
-        reply.total_only = hides
-        return reply
+        if scope is not None:
+            scope.require_sum(inode)
+        return await summaries.summary(self._txn, inode.ino, request.depth, request.entries, call.entries_max, scope)
 
     def _account(
         self, whose: admin_pb2.QuotaRequest, call: Call, *, changes: bool

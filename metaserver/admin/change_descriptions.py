@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError, Message
 
 from keelfs.base.paced import paced
 from keelfs.core import footprint, reads
+from keelfs.core.access.grant import components
 from keelfs.core.declaration import Does
 from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, SetAttrValid
 from keelfs.core.errors import FsError
@@ -137,7 +138,7 @@ class Describer:
         cred = getattr(op, "cred", None)
         if cred is not None:
             change.has_cred, change.uid, change.gid = True, cred.uid, cred.gid
-        return change if wanted.scope is None else _confined(change, one, other, wanted.scope)
+        return change if wanted.scope is None else _confined(change, one, other, wanted.scope, wanted.below)
 
     async def _where(self, kind: str, op: Any, ino: int, when: Moment, *, failed: bool) -> tuple[Trail, Trail]:
         """The operation's path, and its second path."""
@@ -184,14 +185,34 @@ class Describer:
         return name
 
 
-def _confined(change: changelog_pb2.Change, one: Trail, other: Trail, scope: GrantScope) -> changelog_pb2.Change | None:
-    """The part of a change that happened inside a mount grant's directory."""
-    if not scope.shows(one):
-        if not scope.shows(other):
+def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, below: int) -> bytes | None:
+    """The path under which a tenant that watches the directory `below` sees a place; None if the place is hidden.
+
+    Nobody knows which permissions a directory had at the time. So users see only into their own directories, and their own
+    changes in directories that are gone. Their paths start with the one that they have named."""
+    if not scope.shows(trail):
+        return None
+    if not scope.limits_users:
+        return trail.path
+    if below not in trail.through:
+        return None
+    depth, names = trail.through.index(below), components(trail.path)
+    is_own_change = change.has_cred and change.uid in scope.grant.users
+    for ino in trail.through[depth : len(names) or None]:
+        directory = footprint.find(scope.txn, ino)
+        if not (is_own_change if directory is None else scope.subtree.owns(directory)):
             return None
-        change.path, change.ino, change.details_json = b"", 0, "{}"
-    elif other.through and not scope.shows(other):
-        change.path2, change.ino, change.details_json = b"", 0, "{}"
+    return trail.path and b"/" + b"/".join(components(scope.named) + names[depth:])
+
+
+def _confined(change: changelog_pb2.Change, one: Trail, other: Trail, scope: GrantScope, below: int) -> changelog_pb2.Change | None:
+    """The part of a change that a tenant may see."""
+    path, path2 = _shown_path(change, one, scope, below), _shown_path(change, other, scope, below)
+    if path is None and path2 is None:
+        return None
+    change.path, change.path2 = path or b"", path2 or b""
+    if path is None or (path2 is None and other.through):
+        change.ino, change.details_json = 0, "{}"
     if not scope.is_own(change.identity):
         change.session, change.client = 0, ""
     return change

@@ -196,8 +196,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
 def _wanted_by(tenant: Tenant, request: changelog_pb2.WatchRequest) -> ChangeFilter:
     """The filter for a caller with mount grants. Raises Denied, FsError."""
     below, scope = tenant.find(request.volume, request.path)
-    if scope.limits_users:
-        raise Denied("a grant for certain users may not read changes, because the changelog ignores permissions")
+    if scope.limits_users and not (below.is_dir and scope.subtree.owns(below)):
+        raise Denied("users may watch only their own directories, because the changelog ignores permissions; name one of yours")
     return ChangeFilter(below.volume, below.ino, request.done, scope)
 
 

@@ -29,13 +29,15 @@ async def described(
     txn: ReadTxn, inode: Inode, leader_state: ElectedState | None, scope: GrantScope | None
 ) -> admin_pb2.InodeInfoReply:
     """Describe an inode; with `scope`, only as far as that mount grant may see it."""
-    reply = admin_pb2.InodeInfoReply(attr=wire.encode_attr(inode), xattr_names=reads.listxattr(txn, inode.ino))
+    is_session = scope is not None and scope.is_session
+    names = [name for name in reads.listxattr(txn, inode.ino) if not (is_session and name.startswith(b"trusted."))]
+    reply = admin_pb2.InodeInfoReply(attr=wire.encode_attr(inode), xattr_names=names)
     if inode.is_symlink:
         reply.symlink = reads.readlink(txn, inode.ino)
     elif inode.is_reg and (scope is None or scope.subtree.permits(inode, READ)):
         volume = reads.volume(txn, inode.volume)
         await _add_chunks(txn, reply, inode, volume)
-        if has_sources(volume.settings_json):
+        if has_sources(volume.settings_json) and not is_session:  # a mount's user has no access to the store
             reply.settings_json = volume.settings_json
     reply.paths.extend(await _paths(txn, inode.ino, scope))
     if leader_state is None:

@@ -16,8 +16,10 @@ from typing import Final, NamedTuple
 from keelfs.core import reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode.usage import cost_of
+from keelfs.core.model import Inode
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import AdminError
 from keelfs.protos import admin_pb2
 
@@ -42,10 +44,10 @@ class _Size(NamedTuple):
     dirs: int
 
 
-async def summary(txn: ReadTxn, ino: int, depth: int, entries: int, read_max: int = sys.maxsize) -> admin_pb2.SummaryReply:
+async def summary(txn: ReadTxn, ino: int, depth: int, entries: int, read_max: int = sys.maxsize, scope: GrantScope | None = None) -> admin_pb2.SummaryReply:
     """The usage below a directory. For the first `depth` levels it includes the largest `entries` children of each directory,
     and the others as one sum. Depth 0 reads a single account, however large the tree. Of each directory, about `read_max`
-    entries are read. Raises AdminError, FsError."""
+    entries are read. A directory that the users of `scope` may not list counts among the others. Raises AdminError, FsError."""
     if depth > DEPTH_MAX or entries > ENTRIES_MAX:
         raise AdminError(errno.EINVAL, "too-much", f"a summary has at most {DEPTH_MAX} levels and {ENTRIES_MAX} entries each")
     inode = reads.getattr(txn, ino)
@@ -63,12 +65,12 @@ async def summary(txn: ReadTxn, ino: int, depth: int, entries: int, read_max: in
             if len(reply.nodes) + entries > NODES_MAX:
                 reply.truncated = True
                 return reply
-            following += await _add_children(txn, reply, at, entries, read_max)
+            following += await _add_children(txn, reply, at, entries, read_max, scope)
         level = following
     return reply
 
 
-async def _add_children(txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, entries: int, read_max: int) -> list[int]:
+async def _add_children(txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, entries: int, read_max: int, scope: GrantScope | None) -> list[int]:
     """Add the children of a directory that is in the reply already. Returns the positions of those that are directories."""
     largest: list[_Size] = []
     rest = [0, 0, 0]
@@ -80,12 +82,14 @@ async def _add_children(txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, en
             if error.errno in _MISSING:
                 return []  # removed meanwhile
             raise
-        for child in _sizes(txn, page):
-            after = child.cookie
-            if len(largest) < entries:
+        if scope is not None and not scope.may_sum(reads.getattr(txn, reply.nodes[at].ino)):
+            return []  # closed meanwhile
+        for child, inode in _sizes(txn, page):
+            after, is_shown = child.cookie, scope is None or scope.may_sum(inode)
+            if is_shown and len(largest) < entries:
                 heapq.heappush(largest, child)
             else:
-                dropped = heapq.heappushpop(largest, child)
+                dropped = heapq.heappushpop(largest, child) if is_shown else child
                 rest = [rest[0] + dropped.size, rest[1] + dropped.files, rest[2] + dropped.dirs + _is_directory(dropped)]
         if page.eof:
             break
@@ -116,7 +120,7 @@ def _is_directory(one: _Size) -> bool:
     return one.type == _DIRECTORY_TYPE
 
 
-def _sizes(txn: ReadTxn, page: reads.Page) -> Iterator[_Size]:
+def _sizes(txn: ReadTxn, page: reads.Page) -> Iterator[tuple[_Size, Inode]]:
     for name, cookie, dentry, inode in page.entries:
         assert inode is not None
         if inode.is_dir:
@@ -124,4 +128,4 @@ def _sizes(txn: ReadTxn, page: reads.Page) -> Iterator[_Size]:
             cost = (held.bytes, held.files, held.dirs)
         else:
             cost = cost_of(inode)
-        yield _Size(cost[0], cost[1] + cost[2], cookie, name, inode.ino, dentry.type, cost[1], cost[2])
+        yield _Size(cost[0], cost[1] + cost[2], cookie, name, inode.ino, dentry.type, cost[1], cost[2]), inode

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import ALL_VOLUMES, Grant, Mode, components
 from keelfs.core.context import gone
-from keelfs.core.entry import QUOTA_DIRECTORY, Cred
+from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER, Cred
 from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import EXEC, READ
 from keelfs.core.model import Inode
@@ -29,12 +29,14 @@ from keelfs.protos import admin_pb2
 
 @dataclass(frozen=True, slots=True)
 class GrantScope:
-    """A mount grant, and its directory in one volume."""
+    """A mount grant, and its directory in one volume. `named`: a path that the caller has given, and so knows."""
 
     txn: ReadTxn
     grant: Grant
     volume: str
     subtree: Subtree
+    is_session: bool = False  # see Tenant
+    named: bytes = b""
 
     @property
     def limits_users(self) -> bool:
@@ -45,9 +47,9 @@ class GrantScope:
         """Whether the grant's users could find this path by listing directories."""
         if not self.grant.covers(self.volume, path):
             return False
-        inode = reads.getattr(self.txn, self.subtree.top)
-        for name in self._below(path):
-            if not self.subtree.permits(inode, READ | EXEC):
+        inode, names, named = reads.getattr(self.txn, self.subtree.top), self._below(path), self._below(self.named)
+        for depth, name in enumerate(names, 1):
+            if not self.subtree.permits(inode, EXEC if names[:depth] == named[:depth] else READ | EXEC):
                 return False
             try:
                 inode = reads.lookup(self.txn, inode.ino, name)
@@ -55,9 +57,17 @@ class GrantScope:
                 return False
         return True
 
+    def may_sum(self, inode: Inode) -> bool:
+        """Whether the grant's users may learn an inode's usage. For a directory they must be able to list it, as for du(1)."""
+        return not inode.is_dir or self.subtree.permits(inode, READ | EXEC)
+
+    def require_sum(self, inode: Inode) -> None:
+        if not self.may_sum(inode):
+            raise Denied("you may not list this directory, so its usage is hidden; check its mode and owner")
+
     def is_own(self, identity: str) -> bool:
-        """Whether the identity is the caller, or one of its tokens."""
-        return RemoteCaller(identity).name == self.grant.name
+        """Whether the identity is the caller, or one of its tokens. A session's user shares that identity with strangers."""
+        return not self.is_session and RemoteCaller(identity).name == self.grant.name
 
     def shows(self, trail: Trail) -> bool:
         """Whether a place in the changelog was inside at its time."""
@@ -85,17 +95,25 @@ class GrantScope:
 
 @dataclass(frozen=True, slots=True)
 class Tenant:
-    """A caller and its mount grants. Every method raises Denied or FsError."""
+    """A caller and its mount grants. Every method raises Denied or FsError.
+
+    A session may act for a plain user, who must not guess inode numbers. So it has to name files by their paths."""
 
     txn: ReadTxn
     name: str
     grants: tuple[Grant, ...]
+    session_top: int = 0  # if the caller is a session: the inode of its grant's directory
+    sees_owners: bool = False  # it may see the accounts of its grants' users and groups
 
     def scopes(self, volume: str) -> list[GrantScope]:
         """The grants whose directories exist in the volume, the longest path first. Valid for one state only."""
         grants = self._with(f"for volume {volume[:80]!r}", lambda one: one.volume in (volume, ALL_VOLUMES)).grants
         tops = {grant: _top(self.txn, volume, grant) for grant in grants}
-        found = [GrantScope(self.txn, one, volume, Subtree(self.txn, one, top)) for one, top in tops.items() if top is not None]
+        found = [
+            GrantScope(self.txn, one, volume, Subtree(self.txn, one, top), bool(self.session_top))
+            for one, top in tops.items()
+            if top is not None and self.session_top in (0, top.ino)
+        ]
         return sorted(found, key=lambda one: (-len(one.grant.path), one.grant.volume != volume))
 
     def find(self, volume: str, path: bytes, ino: int = 0) -> tuple[Inode, GrantScope]:
@@ -103,28 +121,37 @@ class Tenant:
         if len(path) > wire.PATH_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG, f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
         if ino:
-            inode = footprint.find(self.txn, ino)
+            inode = None if self.session_top else footprint.find(self.txn, ino)
             for scope in self.scopes(volume):
                 if inode is not None and scope.subtree.contains(inode):
                     return inode, scope
             raise gone(ino)
         for scope in self._with("for this path", lambda one: one.covers(volume, path)).scopes(volume):
-            return scope.resolve(path), scope
+            return scope.resolve(path), replace(scope, named=path)
         raise FsError(errno.ENOENT, "the grant's directory does not exist")
 
     def account(self, whose: admin_pb2.QuotaRequest, *, changes: bool) -> int:
         """Check a request about an account. Returns its number: an inode, a uid or a gid."""
         if whose.kind != QUOTA_DIRECTORY:
-            if changes or not any(one.subtree.is_whole for one in self.scopes(whose.volume)):
-                raise Denied("quotas of users and groups apply to the whole volume; ask an administrator")
+            is_whole = any(one.subtree.is_whole for one in self.scopes(whose.volume))
+            if changes or not (is_whole or (whose.kind, whose.number) in self.owners(whose.volume)):
+                raise Denied("this quota of a user or group applies to files of others in the whole volume; ask an administrator")
             return whose.number
-        inode, _ = self.find(whose.volume, whose.path, whose.number)
+        inode, scope = self.find(whose.volume, whose.path, whose.number)
+        if scope.is_session:
+            scope.require_sum(inode)
         if changes and not any(
             one.grant.quotas and one.grant.mode is Mode.READ_WRITE and one.subtree.may_enter(inode.parent)
             for one in self.scopes(whose.volume)
         ):
             raise Denied(f"{self.name} needs a read-write grant with --quotas for a directory above this one")
         return inode.ino
+
+    def owners(self, volume: str) -> list[tuple[int, int]]:
+        """The kinds and numbers of the tenant's own accounts of users and groups, if it may see only those."""
+        grants = [one.grant for one in self.scopes(volume) if one.limits_users and (self.sees_owners or not one.grant.path)]
+        users = {(QUOTA_USER, uid) for one in grants for uid in one.users}
+        return sorted(users | {(QUOTA_GROUP, gid) for one in grants for gid in one.groups})
 
     def accounts(self, volume: str, accounts: list[OwnedAccount]) -> list[OwnedAccount]:
         """The accounts that this tenant's list of quotas may include."""

@@ -70,6 +70,7 @@ class ServingState(SessionOwner):
             tables.groups,
             self.pages,
             self.stores,
+            self._resources.admin_calls,
             self._resources.on_damage,
         )
 

@@ -191,7 +191,7 @@ class Attachments:
     ) -> AcceptedClient:
         """Attach within the limits of the caller's identity, and in its turn."""
         policy = self._permits.policy
-        if b"@" in attach.subdir:
+        if b"@" in attach.subdir and caller.delegation is None:
             attach.subdir = await self._path_meant(attach, caller)
         grant = policy.mount_grant(caller, attach.volume, attach.subdir)
         if refusal := self._resources.stalls.refusal(caller, attach.session, is_open=bool(attach.session) and not attach.wakes):
@@ -255,9 +255,7 @@ class Attachments:
         volume = self._volume(attach.volume)
         if attach.subdir and not attach.session and not attach.diagnostic:
             await self._role.reach(volume, attach.subdir)
-        outer = self._permits.outer_grant(caller, attach.volume, attach.subdir)
-        way = await self._subtree(volume, outer, caller) if outer is not None else None
-        subtree = await self._subtree(volume, grant, caller, way)
+        subtree = await self._granted(volume, grant, caller, attach.subdir)
         permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
         forwarded = await self._role.open(attach, permit, connected)
         if forwarded is not None:
@@ -279,7 +277,7 @@ class Attachments:
                 attach.new_secret,
                 permit,
                 limits,
-                replaces=not attach.diagnostic,
+                replaces=not (attach.diagnostic or attach.HasField("delegation")),
             )
             session.accept(attach)
             self._role.opened_here(session, attach)
@@ -318,6 +316,18 @@ class Attachments:
             detail = f"volume {name!r} is being {'destroyed' if volume.destroyed else 'loaded from a dump'}"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT))
         return volume
+
+    async def _granted(self, volume: Volume, grant: Grant, caller: RemoteCaller, path: bytes) -> Subtree:
+        """The subtree of a session's grant. A mount's user gets one error for every wrong directory, and so learns no names."""
+        hidden = () if caller.delegation is None else (Denied, AttachRefused)
+        with contextlib.suppress(*hidden):
+            way = None
+            for outer in self._permits.outer_grants(caller, volume.name, path):
+                way = await self._subtree(volume, outer, caller, way)
+            subtree = await self._subtree(volume, grant, caller, way)
+            if caller.delegation is None or caller.delegation.top == subtree.top:
+                return subtree
+        raise Denied("the mounted directory was moved, removed or closed; put it back, or mount it again")
 
     async def _subtree(self, volume: Volume, grant: Grant, caller: RemoteCaller, way: Subtree | None = None) -> Subtree:
         """The subtree of a grant's directory. `way` is the subtree of the grant that a token narrows."""

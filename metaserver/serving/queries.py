@@ -32,6 +32,7 @@ from keelfs.metaserver.data.cache_groups import CacheGroups
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.serving import read_only, snapshot_changes, snapshot_list
 from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey, add_page
+from keelfs.metaserver.session.admin_calls import AdminCalls
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.open_files import OpenFiles, too_many_open
 from keelfs.metaserver.session.sessions import LiveSession
@@ -105,6 +106,7 @@ class Queries:
     groups: CacheGroups
     pages: ListingPages
     stores: StoreWatch
+    admin_calls: AdminCalls
     on_damage: Callable[[], None]
 
     def answer(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
@@ -414,6 +416,12 @@ def _join_group(query: Queries, session: LiveSession, stream: Stream, r: meta_pb
     if stream.ending is None:  # otherwise the permit may be that of a newer stream
         query.groups.join(stream, session.permit, r.join_group)
         stream.frame.responses.add(id=r.id)
+
+
+def _admin_call(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    assert session.permit is not None
+    if stream.ending is None:  # as in `_join_group`
+        query.admin_calls.answer(stream, session.permit, r)
 
 
 def _report_owner(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:

@@ -69,6 +69,7 @@ class SessionStreams:
         self._pressure = resources.pressure
         self._on_fatal = resources.on_fatal
         self._in_flight_max = resources.config.in_flight_max
+        self._admin_calls = resources.admin_calls
         self._tables = tables
         self._streams = tables.streams
         self._sessions = tables.sessions
@@ -176,6 +177,7 @@ class SessionStreams:
         """Clean up after a stream that has ended for any reason. The session continues until it expires."""
         stream.end(GONE)  # late answers must not touch tables that the stream has left
         self._streams.discard(stream)
+        self._admin_calls.leave(stream)
         self._tables.budgets.leave(stream)
         left_s = stream.lease_ends_s - self._clock()
         # The client may not have noticed the end, and use its caches until its lease is over. So changes still wait for it.

@@ -29,7 +29,7 @@ from keelfs.core.model import Inode
 from keelfs.core.operations import types_that
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots, root_of, split
-from keelfs.metaserver.access.caller import RemoteCaller
+from keelfs.metaserver.access.caller import Delegation, RemoteCaller
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, Policy
@@ -38,6 +38,7 @@ from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
 
@@ -70,6 +71,16 @@ class Permits:
 
     def authenticate(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:
         """The client whose grants apply to a stream. Raises Denied."""
+        caller, asked = self._client(attach, connected), attach.delegation
+        if not attach.HasField("delegation") or caller.mirror is not None:  # a mirror's limit includes it
+            return caller
+        try:
+            mounted = asked.mounted[: wire.PATH_BYTES_MAX]
+            return replace(caller, delegation=Delegation(mounted, grants.decode(asked.limit_json), asked.top))
+        except FsError as error:
+            raise Denied(f"the mount cannot act for this user, because {error.detail}") from error
+
+    def _client(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:
         if attach.token:
             return self._token_bearer(attach, connected)
         if not attach.relayed or connected.insecure:
@@ -101,13 +112,14 @@ class Permits:
 
         return self.policy.verified(partial(tokens.verify, volume=attach.volume), attach.token, connected.address)
 
-    def outer_grant(self, caller: RemoteCaller, volume: str, path: bytes) -> Grant | None:
-        """The grant that a token narrows, if it names users. They must be able to reach the token's directory: otherwise a
-        token would lead past a directory that they may not search. Raises Denied."""
-        if caller.limit is None:
-            return None
-        grant = self.policy.mount_grant(replace(caller, limit=None), volume, path)
-        return grant if grant.users else None
+    def outer_grants(self, caller: RemoteCaller, volume: str, path: bytes) -> list[Grant]:
+        """The grants with users that a token or a delegation narrows, the widest first. Their users must be able to reach the
+        narrower directory: otherwise it would lead past a directory that they may not search. Raises Denied."""
+        mount, path = caller.as_mount(path)
+        wider = [replace(mount, limit=None)] if mount.limit is not None else []
+        if caller.delegation is not None:
+            wider.append(mount)
+        return [grant for one in wider if (grant := self.policy.mount_grant(one, volume, path)).users]
 
     def subtree(self, grant: Grant, top: Inode) -> Subtree:
         """A subtree that stays valid while this node leads."""
@@ -180,7 +192,7 @@ class Permits:
 
         try:
             top = resolve(path)
-            outer = self.outer_grant(permit.caller, permit.volume, permit.path) if permit.grant.users else None
-            return top.ino != subtree.top or (outer is not None and not self.subtree(outer, resolve(outer.path)).contains(top))
+            outer = self.outer_grants(permit.caller, permit.volume, permit.path) if permit.grant.users else []
+            return top.ino != subtree.top or not all(self.subtree(one, resolve(one.path)).contains(top) for one in outer)
         except (FsError, CorruptState, Denied):
             return True

@@ -49,12 +49,12 @@ def of_name(policy: Policy, name: str, sessions_max: int) -> int:
 
 def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimit]:
     """The limits for one more session, the narrowest first. `name_max` 0: the name has none."""
-    caller = permit.caller
-    grant = policy.mount_grant(replace(caller, limit=None, mirror=None), permit.volume, permit.path)
+    caller, path = permit.caller.as_mount(permit.path)
+    grant = policy.mount_grant(replace(caller, limit=None, mirror=None), permit.volume, path)
     grants = policy.grants(caller)
 
     def applies(other: Permit) -> bool:
-        return covering_grant(grants, other.volume, other.path) == grant
+        return covering_grant(grants, other.volume, other.caller.as_mount(other.path)[1]) == grant
 
     def has_name(one: Occupant) -> bool:
         return name_of(one.identity) == caller.name

@@ -205,6 +205,9 @@ def set_volume(
         int | None, typer.Option(min=1, help="Number of earlier backups to keep.", rich_help_panel="Backups")
     ] = None,
     trash_days: Annotated[int | None, typer.Option(min=0, max=36500, help=_TRASH_HELP, rich_help_panel=_LIMITS)] = None,
+    user_snapshots: Annotated[
+        int | None, typer.Option(min=0, help="Number of snapshots that each user but root may have.", rich_help_panel=_LIMITS)
+    ] = None,
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
     compression: CompressionOption = None,
@@ -236,6 +239,7 @@ def set_volume(
         "capacity_inodes": parse_count(inodes) if inodes else None,
         "backup_interval_s": int(parse_duration(backup_interval)) if backup_interval else None,
         "backup_count": backups,
+        "user_snapshots": user_snapshots,
         "trash_days": trash_days,
         "durability": durability,
         "data_access": data_access,

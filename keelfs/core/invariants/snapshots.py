@@ -135,5 +135,5 @@ class SnapshotRecount:
 
 def _is_at(key: bytes, one: Snapshot) -> bool:
     """Whether a record belongs under this key, and other keys can be made of it."""
-    fits = all(0 < number < keys.U64_MAX for number in (one.number, one.directory, one.creator or 1, *one.payers))
+    fits = all(0 < number < keys.U64_MAX for number in (one.number, one.directory, one.creator or 1, one.uid or 1, *one.payers))
     return fits and one.volume == keys.short_at(key, 1) and key == keys.snapshot(one.volume, one.slot)

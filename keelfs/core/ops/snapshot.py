@@ -23,6 +23,7 @@ from keelfs.core.inode.permission import is_owner
 from keelfs.core.inode.usage import ledger
 from keelfs.core.model import Inode
 from keelfs.core.naming import MAKE, require_name
+from keelfs.core.settings import user_snapshots
 from keelfs.core.snapshots import catalog, namespace, schedule
 from keelfs.core.snapshots.catalog import ANYWHERE, SLOTS, Scope, Snapshot
 from keelfs.core.snapshots.view import SnapshotView
@@ -54,13 +55,14 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     creator = _creator(txn, ctx, op, inode) if scope is Scope.USER else 0
     if scope is Scope.USER:
         _require_capacity(txn, inode, creator)
+        _require_user_limit(txn, inode.volume, op.cred.uid)
     if scope is Scope.USER and not namespace.is_live(numbers.counter(txn, keys.NEXT_INO)):
         raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
     payers = _payers(txn, ctx, inode, root) if scope is Scope.USER else ()
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)
     path = op.path if leads_to(txn, root, op.path) == inode.ino else b""
     times = ctx.wall_ns, ctx.entry_ns
-    one = Snapshot(number, inode.volume, inode.ino, op.name, scope, path, *times, op.period, creator=creator)
+    one = Snapshot(number, inode.volume, inode.ino, op.name, scope, path, *times, op.period, creator=creator, uid=op.cred.uid if scope is Scope.USER else 0)
     arrivals = namespace.entries_of(txn, one, inode)
     above = ctx.accounting.above(inode.ino)[1:][-1 - DEPTH_MAX :] if scope is Scope.USER else []
     catalog.add(txn, one._replace(payers=tuple(map(keys.number_at, payers)), above=tuple(above)))
@@ -167,6 +169,13 @@ def _require_capacity(txn: ReadTxn, inode: Inode, creator: int) -> None:
     if not leaves_reserve(own, VOLUME_MAX - catalog.head(txn, inode.volume, ANYWHERE).shown, reserve_of(VOLUME_MAX)):
         why = f"this identity has {own} of the volume's {VOLUME_MAX} snapshots, and others need the rest"
         raise FsError(errno.EDQUOT, f"{why}; delete one")
+
+
+def _require_user_limit(txn: ReadTxn, volume: int, uid: int) -> None:
+    most = user_snapshots(load_volume(txn, volume).settings_json)
+    if uid and catalog.head(txn, volume, catalog.creator_of_user(uid)).shown >= most:
+        advice = "delete one of yours, or ask an administrator for `keelfs volume set --user-snapshots`"
+        raise FsError(errno.EDQUOT, f"a user may have {most} snapshots in this volume; {advice}")
 
 
 def _payers(txn: ReadTxn, ctx: Context, inode: Inode, root: int) -> tuple[bytes, ...]:

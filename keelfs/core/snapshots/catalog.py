@@ -49,7 +49,8 @@ class Snapshot(NamedTuple):
     """A snapshot's record. `path`: of the directory from the volume's root, with a leading "/", when the snapshot was created;
     empty if unknown. `created_ns`: the time of day, `steady_ns`: the steady time. `period`: of the schedule that created it, or
     empty. `holds`: names, each of which prevents deletion. `payers`: the directories whose budgets pay for its space. `above`:
-    the directories above it then, as deep as grants reach. `creator`: see `creator_of`."""
+    the directories above it then, as deep as grants reach. `creator`: see `creator_of`. `uid`: the user who has created it;
+    0 for root and for the service."""
 
     number: int
     volume: int
@@ -65,6 +66,7 @@ class Snapshot(NamedTuple):
     was_mounted: bool = False  # a session has had its root in it
     above: tuple[int, ...] = ()
     creator: int = 0
+    uid: int = 0
 
     @property
     def version(self) -> int:
@@ -109,6 +111,11 @@ def creator_of(identity: str) -> int:
     return 1 << 63 | int.from_bytes(hashlib.blake2b(name, digest_size=7).digest()) if name else 0
 
 
+def creator_of_user(uid: int) -> int:
+    """Like `creator_of`, for a user. 0 for root."""
+    return 3 << 62 | uid if uid else 0
+
+
 def slot_of(number: int) -> int:
     return number & (1 << SLOT_BITS) - 1
 
@@ -130,7 +137,7 @@ def encode(one: Snapshot) -> bytes:
 def decode(value: bytes) -> Snapshot:
     try:
         one = Snapshot(**json.loads(value.removeprefix(codec.MARK) if value.startswith(codec.MARK) else b""))
-        numbers = (one.number, one.volume, one.directory, one.created_ns, one.steady_ns, one.creator, *one.payers, *one.above)
+        numbers = (one.number, one.volume, one.directory, one.created_ns, one.steady_ns, one.creator, one.uid, *one.payers, *one.above)
         texts: tuple[object, ...] = (one.name, one.path, one.period, *one.holds)
         if any(type(number) is not int for number in numbers) or any(type(text) is not str for text in texts):
             raise TypeError("a field has the wrong type")
@@ -269,10 +276,10 @@ def note_untracked(txn: WriteTxn, volume: int, version: int) -> None:
 
 
 def indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:
-    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, the whole volume's, and its
-    creator's."""
+    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, the whole volume's, and those of the
+    identity and the user that have created it."""
     usual = (one.directory, one.scope), (ANYWHERE, 0)
-    return (*usual, (one.creator, 0)) if one.creator else usual
+    return (*usual, *[(creator, 0) for creator in (one.creator, creator_of_user(one.uid)) if creator])
 
 
 def _store_head(txn: WriteTxn, volume: int, directory: int, scope: int, changed: Head) -> None:

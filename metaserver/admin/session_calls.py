@@ -1,0 +1,88 @@
+"""The calls of the admin port that a session may make too (session/admin_calls.py). None of them changes anything.
+
+They run in the same handlers, with the session's grant as the tenant's only one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import inspect
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, NoReturn
+
+from google.protobuf.message import DecodeError, Message
+
+from keelfs.base.log import get_logger
+from keelfs.core.errors import FsError
+from keelfs.metaserver.access.permit import Permit
+from keelfs.metaserver.access.policy import Denied, Policy
+from keelfs.metaserver.admin.admin_service import AdminService
+from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.admin.changelog_service import ChangelogService
+from keelfs.metaserver.admin.tenant import Tenant
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.admin_calls import Replies
+from keelfs.protos import admin_pb2, changelog_pb2, decoding
+
+_log = get_logger(__name__)
+
+
+def methods(
+    resources: ServerResources, admin: AdminService, changelog: ChangelogService
+) -> dict[str, Callable[[Permit, bytes], Replies]]:
+    """The calls, by the names that protocol/file_calls.py uses."""
+    handlers: dict[str, tuple[Any, type[Message]]] = {
+        "GetQuota": (admin.GetQuota, admin_pb2.QuotaRequest),
+        "ListQuotas": (admin.ListQuotas, admin_pb2.ListQuotasRequest),
+        "Summary": (admin.Summary, admin_pb2.SummaryRequest),
+        "InodeInfo": (admin.InodeInfo, admin_pb2.InodeInfoRequest),
+        "ListJunctions": (admin.ListJunctions, admin_pb2.ListJunctionsRequest),
+        "Changelog.Stat": (changelog.Stat, changelog_pb2.StatRequest),
+        "Changelog.Watch": (changelog.Watch, changelog_pb2.WatchRequest),
+    }
+    return {name: partial(_replies, resources, *handler) for name, handler in handlers.items()}
+
+
+async def _replies(resources: ServerResources, handler: Any, kind: type[Message], permit: Permit, raw: bytes) -> Replies:
+    try:
+        request: Any = decoding.decode(kind, raw)
+        request.volume = permit.volume
+        grants, sees_owners = (replace(permit.grant, volume=permit.volume),), _sees_owners(resources.policy, permit)
+        tenant = Tenant(resources.store, "this mount", grants, permit.subtree.top, sees_owners)
+        answer = handler(request, Call(permit.caller, grants, tenant, _abort, _write))
+        if inspect.isasyncgen(answer):
+            async with contextlib.aclosing(answer):
+                async for reply in answer:
+                    yield reply.SerializeToString()
+        else:
+            yield (await answer).SerializeToString()
+    except DecodeError as error:
+        raise FsError(errno.EINVAL, "the call's request cannot be decoded") from error
+    except Denied as refusal:
+        raise FsError(errno.EACCES, str(refusal)) from refusal
+    except FsError:
+        raise
+    except Exception as error:  # as at the admin port, it costs only this call
+        _log.exception("a session's call failed", request=kind.__name__)
+        raise FsError(errno.EIO, "the call met a bug in the server; ask an administrator to report its log") from error
+
+
+def _sees_owners(policy: Policy, permit: Permit) -> bool:
+    """Whether the session may see the accounts of its own users and groups. They sum up the whole volume, so its name needs a
+    grant for that. A token for one directory must also name the users, or its bearer could pass for any."""
+    caller, path = permit.caller.as_mount(permit.path)
+    mounted = policy.mount_grant(caller, permit.volume, path)
+    has_volume = not policy.mount_grant(replace(caller, limit=None), permit.volume, path).path
+    return has_volume and (not mounted.path or bool(mounted.users))
+
+
+async def _abort(_: object, detail: str, trailers: tuple[tuple[str, str], ...]) -> NoReturn:
+    number = int(dict(trailers)["keelfs-errno"]) or errno.EIO
+    raise FsError(number, detail.removeprefix(f"{errno.errorcode.get(number)}: "))
+
+
+async def _write(_: object) -> NoReturn:
+    raise AssertionError("these calls yield their replies")

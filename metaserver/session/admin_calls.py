@@ -1,0 +1,92 @@
+"""Answers AdminCall: a session makes one of the admin port's calls that read about files, under its own grant.
+
+A stream has one call at a time. Each request gets one of the call's replies, so a slow reader costs no memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from collections.abc import AsyncGenerator, Callable
+from typing import Final, NamedTuple
+
+from keelfs.base.tasks import BackgroundTasks
+from keelfs.core.errors import FsError
+from keelfs.metaserver.access.permit import Permit
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
+
+#: Calls under way at this node: of one name, and of one user of its mounts.
+NAME_CALLS_MAX: Final = 64
+USER_CALLS_MAX: Final = 8
+REQUEST_BYTES_MAX: Final = 2 * wire.PATH_BYTES_MAX
+
+#: A call's encoded replies. Raises FsError.
+Replies = AsyncGenerator[bytes, None]
+
+
+class _RunningCall(NamedTuple):
+    permit: Permit
+    asked: asyncio.Queue[int]  # the id of the request for the next reply
+    task: asyncio.Task[None]
+
+
+class AdminCalls:
+    """The calls of all streams. The server fills `methods` from admin/session_calls.py."""
+
+    def __init__(self) -> None:
+        self.methods: Final[dict[str, Callable[[Permit, bytes], Replies]]] = {}
+        self._calls: dict[Stream, _RunningCall] = {}
+        self._tasks = BackgroundTasks()
+
+    def answer(self, stream: Stream, permit: Permit, request: pb.Request) -> None:
+        """Begin or continue the stream's call, and answer the request when it has a reply. Raises FsError."""
+        if request.admin_call.method:
+            self._begin(stream, permit, request.admin_call)
+        if (call := self._calls.get(stream)) is None:
+            raise FsError(errno.EAGAIN, "the connection to the servers broke; repeat the command")
+        if call.asked.full():
+            raise FsError(errno.EBUSY, "another request already waits for the call's next reply")
+        call.asked.put_nowait(request.id)
+
+    def leave(self, stream: Stream) -> None:
+        """End the call of a stream that has ended."""
+        if (call := self._calls.pop(stream, None)) is not None:
+            call.task.cancel()
+
+    def _begin(self, stream: Stream, permit: Permit, asked: pb.AdminCall) -> None:
+        if asked.method not in self.methods or len(asked.request) > REQUEST_BYTES_MAX:
+            raise FsError(errno.EINVAL, f"a session makes only short calls of these: {', '.join(self.methods)}")
+        if stream in self._calls:
+            raise FsError(errno.EBUSY, "the session's last call has not ended")
+        users = [one.permit.grant.users for one in self._calls.values() if one.permit.caller.name == permit.caller.name]
+        if len(users) >= NAME_CALLS_MAX or users.count(permit.grant.users) >= USER_CALLS_MAX:
+            raise FsError(errno.EAGAIN, "too many commands are running; end a `keelfs watch`, or try again later")
+        queue = asyncio.Queue[int](1)
+        task = self._tasks.start(self._run(stream, queue, self.methods[asked.method](permit, asked.request)))
+        self._calls[stream] = _RunningCall(permit, queue, task)
+
+    async def _run(self, stream: Stream, asked: asyncio.Queue[int], replies: Replies) -> None:
+        response = pb.Response()
+        async with contextlib.aclosing(replies):
+            while not (response.eof or response.errno):
+                request_id = await asked.get()
+                await stream.lane.share.turn(stream.lane.token)
+                response = await _next_of(replies)
+                response.id = request_id
+                if stream.ending is None:  # the grant may have been revoked meanwhile
+                    stream.frame.responses.append(response)
+                    stream.account(response.ByteSize())
+                    stream.wake()
+            del self._calls[stream]
+
+
+async def _next_of(replies: Replies) -> pb.Response:
+    try:
+        return pb.Response(data=await anext(replies))
+    except StopAsyncIteration:
+        return pb.Response(eof=True)
+    except FsError as error:
+        return pb.Response(errno=error.errno, detail=error.detail)
