@@ -12,6 +12,7 @@ from markupsafe import Markup
 from keelfs import __version__
 from keelfs.base.console import age_text, duration_text, rate_text, size_text, time_text
 from keelfs.base.errors import ClientError
+from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.printable import plain
 from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.csi.view.survey import TABLES
@@ -49,6 +50,8 @@ _FILTERS: Final[dict[str, Callable[..., object]]] = {
     "age": lambda seconds: age_text(int(seconds)),
     "moment": lambda seconds: time_text(int(seconds) * 10**9).partition(".")[0],
     "percent": lambda share: f"{share:.0%}",
+    "user": USERS.name,
+    "group": GROUPS.name,
     "breakable": _breakable,
     "prose": _prose,
     "sentence": lambda text: _prose(sentence(str(text))),

@@ -16,6 +16,7 @@ from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say, size_text, time_text
 from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount
@@ -26,6 +27,7 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 _INO_MAX = (1 << 64) - 1
 _INO_DIGITS_MAX = 100
 _SLICES_LOOKED_AT = 16
+_OWNERS = {"uid": USERS, "gid": GROUPS}
 
 
 def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> dict[str, Any]:
@@ -73,6 +75,8 @@ def _show(facts: dict[str, Any]) -> None:
             continue
         if name.endswith("_ns"):
             fields.append((name.removesuffix("_ns"), time_text(value)))
+        elif name in _OWNERS and (owner := _OWNERS[name].name(value)) != str(value):
+            fields.append((name, f"{value} ({owner})"))
         else:
             fields.append((name, ", ".join(value) if isinstance(value, list) else value))
     if (above := facts["leased_directory"]) is not None:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import grp
 import os
-import pwd
-from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import astuple, dataclass
 from typing import Annotated, Any, ClassVar, Final
@@ -16,6 +13,7 @@ from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import age_text, emit_fields, emit_json, emit_table, fields_of, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
 from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
@@ -50,15 +48,6 @@ class Whose:
     default_group: Annotated[bool, typer.Option("--default-group", help="All groups without limits of their own.")] = False
 
 
-def _number(text: str, look_up: Callable[[str], int], what: str) -> int:
-    if text.isascii() and text.isdigit() and len(text) <= 10 and int(text) < NEW:
-        return int(text)
-    try:
-        return look_up(text)
-    except KeyError:
-        raise ClientError(f"there is no {what} {text!r} on this machine; give its number", exit_code=ExitCode.USAGE) from None
-
-
 _TRASH = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")
 _KEPT = ("bytes", "inodes", "bytes_charged", "inodes_charged")
 
@@ -78,10 +67,10 @@ def _account(target: str, whose: Whose, admin_at: str) -> admin_pb2.QuotaRequest
     is_owner = whose.uid or whose.gid or whose.default_user or whose.default_group
     place = _whole_volume(target, admin_at) if is_owner else place_of(target, whose.path)
     if whose.uid or whose.default_user:
-        number = NEW if whose.default_user else _number(whose.uid, lambda name: pwd.getpwnam(name).pw_uid, "user")
+        number = NEW if whose.default_user else USERS.number(whose.uid)
         return admin_pb2.QuotaRequest(volume=place.volume, kind=1, number=number)
     if whose.gid or whose.default_group:
-        number = NEW if whose.default_group else _number(whose.gid, lambda name: grp.getgrnam(name).gr_gid, "group")
+        number = NEW if whose.default_group else GROUPS.number(whose.gid)
         return admin_pb2.QuotaRequest(volume=place.volume, kind=2, number=number)
     return admin_pb2.QuotaRequest(volume=place.volume, kind=0, number=place.ino, path=place.path)
 
@@ -111,7 +100,8 @@ def name_of(quota: admin_pb2.Quota) -> str:
     """A description of the account's owner for users."""
     if not quota.kind:
         return os.fsdecode(quota.path) or f"inode {quota.number}"
-    return f"new {KINDS[quota.kind]}s" if quota.number == NEW else f"{KINDS[quota.kind]} {quota.number}"
+    kind, names = KINDS[quota.kind], USERS if quota.kind == 1 else GROUPS
+    return f"new {kind}s" if quota.number == NEW else f"{kind} {names.name(quota.number)}"
 
 
 def grace_text(quota: admin_pb2.Quota) -> str:
@@ -147,12 +137,12 @@ def _show(quotas: list[admin_pb2.Quota]) -> None:
             )
         )
     emit_table(
-        "", ("whose", "used", "limit", "use", "soft", "inodes", "limit", "use", "soft", "grace", "trash", "budget"), rows
+        "", ("whose", "used", "limit", "use", "soft", "inodes", "ilimit", "iuse", "isoft", "grace", "trash", "budget"), rows
     )
     if kept := [one for one in quotas if one.kept_bytes or one.kept_inodes]:
         emit_table(
             "",
-            ("snapshots and removed open files of", "keep", "count as used", "inodes", "count as used"),
+            ("snapshots and removed open files of", "keep", "count as used", "inodes", "inodes counted"),
             (
                 (
                     name_of(one),

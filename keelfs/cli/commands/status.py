@@ -310,7 +310,7 @@ def _show_lists(reply: admin_pb2.StatusReply) -> None:
     if reply.soft_exceeded:
         emit_table(
             "",
-            ("above a soft limit", "volume", "used", "soft", "inodes", "soft", "grace"),
+            ("above a soft limit", "volume", "used", "soft", "inodes", "isoft", "grace"),
             (
                 (
                     quota.name_of(one),

@@ -16,6 +16,7 @@ from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, say, size_text
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.owner_names import USERS
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import VolumeUrl
@@ -155,7 +156,10 @@ def _list(view: TrashView, items: list[Removed], everything: bool, as_json: bool
     emit_table(
         "",
         ("removed (UTC)", "owner", "size", "path"),
-        ((one["hour"], one["uid"], "directory" if one["directory"] else size_text(one["size"]), one["path"]) for one in facts),
+        (
+            (one["hour"], USERS.name(one["uid"]), "directory" if one["directory"] else size_text(one["size"]), one["path"])
+            for one in facts
+        ),
     )
 
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 import contextlib
 import datetime
 import enum
-import functools
 import json
 import os
-import pwd
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -21,6 +19,7 @@ import typer
 from keelfs.admin.mounting import live_statistics
 from keelfs.admin.mounting.time_profile import TimeUsage, ranking, usage_of
 from keelfs.base.console import counted, duration_text, emit_json, say, show, size_text
+from keelfs.base.owner_names import USERS
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
@@ -61,25 +60,12 @@ class Selection:
         if self.path and mount_of(Path(self.path)) != mount_of(mountpoint):
             raise typer.BadParameter(f"--path {self.path} is not on this mount; give a path below {mountpoint}")
         path = self.path and os.path.abspath(self.path).rstrip("/")
-        return Filter(operations, self.process, _uid(self.user), path, parse_duration(self.slower_than or "0"), self.errors)
+        uid = USERS.number(self.user) if self.user else None
+        return Filter(operations, self.process, uid, path, parse_duration(self.slower_than or "0"), self.errors)
 
 
-def _uid(user: str) -> int | None:
-    if not user or user.isdecimal():
-        return int(user) if user else None
-    try:
-        return pwd.getpwnam(user).pw_uid
-    except KeyError:
-        raise typer.BadParameter(f"there is no user {user!r}; give a name or an ID") from None
-
-
-@functools.lru_cache(1024)
 def _user(uid: int | None) -> str:
-    if uid is None:
-        return "-"
-    with contextlib.suppress(KeyError):
-        return pwd.getpwuid(uid).pw_name
-    return str(uid)
+    return "-" if uid is None else USERS.name(uid)
 
 
 # --- profile

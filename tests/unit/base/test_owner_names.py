@@ -1,0 +1,35 @@
+"""Names of users and groups, also from a directory service that hangs."""
+
+import threading
+
+import pytest
+
+from keelfs.base.errors import ClientError
+from keelfs.base.owner_names import GROUPS, USERS, OwnerNames
+
+
+def test_names_and_numbers_translate_both_ways() -> None:
+    assert (USERS.name(0), GROUPS.name(0), USERS.name(2**32 - 5)) == ("root", "root", str(2**32 - 5))
+    assert (USERS.number("root"), GROUPS.number("root"), USERS.number("4001")) == (0, 0, 4001)
+    with pytest.raises(ClientError, match="no group 'no such'"):
+        GROUPS.number("no such")
+
+
+def test_a_name_is_looked_up_once_and_cannot_control_the_terminal() -> None:
+    names = OwnerNames("user", {7: "eve\x1b"}.pop, int, wait_s=30)
+    assert [names.name(7), names.name(7)] == ["eve\\x1b"] * 2
+
+
+def test_a_service_that_hangs_costs_one_wait_and_one_thread() -> None:
+    asked, over = list[int](), threading.Event()
+
+    def hang(number: int) -> str:
+        asked.append(number)
+        over.wait()
+        return "late"
+
+    names = OwnerNames("user", hang, int, wait_s=0.01)
+    shown = [names.name(number) for number in range(1000)]
+    over.set()
+    assert shown == [str(number) for number in range(1000)]
+    assert len(asked) <= 1
