@@ -110,6 +110,7 @@ class MountConfig(ClientConfig):
     """The arguments of `keelfs mount`; only their format has been checked."""
 
     mountpoint: Path
+    takes_commands: bool = True
     source: str = ""  # the URL as typed: `mount -a` compares it with the one in fstab
     options: tuple[str, ...] = ()
     passthrough_bytes: int = 0  # 0 = no passthrough

@@ -30,6 +30,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
+from keelfs.protocol.file_calls import FileCalls
 from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
     activity_pb2,
@@ -103,7 +104,7 @@ class _Referred(ClientError):
         self.addresses = addresses
 
 
-class AdminClient:
+class AdminClient(FileCalls):
     """The Admin service of one cluster. `addresses`: any of its nodes, in the order in which they are tried."""
 
     def __init__(
@@ -320,11 +321,6 @@ class AdminClient:
         request = admin_pb2.FinishLoadRequest(volume_id=volume, batches=batches, nodes=nodes)
         return self._call("FinishLoad", request, reads=True)  # type: ignore[no-any-return]
 
-    def inode_info(self, volume: str, *, path: bytes = b"", ino: int = 0, at_leader: bool = False) -> admin_pb2.InodeInfoReply:
-        """Describe an inode. Only with `at_leader` does that include who has it open or holds it exclusively."""
-        request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino, at_leader=at_leader)
-        return self._call("InodeInfo", request, reads=True)  # type: ignore[no-any-return]
-
     # the trash
 
     def remove_tree(
@@ -358,28 +354,11 @@ class AdminClient:
     def set_quota(self, request: admin_pb2.SetQuotaRequest) -> admin_pb2.Quota:
         return self._call("SetQuota", request)  # type: ignore[no-any-return]
 
-    def quota(self, whose: admin_pb2.QuotaRequest) -> admin_pb2.Quota:
-        return self._call("GetQuota", whose, reads=True)  # type: ignore[no-any-return]
-
-    def quotas(self, volume: str, *, everybody: bool = False) -> Iterator[admin_pb2.Quota]:
-        """Every directory, user and group that has limits; with `everybody` also users and groups without."""
-        for page in self._pieces("ListQuotas", admin_pb2.ListQuotasRequest(volume=volume, all=everybody)):
-            yield from page.quotas
-
-    def summary(self, volume: str, *, path: bytes, ino: int, depth: int, entries: int) -> admin_pb2.SummaryReply:
-        request = admin_pb2.SummaryRequest(volume=volume, path=path, ino=ino, depth=depth, entries=entries)
-        return self._call("Summary", request, timeout_s=_WHOLE_TREE_S, reads=True)  # type: ignore[no-any-return]
-
     # junctions
 
     def set_junction(self, volume: str, path: bytes, target: str) -> None:
         """Attach the volume `target` at a path. An empty `target` detaches."""
         self._call("SetJunction", admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target))
-
-    def junctions(self, volume: str, path: bytes = b"") -> list[admin_pb2.Junction]:
-        """The volume's own junctions below a directory, by path."""
-        pages = self._pieces("ListJunctions", admin_pb2.ListJunctionsRequest(volume=volume, path=path))
-        return sorted((one for page in pages for one in page.junctions), key=lambda one: one.path)
 
     # grants
 

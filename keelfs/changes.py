@@ -21,11 +21,12 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Self
 
-from keelfs.admin_client import AdminClient, client_for
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import server_admin_addresses, volume_path
+from keelfs.config.target import volume_path
+from keelfs.mount_client import calls_for
+from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2
 
 PATIENCE_S: Final = 60.0
@@ -121,7 +122,7 @@ class Changes:
 
     def __init__(
         self,
-        client: AdminClient,
+        client: FileCalls,
         *,
         volume: str = "",
         path: bytes = b"",
@@ -200,15 +201,10 @@ def watch(target: str | os.PathLike[str], *, after: Position | None = None, done
     are not.
     """
     url = target_url(os.fspath(target))
-    return Changes(client_of(str(url), admin, os.fspath(target)), volume=url.volume, path=url.subdir, after=after, done=done)
+    return Changes(calls_for(os.fspath(target), admin), volume=url.volume, path=url.subdir, after=after, done=done)
 
 
 def target_url(target: str) -> VolumeUrl:
     """The volume and directory that a URL or a path on a mount means. Raises ClientError."""
     url, path = volume_path(target)
     return replace(url, subdir=path)
-
-
-def client_of(server: str, admin: str, target: str = "") -> AdminClient:
-    """A client for a server, with the TLS settings for the target, or else for the server."""
-    return client_for(server_admin_addresses(server, admin), target=target or server)

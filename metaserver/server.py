@@ -41,8 +41,7 @@ from keelfs.core.cluster import catalog, mirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.activity.history import UsageHistory
-from keelfs.metaserver.admin import stall_notices
-from keelfs.metaserver.admin import session_calls
+from keelfs.metaserver.admin import session_calls, stall_notices
 from keelfs.metaserver.admin.activity_service import ActivityService
 from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.admin.changelog_service import ChangelogService

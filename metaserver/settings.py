@@ -31,8 +31,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 from keelfs.core.data import encoding, sources
 from keelfs.core.errors import FsError
-from keelfs.core.settings import USER_SNAPSHOTS
 from keelfs.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
+from keelfs.core.settings import USER_SNAPSHOTS
 from keelfs.metaserver.errors import AdminError
 from keelfs.objects.cloud.bucket import CLOUDS
 

@@ -13,7 +13,8 @@ from typing import Final
 from jepsen.checkers import stream
 from jepsen.workloads.workload import Hands
 from keelfs.base.errors import ClientError
-from keelfs.changes import Changes, Position, client_of, target_url
+from keelfs.changes import Changes, Position, target_url
+from keelfs.mount_client import calls_for
 
 STREAM: Final = "changelog"
 _BEGIN: Final = Position(0)
@@ -63,7 +64,7 @@ def told(root: Path, reached: list[Position], most: int) -> list[list[object]]:
     found: list[list[object]] = []
     try:
         url = target_url(os.fspath(root))
-        client = client_of(str(url), "")
+        client = calls_for(str(url), "")
         with Changes(client, volume=url.volume, path=url.subdir, after=reached[0], done=True, once=True) as changes:
             for change in changes:
                 reached[0] = change.position
@@ -81,7 +82,7 @@ def told(root: Path, reached: list[Position], most: int) -> list[list[object]]:
 def oldest(root: Path) -> Position:
     """Where the changes begin that are still kept. Raises OSError."""
     try:
-        with contextlib.closing(client_of(str(target_url(os.fspath(root))), "")) as client:
+        with contextlib.closing(calls_for(str(target_url(os.fspath(root))), "")) as client:
             return Position(client.changelog_stat().first - 1)
     except ClientError as error:
         raise OSError(_NOBODY, str(error)) from error

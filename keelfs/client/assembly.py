@@ -26,6 +26,7 @@ from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.blocks.url_source import UrlSource
+from keelfs.client.commands.channels import CommandChannels
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
 from keelfs.client.data.keyring import Keyring, unlocked_keyring
@@ -85,6 +86,7 @@ class ClientConfig:
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     access: ConnectionSecurity = field(default_factory=ConnectionSecurity)
     keys: KeySource | None = None  # of an encrypted volume
+    takes_commands: bool = False  # of a mount's users (commands/)
     shares: Transfers | None = None  # for an attached volume: see Transfers
 
     @property
@@ -180,11 +182,14 @@ async def start_background(
     read_only: bool,
     wrapper: Operations | None = None,
 ) -> None:
-    """Start to prefetch, to watch who owns the store, and to delete the objects that are no longer needed. `wrapper`: what
-    callers use in place of `files`."""
+    """Start to prefetch, to take commands, to watch who owns the store, and to delete the objects that are no longer
+    needed. `wrapper`: what callers use in place of `files`."""
     await files.attributes.learn_root()
     attributes, wants_cache = (wrapper or files).attributes, bool(config.cache.limit_bytes)
     await stack.enter_async_context(warming(files, parts.data, attributes, wants_cache=wants_cache, learns=config.prefetch))
+    if config.takes_commands:
+        files.attributes.virtual += (channels := CommandChannels(meta, config.squash),)
+        stack.push_async_callback(channels.close)
     if not read_only:
         keep_running(stack, watch_owner(meta, parts.store, config.url.volume))
     if not read_only and meta.terms.read_write:

@@ -134,8 +134,7 @@ class SquashedCalls(OperationsWrapper):
         return self._require(ino, mask & (os.R_OK | os.W_OK | os.X_OK)) if self._maps(caller) else None
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
-        virtual = self._files.attributes.virtual
-        is_virtual = virtual is not None and name.startswith(virtual.prefix)
+        is_virtual = any(name.startswith(one.prefix) for one in self._files.attributes.virtual)
         return self._files.attributes.getxattr(ino, name, caller if is_virtual else self._map(caller))
 
     async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr:

@@ -44,6 +44,16 @@ class MountTableEntry(NamedTuple):
     user: int = 0  # who has mounted it
     read_only: bool = False
 
+    @property
+    def top(self) -> bytes:
+        """The mountpoint as a path below the volume's root."""
+        return self.in_volume(self.mountpoint)
+
+    def attached(self, volume: str, junction: Path) -> MountTableEntry:
+        """An attached volume, as if it were mounted at its junction."""
+        url = replace(VolumeUrl.parse(self.source), volume=volume, subdir=b"")
+        return self._replace(mountpoint=junction, source=str(url), root=Path("/"))
+
     def in_volume(self, path: Path) -> bytes:
         """An absolute path on this mount as a path below the volume's root."""
         below = os.fsencode(self.root.relative_to("/") / path.relative_to(self.mountpoint))
@@ -100,6 +110,29 @@ def settings_for(target: str) -> Settings:
     return replace(site, **paths)
 
 
+def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
+    """Whether this process can ask a mount's servers by itself. In a user namespace it cannot: its IDs mean nothing to them."""
+    if Path("/proc/self/uid_map").read_text().split()[:2] != ["0", "0"]:
+        return False
+    site = settings_for(os.fspath(mount.mountpoint))
+    if takes_token and site.has_token():
+        return not _is_closed(site.token_file)
+    if (files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None:
+        return files.key is not None and not _is_closed(files.key)
+    with contextlib.suppress(ClientError):  # a user without a runtime directory has no mounts
+        return MountRecord(mount.mountpoint).pid() is not None  # its own mount needs none, so the servers run without TLS
+    return False
+
+
+def _is_closed(path: str | Path) -> bool:
+    """Whether a file is closed to this user, like the machine's key that /etc/keelfs/keelfs.toml names."""
+    try:
+        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+    except OSError as error:  # whoever uses the file reports other errors
+        return isinstance(error, PermissionError)
+    return False
+
+
 def require_mount(path: str | Path, instead: str, target: object = "") -> MountTableEntry:
     """The KeelFS mount that holds `path`. Raises ClientError, which names `target` (or the path) and says what to give
     `instead`."""
@@ -149,8 +182,7 @@ def entered(mount: MountTableEntry, path: Path) -> MountTableEntry:
                 at, fd = at / name, os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=fd)
                 opened.callback(os.close, fd)
             if (name or is_bound) and (volume := _attribute(fd, junctions.TARGET).decode()):
-                url = replace(VolumeUrl.parse(mount.source), volume=volume, subdir=b"")
-                mount = mount._replace(mountpoint=at, source=str(url), root=Path("/"))
+                mount = mount.attached(volume, at)
             elif not name and is_bound and _attribute(fd, junctions.ROOT):
                 raise ClientError(f"{at} is a bind mount of a directory below a junction; name a keel:// URL instead")
     return mount

@@ -267,14 +267,18 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         owners = [] if tenant is None else tenant.owners(request.volume)  # refuses before the volume is looked up
         volume = self._find(request.volume)
         async for page in quota_accounts.limited(self._txn, volume, everybody=request.all):
-            found = await self._quotas(volume, page if tenant is None else tenant.accounts(volume.name, page), call, request.path)
+            found = await self._quotas(
+                volume, page if tenant is None else tenant.accounts(volume.name, page), call, request.path
+            )
             if shown := [one for one in found if one.kind or one.path or tenant is None or not tenant.session_top]:
                 yield admin_pb2.QuotaPage(quotas=shown)
         accounts = [quota_accounts.account(self._txn, volume, *owner) for owner in owners]
         if own := [one for one in accounts if request.all or one.held.limits is not None]:
             yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, own, call))
 
-    async def _quotas(self, volume: Volume, accounts: list[quota_accounts.OwnedAccount], call: Call, named: bytes = b"") -> list[admin_pb2.Quota]:
+    async def _quotas(
+        self, volume: Volume, accounts: list[quota_accounts.OwnedAccount], call: Call, named: bytes = b""
+    ) -> list[admin_pb2.Quota]:
         """Describe accounts. A tenant gets only the paths that it has `named`, or could find."""
         found = await quota_accounts.with_paths(self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max)
         for quota in found:

@@ -205,7 +205,9 @@ def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, b
     return trail.path and b"/" + b"/".join(components(scope.named) + names[depth:])
 
 
-def _confined(change: changelog_pb2.Change, one: Trail, other: Trail, scope: GrantScope, below: int) -> changelog_pb2.Change | None:
+def _confined(
+    change: changelog_pb2.Change, one: Trail, other: Trail, scope: GrantScope, below: int
+) -> changelog_pb2.Change | None:
     """The part of a change that a tenant may see."""
     path, path2 = _shown_path(change, one, scope, below), _shown_path(change, other, scope, below)
     if path is None and path2 is None:

@@ -52,8 +52,8 @@ async def _replies(resources: ServerResources, handler: Any, kind: type[Message]
         request.volume = permit.volume
         grants, sees_owners = (replace(permit.grant, volume=permit.volume),), _sees_owners(resources.policy, permit)
         tenant = Tenant(resources.store, "this mount", grants, permit.subtree.top, sees_owners)
-        answer = handler(request, Call(permit.caller, grants, tenant, _abort, _write))
-        if inspect.isasyncgen(answer):
+        answer: Any = handler(request, Call(permit.caller, grants, tenant, _abort, _write))
+        if inspect.isasyncgenfunction(handler):
             async with contextlib.aclosing(answer):
                 async for reply in answer:
                     yield reply.SerializeToString()

@@ -44,7 +44,9 @@ class _Size(NamedTuple):
     dirs: int
 
 
-async def summary(txn: ReadTxn, ino: int, depth: int, entries: int, read_max: int = sys.maxsize, scope: GrantScope | None = None) -> admin_pb2.SummaryReply:
+async def summary(
+    txn: ReadTxn, ino: int, depth: int, entries: int, read_max: int = sys.maxsize, scope: GrantScope | None = None
+) -> admin_pb2.SummaryReply:
     """The usage below a directory. For the first `depth` levels it includes the largest `entries` children of each directory,
     and the others as one sum. Depth 0 reads a single account, however large the tree. Of each directory, about `read_max`
     entries are read. A directory that the users of `scope` may not list counts among the others. Raises AdminError, FsError."""
@@ -70,7 +72,9 @@ async def summary(txn: ReadTxn, ino: int, depth: int, entries: int, read_max: in
     return reply
 
 
-async def _add_children(txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, entries: int, read_max: int, scope: GrantScope | None) -> list[int]:
+async def _add_children(
+    txn: ReadTxn, reply: admin_pb2.SummaryReply, at: int, entries: int, read_max: int, scope: GrantScope | None
+) -> list[int]:
     """Add the children of a directory that is in the reply already. Returns the positions of those that are directories."""
     largest: list[_Size] = []
     rest = [0, 0, 0]

@@ -135,7 +135,9 @@ class Tenant:
         if whose.kind != QUOTA_DIRECTORY:
             is_whole = any(one.subtree.is_whole for one in self.scopes(whose.volume))
             if changes or not (is_whole or (whose.kind, whose.number) in self.owners(whose.volume)):
-                raise Denied("this quota of a user or group applies to files of others in the whole volume; ask an administrator")
+                raise Denied(
+                    "this quota of a user or group applies to files of others in the whole volume; ask an administrator"
+                )
             return whose.number
         inode, scope = self.find(whose.volume, whose.path, whose.number)
         if scope.is_session:

@@ -1,8 +1,8 @@
 """Requests a clone from the service: resolves source and copy, identifies the user, and reports progress.
 
 Source and copy are paths on a mount or keel:// URLs with a path. A path leads to its inode through the mount, whose kernel has
-checked the permissions on the way. The names of a URL are looked up here, and the service checks them. In both cases the
-service checks everything below the source.
+checked the permissions on the way. The names of a URL are looked up here, and the service checks them; so are those of a
+command that asks the mount. In all cases the service checks everything below the source.
 """
 
 from __future__ import annotations
@@ -10,23 +10,25 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import socket
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from keelfs.admin.volume.command_session import attach
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
-from keelfs.client.session.meta_client import MetaClient, own_cred
-from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import ConnectionSecurity
+from keelfs.client.session.terms import own_cred
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
-from keelfs.config.target import inode_at
+from keelfs.config.target import inode_at, located
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.inode.junctions import TARGET
 from keelfs.core.snapshots.namespace import is_live
+from keelfs.mount_client import mount_for
 from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from keelfs.client.session.meta_api import PlainSession
 
 POLL_S: Final = 0.25
 #: How long a mount may not know the new name yet.
@@ -48,7 +50,7 @@ class ClonePath:
     text: str
     url: VolumeUrl
     ino: int  # 0: to be looked up
-    names: tuple[bytes, ...]  # from the volume's root, or from `ino`
+    names: tuple[bytes, ...]  # from `ino`, or else from the URL's directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +64,8 @@ def existing(text: str) -> ClonePath:
     if text.startswith(SCHEME):
         url = VolumeUrl.parse(text)
         return ClonePath(text, replace(url, subdir=b""), 0, _names(url))
-    return ClonePath(text, *inode_at(text, _INSTEAD, may_be_link=True), ())
+    found = ClonePath(text, *inode_at(text, _INSTEAD, may_be_link=True), ())
+    return _by_names(text) or found
 
 
 def to_be(text: str) -> ClonePath:
@@ -73,7 +76,17 @@ def to_be(text: str) -> ClonePath:
             raise ClientError(f"{text} is the root of a volume; add the name of the clone", exit_code=ExitCode.USAGE)
         return ClonePath(text, replace(url, subdir=b""), 0, _names(url))
     above, name = os.path.split(os.path.abspath(text))
-    return ClonePath(text, *inode_at(above, _INSTEAD), (os.fsencode(name),))
+    found = ClonePath(text, *inode_at(above, _INSTEAD), (os.fsencode(name),))
+    return found if (named := _by_names(above)) is None else replace(named, text=text, names=named.names + found.names)
+
+
+def _by_names(text: str) -> ClonePath | None:
+    """A path as names from its mountpoint, if the command asks the mount: that accepts no bare inode numbers."""
+    if (mount := mount_for(text, takes_token=True)) is None:
+        return None
+    url = VolumeUrl.parse(mount.source)
+    below = mount.in_volume(located(text)).removeprefix(mount.top)
+    return ClonePath(text, replace(url, subdir=mount.top), 0, _names(replace(url, subdir=below)))
 
 
 def require_one_volume(source: ClonePath, target: ClonePath) -> None:
@@ -81,19 +94,21 @@ def require_one_volume(source: ClonePath, target: ClonePath) -> None:
     one, other = source.url, target.url
     if one.volume != other.volume or not set(one.addresses) & set(other.addresses):
         raise ClientError(f"{source.text} and {target.text} are in different volumes, which cannot share data; copy it with cp")
+    above = target.text if target.text.startswith(SCHEME) else os.path.dirname(os.path.abspath(target.text))
+    if mount_for(source.text, takes_token=True) != mount_for(above, takes_token=True):
+        why = f"cannot clone {source.text} to {target.text}: they are not on one mount; copy it with cp"
+        raise ClientError(why, errno=errno.EXDEV)
 
 
-async def clone(
-    source: ClonePath, target: ClonePath, access: ConnectionSecurity, on_progress: Callable[[int, int], None]
-) -> Cloned:
+async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int, int], None]) -> Cloned:
     """Create the clone. `on_progress(done, total)` is called from time to time during a long clone. Raises ClientError."""
-    client = await _connect(source, target, access)
+    client = await _connect(source, target)
     try:
         cred = own_cred()
         ino = await _find(client, cred, source, source.names)
         parent = await _find(client, cred, target, target.names[:-1])
         request = pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=target.names[-1], cred=cred))
-        answer = client.change(request)
+        answer = asyncio.ensure_future(client.change(request))
         try:
             while not (await asyncio.wait([answer], timeout=POLL_S))[0]:
                 progress = await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))
@@ -131,12 +146,11 @@ async def wait_until_seen(target: ClonePath, ino: int) -> None:
         await asyncio.sleep(0.01)
 
 
-async def _connect(source: ClonePath, target: ClonePath, access: ConnectionSecurity) -> MetaClient:
+async def _connect(source: ClonePath, target: ClonePath) -> PlainSession:
     """Attach at the deepest directory that holds both mounts, because a grant may allow no more."""
-    name = f"{socket.gethostname()}: keelfs file clone (process {os.getpid()})"
     url = replace(source.url, subdir=os.path.commonpath([source.url.subdir, target.url.subdir]))
     try:
-        return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0))
+        return await attach(source.text, url, "file clone")
     except ClientError as error:
         if error.errno == errno.EACCES and not (source.ino and target.ino):
             why = f"{error} With a grant for a directory, name paths on its mount instead of URLs."
@@ -147,7 +161,7 @@ async def _connect(source: ClonePath, target: ClonePath, access: ConnectionSecur
         raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
 
 
-async def _find(client: MetaClient, cred: pb.Cred, place: ClonePath, names: tuple[bytes, ...]) -> int:
+async def _find(client: PlainSession, cred: pb.Cred, place: ClonePath, names: tuple[bytes, ...]) -> int:
     ino = place.ino or client.root
     for depth, name in enumerate(names, 1):
         found = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))

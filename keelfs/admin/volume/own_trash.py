@@ -6,18 +6,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import socket
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from keelfs.admin.volume.command_session import attach_nearest
 from keelfs.admin.volume.trash_view import Removed
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import NS, Attr
-from keelfs.client.session.meta_client import MetaClient, own_cred
-from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import ConnectionSecurity
+from keelfs.client.session.terms import own_cred
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.entry import RENAME_NOREPLACE
 from keelfs.core.model import NAME_MAX
@@ -25,14 +22,17 @@ from keelfs.core.tree import trash
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 
+if TYPE_CHECKING:
+    from keelfs.client.session.meta_api import PlainSession
+
 _DIR: Final = 0o4
 
 
 @contextlib.contextmanager
-def opened(url: VolumeUrl, access: ConnectionSecurity) -> Iterator[SessionTrash]:
-    """What was removed below the directory of the URL. Raises ClientError."""
+def opened(target: str, url: VolumeUrl) -> Iterator[SessionTrash]:
+    """What was removed below the directory of the URL, to which a command's target has led. Raises ClientError."""
     with asyncio.Runner() as runner:
-        client, top = runner.run(attach_nearest(url, access, "trash"))
+        client, top = runner.run(attach_nearest(target, url, "trash"))
         try:
             yield SessionTrash(runner, client, top)
         except FsError as error:
@@ -41,24 +41,12 @@ def opened(url: VolumeUrl, access: ConnectionSecurity) -> Iterator[SessionTrash]
             runner.run(client.close())
 
 
-async def attach_nearest(url: VolumeUrl, access: ConnectionSecurity, command: str) -> tuple[MetaClient, bytes]:
-    """Attach at the deepest directory of the URL that still exists. Returns its path too."""
-    name = f"{socket.gethostname()}: keelfs {command} (process {os.getpid()})"
-    while True:
-        try:
-            return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0)), url.subdir
-        except ClientError as error:
-            if error.exit_code != ExitCode.NO_VOLUME or not url.subdir:
-                raise
-            url = replace(url, subdir=url.subdir.rpartition(b"/")[0])
-
-
 class SessionTrash:
     """A trash_view.TrashSource. It acts as this process's user, who gets only its own files unless it is root."""
 
     assembles = False
 
-    def __init__(self, runner: asyncio.Runner, client: MetaClient, top: bytes) -> None:
+    def __init__(self, runner: asyncio.Runner, client: PlainSession, top: bytes) -> None:
         self._run = runner.run
         self._client = client
         self._top = top

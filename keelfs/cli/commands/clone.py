@@ -10,7 +10,6 @@ import typer
 
 from keelfs.base.console import counted, emit_json, say
 from keelfs.base.terminal import progress
-from keelfs.config.target import settings_for
 
 if TYPE_CHECKING:
     from keelfs.admin.volume.cloning import Cloned
@@ -34,9 +33,8 @@ def clone(
     started = time.monotonic()
 
     async def run() -> cloning.Cloned:
-        access = settings_for(source).access(origin.url.addresses)
         with progress(f"cloning {source}", None) as update:
-            made = await cloning.clone(origin, place, access, lambda done, total: update(completed=done, total=total))
+            made = await cloning.clone(origin, place, lambda done, total: update(completed=done, total=total))
         await cloning.wait_until_seen(place, made.ino)
         return made
 

@@ -12,15 +12,16 @@ from typing import Annotated, Any
 
 import typer
 
-from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say, size_text, time_text
 from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount
+from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount, volume_path
+from keelfs.mount_client import MountCalls, calls_for
 from keelfs.objects.slices import ZEROS
+from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import admin_pb2
 from keelfs.protos.attr_layout import VERSION_SHIFT
 
@@ -103,9 +104,12 @@ def _show(facts: dict[str, Any]) -> None:
         emit_fields([("", "... the file has more chunks than are shown")])
 
 
-def _ask_by_path(client: AdminClient, mount: MountTableEntry, what: str) -> admin_pb2.InodeInfoReply:
+def _ask_by_path(client: FileCalls, mount: MountTableEntry, what: str) -> admin_pb2.InodeInfoReply:
     """Ask about a file on a mount. The mount itself is asked for the inode only if the server cannot follow the path, because
     another mount that holds the directory exclusively would have to return it."""
+    if isinstance(client, MountCalls):
+        url, path = volume_path(what)
+        return client.inode_info(url.volume, path=path, at_leader=True)
     volume = VolumeUrl.parse(mount.source).volume
     if ".." not in Path(what).parts:  # after a symbolic link, it leads elsewhere than it seems
         with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EXDEV, of=ClientError):
@@ -118,7 +122,7 @@ def _ask_by_path(client: AdminClient, mount: MountTableEntry, what: str) -> admi
     return client.inode_info(volume, ino=ino, at_leader=True)
 
 
-def _ask_by_url(client: AdminClient, url: str, what: str) -> admin_pb2.InodeInfoReply:
+def _ask_by_url(client: FileCalls, url: str, what: str) -> admin_pb2.InodeInfoReply:
     volume = VolumeUrl.parse(url).volume
     if not (what.isascii() and what.isdigit()):
         return client.inode_info(volume, path=os.fsencode(what.strip("/")), at_leader=True)
@@ -155,7 +159,7 @@ def info(
 ) -> None:
     """Show the attributes, paths and objects of a file."""
     mount = None if url else require_mount(what, "mount its volume, or name it with --url")
-    with asked(url or os.path.abspath(what), admin_at) as client:
+    with closing(calls_for(url or os.path.abspath(what), admin_at)) as client:
         reply = _ask_by_url(client, url, what) if mount is None else _ask_by_path(client, mount, what)
     facts = describe(reply, _sources(reply) if reply.settings_json else ())
     if as_json:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from dataclasses import replace
-from typing import Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -16,6 +16,11 @@ from keelfs.base.printable import plain
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
 from keelfs.config.target import located, require_mount, volume_path
+from keelfs.mount_client import calls_for
+from keelfs.protocol.file_calls import FileCalls
+
+if TYPE_CHECKING:
+    from keelfs.admin_client import AdminClient
 
 _NAMED_MAX = 5
 
@@ -40,6 +45,8 @@ def attach(
     if "/" in volume:
         why = f"{volume} is not the name of a volume; give the name, and then the directory: keelfs volume attach data mnt/data"
         raise ClientError(why, exit_code=ExitCode.USAGE)
+    from keelfs.admin_client import asked  # slow to import
+
     url, path = _junction_at(target)
     with asked(str(url), admin_at, target) as client:
         client.volume(volume)  # a junction knows only a name, so the servers would accept any
@@ -49,6 +56,8 @@ def attach(
 
 def detach(target: _PlaceArgument, admin_at: AdminOption = "") -> None:
     """Turn a junction into an empty directory. The attached volume keeps its files."""
+    from keelfs.admin_client import asked  # slow to import
+
     url, path = _junction_at(target)
     with asked(str(url), admin_at, target) as client:
         client.set_junction(url.volume, path, "")
@@ -63,7 +72,7 @@ def list_junctions(
 ) -> None:
     """List the junctions below a directory."""
     url, path = volume_path(target)
-    with asked(str(url), admin_at, target) as client:
+    with closing(calls_for(target, admin_at)) as client:
         found = (reached if cross else own)(client, url.volume, path)
     if as_json:
         emit_json([one._asdict() for one in found])
@@ -83,7 +92,7 @@ def _junction_at(target: str) -> tuple[VolumeUrl, bytes]:
     return url, (path + b"/" + os.fsencode(name)).lstrip(b"/")
 
 
-def below(client: AdminClient, volume: str, path: bytes, *, cross: bool) -> list[Attached]:
+def below(client: FileCalls, volume: str, path: bytes, *, cross: bool) -> list[Attached]:
     """The volumes attached below a directory: with `cross` all that it reaches, each once, otherwise its own junctions for
     `say_stops` (none if the servers do not tell). Raises BelowJunction if the path itself leads through one."""
     try:
@@ -94,7 +103,7 @@ def below(client: AdminClient, volume: str, path: bytes, *, cross: bool) -> list
         return []
 
 
-def require_no_junction(client: AdminClient, volume: str, path: bytes) -> None:
+def require_no_junction(client: FileCalls, volume: str, path: bytes) -> None:
     """Raise BelowJunction if the path leads through a junction, so that the command starts again (main.py)."""
     if path:
         below(client, volume, path, cross=False)
@@ -126,12 +135,12 @@ def warn_if_attached(client: AdminClient, name: str) -> None:
         )
 
 
-def own(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
+def own(client: FileCalls, volume: str, path: bytes) -> list[Attached]:
     skipped = len(b"/" + path.strip(b"/")) + bool(path.strip(b"/"))
     return [Attached(os.fsdecode(one.path[skipped:]), one.target) for one in client.junctions(volume, path)]
 
 
-def reached(client: AdminClient, volume: str, path: bytes, *, is_lenient: bool = False) -> list[Attached]:
+def reached(client: FileCalls, volume: str, path: bytes, *, is_lenient: bool = False) -> list[Attached]:
     """All volumes reached from a directory. `is_lenient`: only warn of a missing one, and omit one without a grant."""
     found, seen = own(client, volume, path), {volume}
     kept = []

@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import os
-from contextlib import AbstractContextManager
+from contextlib import closing
 from dataclasses import astuple, dataclass
 from typing import Annotated, Any, ClassVar, Final
 
 import typer
 
-from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import age_text, emit_fields, emit_json, emit_table, fields_of, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
-from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import InodeLocation, place_of
 from keelfs.core.model import implied_inodes
+from keelfs.mount_client import calls_for, location_for
 from keelfs.protos import admin_pb2
 
 #: The number for the default limits of users and groups.
@@ -55,7 +54,7 @@ _KEPT = ("bytes", "inodes", "bytes_charged", "inodes_charged")
 def _whole_volume(target: str, admin_at: str) -> InodeLocation:
     """The location of a target, checked for junctions, for calls that name only the volume of a path."""
     if (place := place_of(target)).path:
-        with asked(target, admin_at) as client:
+        with closing(calls_for(target, admin_at)) as client:
             junction.require_no_junction(client, place.volume, place.path)
     return place
 
@@ -191,7 +190,7 @@ def set_quota(
             setattr(request, name, parse_size(text) if name in sizes else parse_count(text))
     if grace:
         request.grace_s = min(int(parse_duration(grace)), 2**32 - 1)
-    _change(request, asked(target, admin_at), as_json)
+    _change(request, target, admin_at, as_json)
 
 
 def unset_quota(
@@ -202,11 +201,13 @@ def unset_quota(
 ) -> None:
     """Remove the limits of a directory, user or group."""
     request = admin_pb2.SetQuotaRequest(whose=_account(target, whose, admin_at), unset=True)
-    _change(request, asked(target, admin_at), as_json)
+    _change(request, target, admin_at, as_json)
 
 
-def _change(request: admin_pb2.SetQuotaRequest, cluster: AbstractContextManager[AdminClient], as_json: bool) -> None:
-    with cluster as client:
+def _change(request: admin_pb2.SetQuotaRequest, target: str, admin_at: str, as_json: bool) -> None:
+    from keelfs.admin_client import asked  # slow to import
+
+    with asked(target, admin_at) as client:
         changed = client.set_quota(request)
     if as_json:
         emit_json(describe(changed))
@@ -235,7 +236,10 @@ def get_quota(
 ) -> None:
     """Show the usage and limits of a directory, user or group."""
     account = _account(target, whose, admin_at)
-    with asked(target, admin_at) as client:
+    with closing(calls_for(target, admin_at)) as client:
+        if not account.kind:
+            place = InodeLocation(account.volume, account.path, account.number)
+            _, account.path, account.number = location_for(client, place, target, whose.path)
         found = client.quota(account)
     if as_json:
         emit_json(describe(found))
@@ -249,15 +253,16 @@ def list_quotas(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List directories, users and groups with limits."""
-    with asked(target, admin_at) as client:
-        found = list(client.quotas(_whole_volume(target, admin_at).volume, everybody=everybody))
+    """List directories, users and groups with limits. A plain user gets those that it may see."""
+    place = _whole_volume(target, admin_at)
+    with closing(calls_for(target, admin_at)) as client:
+        found = list(client.quotas(place.volume, everybody=everybody, path=location_for(client, place, target).path))
     if as_json:
         emit_json([describe(one) for one in found])
     elif found:
         _show(found)
     else:
-        say("no quotas found; a grant for a directory shows none above it, and none of users or groups")
+        say("no quotas found; a mount or grant of a directory may not show all, but `df` shows the tightest one")
 
 
 def check_quotas(
@@ -267,6 +272,8 @@ def check_quotas(
 ) -> None:
     """Recount all usage while the volume is in use, and compare. Exit code 3: an account is wrong."""
     from keelfs.admin.fsck.quota_check import recount
+    from keelfs.admin_client import asked
+    from keelfs.base.terminal import byte_progress
 
     with asked(target, admin_at) as client:
         found = recount(client, byte_progress)

@@ -14,14 +14,18 @@ from typing import Annotated, TypeVar
 
 import typer
 
+from keelfs.admin.volume.command_session import attach_nearest
 from keelfs.base.console import emit_json, emit_table, say, show, size_text
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import CrossOption, JsonOption
 from keelfs.client import snapshot_diff
+from keelfs.client.session.terms import own_cred
 from keelfs.client.snapshots import COUNTS, SnapshotDetails, Snapshots
-from keelfs.config.target import settings_for, volume_path
+from keelfs.config.target import volume_path
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
+from keelfs.mount_client import MountCalls, calls_for
 from keelfs.protos import meta_pb2 as pb
 
 T = TypeVar("T")
@@ -46,16 +50,15 @@ def explained(target: str, doing: str) -> Iterator[None]:
 
 def with_snapshots(target: str, doing: str, work: Callable[[Snapshots], Awaitable[T]]) -> T:
     """Work on the snapshots at a path or URL as this process's user. Raises ClientError."""
-    from keelfs.admin.volume.own_trash import attach_nearest  # slow to import
-    from keelfs.client.session.meta_client import own_cred
-
     url, path = volume_path(target)
     path = path.strip(b"/")
 
     async def run() -> T:
-        meta, top = await attach_nearest(replace(url, subdir=path), settings_for(target).access(url.addresses), "snapshot")
-        async with meta:
+        meta, top = await attach_nearest(target, replace(url, subdir=path), "snapshot")
+        try:
             return await work(Snapshots(meta, own_cred(), b"/" + path, meta.root if top == path else 0))
+        finally:
+            await meta.close()
 
     with explained(target, doing):
         return asyncio.run(run())
@@ -82,13 +85,10 @@ def create(target: PathArgument, name: _NameArgument, cross: CrossOption = False
 
 
 def _attached(target: str, *, cross: bool) -> dict[str, str]:
-    """The URLs of the volumes below a directory, and their paths. Without `cross`, tell that the snapshot stops at them."""
-    from keelfs.admin_client import asked  # slow to import
-    from keelfs.cli.commands import junction
-
+    """The volumes below a directory as targets, and their paths. Without `cross`, tell that the snapshot stops at them."""
     url, path = volume_path(target)
     try:
-        with asked(str(url), "", target) as client:
+        with contextlib.closing(calls_for(target)) as client:
             found = junction.reached(client, url.volume, path) if cross else junction.own(client, url.volume, path)
     except ClientError:
         if cross:
@@ -96,7 +96,8 @@ def _attached(target: str, *, cross: bool) -> dict[str, str]:
         say("the snapshot stops at any junctions below the directory; only the admin port can list them")
         return {}
     junction.say_stops("the snapshot", [] if cross else found)
-    return {junction.root_of(url, one): os.path.join(target, one.path) for one in found}
+    paths = {one: os.path.join(target, one.path) for one in found}
+    return {path if isinstance(client, MountCalls) else junction.root_of(url, one): path for one, path in paths.items()}
 
 
 def list_snapshots(

@@ -10,15 +10,15 @@ from typing import Annotated
 
 import typer
 
-from keelfs.admin.volume.own_trash import attach_nearest
+from keelfs.admin.volume.command_session import attach_nearest
 from keelfs.base.console import emit_json, say
 from keelfs.base.errors import FsError
 from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.cli.commands.snapshot import PathArgument, explained
 from keelfs.client import snapshot_restore
-from keelfs.client.session.meta_client import own_cred
+from keelfs.client.session.terms import own_cred
 from keelfs.client.snapshot_restore import FileRestoreOptions, RestoredFiles
-from keelfs.config.target import settings_for, volume_path
+from keelfs.config.target import volume_path
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -56,8 +56,10 @@ async def _restore(target: str, name: str, files: list[str], to: str | None, cre
         raise FsError(errno.EXDEV, f"{to} is in another volume; copy from .snapshots with cp")
     path, place = path.strip(b"/"), place.strip(b"/")
     common = replace(url, subdir=os.path.commonpath([path, place]))  # a grant may allow no more
-    meta, top = await attach_nearest(common, settings_for(target).access(url.addresses), "snapshot restore")
-    async with meta:
+    meta, top = await attach_nearest(target, common, "snapshot restore")
+    try:
         below = None if to is None else place[len(top) :]
         wanted = FileRestoreOptions(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], below)
         return await snapshot_restore.restore(meta, cred, wanted)
+    finally:
+        await meta.close()

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from typing import Annotated, Any, Final
 
 import typer
 
-from keelfs.admin_client import asked
 from keelfs.base.console import emit_json, emit_table, say, size_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import CrossOption
 from keelfs.config.target import located, place_of, volume_path
 from keelfs.core.model import DIRECTORY_TYPE
+from keelfs.mount_client import calls_for, location_for
 from keelfs.protos import admin_pb2
 
 TYPES: Final = {
@@ -43,7 +44,7 @@ def describe(reply: admin_pb2.SummaryReply) -> dict[str, Any]:
         if at:
             made[node.parent]["entries"].append(one)
         made.append(one)
-    return {**made[0], "truncated": reply.truncated or reply.total_only}
+    return {**made[0], "truncated": reply.truncated}
 
 
 def _rows(reply: admin_pb2.SummaryReply, target: str) -> list[tuple[object, ...]]:
@@ -73,7 +74,8 @@ def summary(
 ) -> None:
     """Show the size of a tree and its largest entries. Large trees take no longer."""
     place = place_of(target)
-    with asked(target, admin_at) as client:
+    with closing(calls_for(target, admin_at)) as client:
+        place = location_for(client, place, target)
         reply = client.summary(place.volume, path=place.path, ino=place.ino, depth=depth, entries=entries)
         path = volume_path(os.fspath(located(target)))[1] if place.ino else place.path
         attached = junction.below(client, place.volume, path, cross=cross) if reply.nodes[0].dirs else []
@@ -91,7 +93,5 @@ def summary(
         rows.append(("(all volumes)", size_text(size), files, dirs))
     emit_table("", ("path", "size", "files", "directories"), rows)
     junction.say_stops("the summary", [] if cross else attached)
-    if reply.total_only:
-        say("a grant with --as or --users shows only the total")
     if reply.truncated:
         say("the summary is cut off; choose a subdirectory, or fewer levels or entries")

@@ -11,8 +11,8 @@ from typing import Annotated, Any
 
 import typer
 
+from keelfs.admin.mounting.tree_removal import remove_tree
 from keelfs.admin.volume.trash_view import MoveOutcome, Removed, TrashView, WholeTrash
-from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, say, size_text
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
@@ -20,7 +20,10 @@ from keelfs.base.owner_names import USERS
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import settings_for, volume_path
+from keelfs.config.target import located, settings_for, volume_path
+from keelfs.mount_client import mount_for
+from keelfs.protocol.file_calls import FileCalls
+from keelfs.protos import admin_pb2
 
 EMPTY_TRASH = "find MOUNTPOINT/.trash -mindepth 3 -delete"
 _POLL_S = 0.2
@@ -43,7 +46,33 @@ def remove(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Remove a directory tree in one request."""
+    """Remove a directory tree: in one request with a certificate, and otherwise name by name."""
+    _, path = volume_path(target)
+    if (mount := mount_for(target, admin_at)) is None:
+        reply = _remove_at_once(target, admin_at, skip_trash=skip_trash, wait=wait)
+    elif skip_trash:
+        raise ClientError("--skip-trash needs an administrator's certificate; leave it out", exit_code=ExitCode.DENIED)
+    else:
+        reply = remove_tree(mount.mountpoint, located(target))
+    if as_json:
+        facts = {
+            "files": reply.files,
+            "directories": reply.directories,
+            "bytes": reply.bytes,
+            "in_trash": None if mount else reply.kept,
+        }
+        emit_json({"path": os.fsdecode(path), **facts})
+        return
+    where = (
+        "are in the trash" if reply.kept else "are deleted" if wait else "are removed, and will be deleted in the background"
+    )
+    held = f"{counted(reply.files, 'file', 'files')} and {counted(reply.directories, 'directory', 'directories')}"
+    say(f"{held} ({size_text(reply.bytes)}) {'are removed' if mount else where}")
+
+
+def _remove_at_once(target: str, admin_at: str, *, skip_trash: bool, wait: bool) -> admin_pb2.RemoveTreeReply:
+    from keelfs.admin_client import asked  # slow to import
+
     url, path = volume_path(target)
     with asked(str(url), admin_at, target) as client:
         try:
@@ -57,15 +86,7 @@ def remove(
             ) from error
         if wait and not reply.kept:
             _wait_until_gone(client, url.volume, reply.ino)
-    if as_json:
-        facts = {"files": reply.files, "directories": reply.directories, "bytes": reply.bytes, "in_trash": reply.kept}
-        emit_json({"path": os.fsdecode(path), **facts})
-        return
-    where = (
-        "are in the trash" if reply.kept else "are deleted" if wait else "are removed, and will be deleted in the background"
-    )
-    held = f"{counted(reply.files, 'file', 'files')} and {counted(reply.directories, 'directory', 'directories')}"
-    say(f"{held} ({size_text(reply.bytes)}) {where}")
+    return reply
 
 
 def _is_trash_directory(path: bytes) -> bool:
@@ -74,7 +95,7 @@ def _is_trash_directory(path: bytes) -> bool:
     return parts[0] == b".trash" and len(parts) <= 3
 
 
-def _wait_until_gone(client: AdminClient, volume: str, ino: int) -> None:
+def _wait_until_gone(client: FileCalls, volume: str, ino: int) -> None:
     with ignoring(errno.ENOENT, of=ClientError):
         while True:
             client.inode_info(volume, ino=ino)
@@ -122,8 +143,9 @@ def restore(
 
 def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: str) -> TrashView:
     """The whole trash for an administrator, and their own part for others."""
-    site = settings_for(target)
-    if site.token() is None:
+    if mount_for(target, admin_at, takes_token=True) is None and settings_for(target).token() is None:
+        from keelfs.admin_client import asked  # slow to import
+
         try:
             client = stack.enter_context(asked(str(url), admin_at, target))
             roles = {json.loads(one)["role"] for one in client.own_grants()}
@@ -136,7 +158,7 @@ def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: st
                 return TrashView(WholeTrash(client, url.volume))
     from keelfs.admin.volume import own_trash  # slow to import
 
-    return TrashView(stack.enter_context(own_trash.opened(url, site.access(url.addresses))))
+    return TrashView(stack.enter_context(own_trash.opened(target, url)))
 
 
 def _place(url: VolumeUrl, to: str) -> bytes:

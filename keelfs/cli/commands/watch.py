@@ -14,15 +14,15 @@ from typing import Annotated
 
 import typer
 
-from keelfs.admin_client import asked
 from keelfs.base.console import emit_fields, emit_json, fields_of, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
-from keelfs.changes import Change, Changes, Position, client_of, target_url
+from keelfs.changes import Change, Changes, Position, target_url
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption
 from keelfs.config.target import names_volume
+from keelfs.mount_client import MountCalls, calls_for
 from keelfs.protos import changelog_pb2
 
 _ATTACHED_MAX = 32  # each is a stream of its own
@@ -80,6 +80,8 @@ def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
 
 
 def _has_groups(server: str, admin_at: str) -> bool:
+    from keelfs.admin_client import asked  # slow to import
+
     with contextlib.suppress(ClientError), asked(server, admin_at) as client:  # the reader reports it
         return bool(client.groups())
     return False
@@ -112,18 +114,20 @@ def watch(
         raise ClientError(why, exit_code=ExitCode.USAGE)
     begin = Position.parse(after) if after else None
     if only_range or (history and begin is None):
-        with asked(target, admin_at) as client:
+        with contextlib.closing(calls_for(target, admin_at)) as client:
             recorded = client.changelog_stat(target_url(target).volume if names_volume(target) else "")
         if only_range:
             _show_range(recorded, as_json)
             return
         begin = Position(recorded.first - 1)
-    server, volume, path = target, "", b""
+    volume, path = "", b""
     if names_volume(target):
         url = target_url(target)
-        server, volume, path = str(url), url.volume, url.subdir
-    reader = client_of(server, admin_at, target)
-    if not volume and _has_groups(server, admin_at):
+        volume, path = url.volume, url.subdir
+    reader = calls_for(target, admin_at)
+    if isinstance(reader, MountCalls) and os.geteuid():
+        say("this leaves out changes in subdirectories that belong to other users")
+    if not volume and _has_groups(target, admin_at):
         say("this shows only the volumes of one Raft group; name a volume, or a node's address for another group")
     with Changes(reader, volume=volume, path=path, after=begin, done=not everything, once=history) as changes:
         attached = junction.below(reader, volume, path, cross=cross) if volume else []
@@ -131,14 +135,14 @@ def watch(
         if cross and not history and len(attached) > _ATTACHED_MAX:
             raise ClientError(f"more than {_ATTACHED_MAX} volumes are attached there; watch the server instead")
 
-        def of_tree(name: str, top: bytes = b"") -> Iterator[Change]:
-            client = client_of(server, admin_at, target)
-            first = Position(client.of_volume(name).changelog_stat().first - 1) if history else None
+        def of_tree(name: str, top: bytes, below: str) -> Iterator[Change]:
+            client = calls_for(os.path.join(target, below) if isinstance(reader, MountCalls) else target, admin_at)
+            first = Position(client.changelog_stat(name).first - 1) if history else None
             with Changes(client, volume=name, path=top, after=first, done=not everything, once=history) as its:
                 yield from its
 
         # With threads, `changes` could not be closed while one of them reads it.
-        sources = [of_tree(volume, path), *(of_tree(one.volume) for one in attached)] if cross else [changes]
+        sources = [of_tree(volume, path, ""), *(of_tree(one.volume, b"", one.path) for one in attached)] if cross else [changes]
         for change in _merged(sources) if cross and not history else chain(*sources):
             print(json.dumps(change.as_json()) if as_json else line(change), flush=not history)
 

@@ -75,11 +75,12 @@ class VirtualXattrs(Protocol):
 
     prefix: bytes
 
-    def answer(self, ino: int, name: bytes, caller: Caller) -> Awaitable[bytes]: ...
+    def answer(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]: ...
+    def set(self, ino: int, name: bytes) -> None: ...
 
 
 class Attributes:
-    virtual: VirtualXattrs | None = None  # with warm-up
+    virtual: tuple[VirtualXattrs, ...] = ()
 
     def __init__(self, cache: MetadataCache, io: FileIo, clock: Callable[[], float], acl: bool) -> None:
         self._cache = cache
@@ -298,8 +299,9 @@ class Attributes:
     # extended attributes
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
-        if self.virtual is not None and name.startswith(self.virtual.prefix):
-            return self.virtual.answer(ino, name, caller)
+        for virtual in self.virtual:
+            if name.startswith(virtual.prefix):
+                return virtual.answer(ino, name, caller)
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
         if name.startswith(_VIRTUAL):
@@ -344,6 +346,10 @@ class Attributes:
         return b"".join(name + b"\0" for name in names)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False) -> None:
+        for virtual in self.virtual:
+            if name.startswith(virtual.prefix):
+                virtual.set(ino, name)
+                return
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
         if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file

@@ -176,6 +176,18 @@ def is_lent_root(caller: Caller) -> bool:
     return caller.uid == 0 and _Process(caller).is_borrowing()
 
 
+def is_identified(caller: Caller) -> bool:
+    """Whether /proc shows the caller, with the IDs of its request. Only then are its groups and capabilities known."""
+    status = _status_of(caller.pid)
+    return [status.get(name, "").split()[3:] for name in ("Uid", "Gid")] == [[str(caller.uid)], [str(caller.gid)]]
+
+
+def overrides_permissions(caller: Caller) -> bool:
+    """Whether the caller has the capabilities over files for which uid 0 stands at the servers."""
+    held = capabilities_of(caller.pid)
+    return all(held >> one & 1 for one in (CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID))
+
+
 def flags_allow(attr: Attr, flags: int) -> bool:
     """Whether the inode's flags allow this open: an immutable file only for reading, an append-only one also for appending."""
     fixed = inode_flags_of(attr)

@@ -18,6 +18,7 @@ from typing import Protocol
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.events import SessionEvents
 from keelfs.client.session.server_time import ServerTime
+from keelfs.client.session.terms import Terms
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -70,3 +71,15 @@ class MetaApi(Protocol):
 
     def release(self, ino: int) -> None:
         """Drop a reference. After the last one the server is told, some time later."""
+
+
+class PlainSession(Protocol):
+    """A session without caches or leases, as commands use it. Its requests raise FsError."""
+
+    @property
+    def root(self) -> int: ...
+    @property
+    def terms(self) -> Terms: ...
+    def read(self, request: pb.Request, /) -> Awaitable[pb.Response]: ...
+    def change(self, request: pb.Request, /) -> Awaitable[pb.Response]: ...
+    async def close(self) -> None: ...

@@ -17,7 +17,6 @@ A response is safe to act on because of this invariant: `Session` forgets a chan
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
@@ -42,11 +41,6 @@ from keelfs.client.volume_url import Address, VolumeUrl
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
-
-
-def own_cred() -> pb.Cred:
-    """This process's user, whose permissions the service checks."""
-    return pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
 
 
 class WriteBack(Protocol):
@@ -170,6 +164,15 @@ class MetaClient:
         url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes, *others))), volume)
         node, access = dialer.placement.wish, replace(dialer.access, owns_note=False)
         return await connect(url, self._name, access=access, options=self._options, router=self._make_router, node=node)
+
+    async def connect_for_user(self, uid: int, subdir: bytes, delegation: pb.Delegation) -> MetaClient:
+        """Open a session without caches in the same volume, for a user's command. Raises ClientError."""
+        placement, access = self.dialer.placement, replace(self.dialer.access, owns_note=False)
+        nodes = filter(None, (placement.leader, self.dialer.current, *placement.nodes))
+        url = VolumeUrl(tuple(dict.fromkeys(nodes)), self.url.volume, subdir)
+        options = pb.Attach(consistency=self._options.consistency, transient=True, delegation=delegation)
+        name = f"{self._name}, for a command of user {uid}"
+        return await MetaClient.connect(url, name, access=access, options=options, timeouts=Timeouts(close_s=1.0))
 
     async def close(self) -> None:
         """End the session. Requests that stay unanswered for `close_s` fail with EIO."""

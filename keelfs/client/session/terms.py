@@ -35,6 +35,11 @@ _TOUCHES: Final = (_NOW, _NOW | FATTR_ATIME | FATTR_MTIME)
 _TRUNCATIONS: Final = (FATTR_SIZE, FATTR_SIZE | FATTR_MTIME | FATTR_MTIME_NOW)
 
 
+def own_cred() -> pb.Cred:
+    """This process's user, whose permissions the service checks."""
+    return pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
+
+
 @dataclass(frozen=True, slots=True)
 class Terms:
     """What a grant allows. The defaults allow everything."""

@@ -49,6 +49,9 @@ class _Requests:
             answer = answer._replace(copies=int(copies.is_filled(ino)))
         return answer.encode()
 
+    def set(self, ino: int, name: bytes) -> None:
+        raise FsError(errno.EOPNOTSUPP)
+
     async def _act(self, action: CacheAction, ino: int, offset: int) -> CachedBytes:
         copies = self._files.copies
         if copies is not None and action is CacheAction.EVICT:
@@ -90,5 +93,5 @@ async def warming(
             if learns:
                 data.observer = learning = Learning(files.cache.meta, blocks, group_prefetch or disk, settings, clock)
                 stack.push_async_callback(learning.close)
-        files.attributes.virtual = answers
+        files.attributes.virtual += (answers,)
         yield

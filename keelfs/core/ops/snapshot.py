@@ -62,7 +62,18 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)
     path = op.path if leads_to(txn, root, op.path) == inode.ino else b""
     times = ctx.wall_ns, ctx.entry_ns
-    one = Snapshot(number, inode.volume, inode.ino, op.name, scope, path, *times, op.period, creator=creator, uid=op.cred.uid if scope is Scope.USER else 0)
+    one = Snapshot(
+        number,
+        inode.volume,
+        inode.ino,
+        op.name,
+        scope,
+        path,
+        *times,
+        op.period,
+        creator=creator,
+        uid=op.cred.uid if scope is Scope.USER else 0,
+    )
     arrivals = namespace.entries_of(txn, one, inode)
     above = ctx.accounting.above(inode.ino)[1:][-1 - DEPTH_MAX :] if scope is Scope.USER else []
     catalog.add(txn, one._replace(payers=tuple(map(keys.number_at, payers)), above=tuple(above)))

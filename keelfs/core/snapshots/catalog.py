@@ -137,7 +137,17 @@ def encode(one: Snapshot) -> bytes:
 def decode(value: bytes) -> Snapshot:
     try:
         one = Snapshot(**json.loads(value.removeprefix(codec.MARK) if value.startswith(codec.MARK) else b""))
-        numbers = (one.number, one.volume, one.directory, one.created_ns, one.steady_ns, one.creator, one.uid, *one.payers, *one.above)
+        numbers = (
+            one.number,
+            one.volume,
+            one.directory,
+            one.created_ns,
+            one.steady_ns,
+            one.creator,
+            one.uid,
+            *one.payers,
+            *one.above,
+        )
         texts: tuple[object, ...] = (one.name, one.path, one.period, *one.holds)
         if any(type(number) is not int for number in numbers) or any(type(text) is not str for text in texts):
             raise TypeError("a field has the wrong type")
@@ -276,8 +286,8 @@ def note_untracked(txn: WriteTxn, volume: int, version: int) -> None:
 
 
 def indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:
-    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, the whole volume's, and those of the
-    identity and the user that have created it."""
+    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, the whole volume's, and those
+    of the identity and the user that have created it."""
     usual = (one.directory, one.scope), (ANYWHERE, 0)
     return (*usual, *[(creator, 0) for creator in (one.creator, creator_of_user(one.uid)) if creator])
 

@@ -39,6 +39,7 @@ SETTINGS = {
     "acl": bool,
     "backup_interval_s": int,
     "backup_count": int,
+    "user_snapshots": int,
     "durability": str,
     "data_access": str,
     "trash_days": int,

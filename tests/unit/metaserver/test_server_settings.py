@@ -21,6 +21,7 @@ def test_defaults_are_filled_in():
         "acl": True,
         "backup_interval_s": 3600,
         "backup_count": 24,
+        "user_snapshots": 16,
         "durability": "async",
         "data_access": "direct",
         "trash_days": 0,

@@ -92,7 +92,10 @@ async def test_a_grant_for_certain_users_does_not_bypass_permissions(w):
         assert is_denied(await w.bob("Admin.InodeInfo", volume="vol", path=path))
     assert "is gone" in (await w.bob("Admin.InodeInfo", volume="vol", ino=w.inos[b"own/closed/inner"])).text
     summary = await w.bob.ok("Admin.Summary", volume="vol", path=b"own", depth=2, entries=5)
-    assert (len(summary.nodes), summary.total_only) == (1, True)
+    names = {one.name for one in summary.nodes}
+    assert b"sub" in names
+    assert names.isdisjoint({b"closed", b"inner", b"hidden"})
+    assert is_denied(await w.bob("Admin.Summary", volume="vol", path=b"own/closed"))
     assert is_denied(await w.bob("Changelog.Watch", volume="vol", path=b"own"))
 
 

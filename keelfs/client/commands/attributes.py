@@ -1,0 +1,62 @@
+"""The virtual extended attributes of a directory through which a command talks to the mount.
+
+    get PREFIX + url                        the URL of the mount
+    get PREFIX + CHANNEL.open               opens a channel for the calling process. CHANNEL is a random name
+    set PREFIX + CHANNEL.writable           allows changes. The kernel refuses this through a read-only bind mount
+    get PREFIX + CHANNEL.put.N.OFFSET.DATA  a piece of request number N, a CommandRequest. DATA is in base64
+    get PREFIX + CHANNEL.get.N.OFFSET       a piece of its CommandReply; the last one is short. EAGAIN: ask again
+    get PREFIX + CHANNEL.close
+
+Requests travel in names, because a read-only mount takes no values. Every call may be repeated, as Python does for a long
+value.
+"""
+
+from __future__ import annotations
+
+import base64
+import errno
+import re
+from typing import Final, NamedTuple
+
+from keelfs.base.errors import FsError
+
+#: The kernel leaves the permissions of `system` attributes to the file system, and NFS and Samba do not export them.
+PREFIX: Final = b"system.keel.command."
+URL: Final = PREFIX + b"url"
+REQUEST_PIECE_BYTES: Final = 120  # a name has at most 255 bytes
+REPLY_PIECE_BYTES: Final = 60_000  # a value has at most 64 KiB
+
+#: The errors that have a special meaning.
+NOT_YET: Final = errno.EAGAIN
+NO_CHANNEL: Final = errno.ECONNRESET  # it was idle for too long, or another process has taken the mount over
+TOO_MANY: Final = errno.EUSERS
+UNKNOWN_CALLER: Final = errno.ESRCH
+LIMITED_ROOT: Final = errno.EPERM
+
+_NAME: Final = re.compile(re.escape(PREFIX) + rb"([0-9a-f]{32})\.([a-z]+)(?:\.(\d{1,12})\.(\d{1,9})(?:\.([^.]+))?)?")
+
+
+class ChannelCall(NamedTuple):
+    """The parts of an attribute's name."""
+
+    channel: str
+    verb: str
+    number: int = 0
+    offset: int = 0
+    data: bytes = b""
+
+    def encode(self) -> bytes:
+        name = PREFIX + f"{self.channel}.{self.verb}".encode()
+        name += b".%d.%d" % (self.number, self.offset) if self.number else b""
+        return name + b"." + base64.b64encode(self.data) if self.data else name
+
+    @classmethod
+    def decode(cls, name: bytes) -> ChannelCall:
+        """Parse a name. Raises FsError (EINVAL)."""
+        if (found := _NAME.fullmatch(name)) is None:
+            raise FsError(errno.EINVAL)
+        try:
+            data = base64.b64decode(found[5] or b"", validate=True)
+        except ValueError as error:
+            raise FsError(errno.EINVAL) from error
+        return cls(found[1].decode(), found[2].decode(), int(found[3] or 0), int(found[4] or 0), data)

@@ -1,0 +1,186 @@
+"""Answers the virtual attributes of attributes.py. Each running command has a *channel*, and each channel a session.
+
+The mount decides at the opening who the user is, while the kernel holds the calling thread. A channel ends when its command
+closes it or falls silent. It does not outlast a takeover; its command then fails, and says so.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from collections.abc import Awaitable
+from dataclasses import dataclass, field
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.commands import attributes
+from keelfs.client.commands.attributes import REPLY_PIECE_BYTES, ChannelCall
+from keelfs.client.commands.user_session import UserSession
+from keelfs.client.files import permission
+from keelfs.client.operations import Caller
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.squash import Squash
+from keelfs.core.model import Mode
+from keelfs.protos import command_pb2, decoding
+from keelfs.protos import meta_pb2 as pb
+
+CHANNELS_MAX: Final = 128
+USER_CHANNELS_MAX: Final = 16
+IDLE_S: Final = 20.0
+REQUESTS_MAX: Final = 4  # of a channel, whose replies have not been read
+REQUEST_BYTES_MAX: Final = 68 << 10  # an extended attribute fits
+#: A call waits only so long for a reply, because the kernel lets no signal interrupt it.
+_WAIT_S: Final = 0.25
+
+
+@dataclass(slots=True)
+class _Exchange:
+    """A request and its reply, which the first `get` starts."""
+
+    request: bytearray = field(default_factory=bytearray)
+    reply: asyncio.Task[bytes] | None = None
+    is_read: bool = False
+
+
+class _Channel:
+    """The channel of a process of `uid` at the directory `top`. `user`: as whom it acts."""
+
+    def __init__(self, mount: MetaClient, uid: int, top: int, user: pb.Cred) -> None:
+        self.uid: Final = uid
+        self.top: Final = top
+        self.mode = Mode.READ_ONLY
+        self._mount = mount
+        self._user = user
+        self._session: UserSession | None = None
+        self._opening = asyncio.Lock()
+        self._exchanges: dict[int, _Exchange] = {}
+        self._tasks = BackgroundTasks()
+        self._is_used = True
+        self.ended: Final = asyncio.Event()
+
+    async def run(self) -> None:
+        """Wait until the channel has ended or is idle, and close its session."""
+        try:
+            while self._is_used and not self.ended.is_set():
+                self._is_used = False
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self.ended.wait(), IDLE_S)
+        finally:
+            self.ended.set()
+            await self._tasks.close()
+            if self._session is not None:
+                await self._session.close()
+
+    def put(self, call: ChannelCall) -> None:
+        """Take a piece of a request. Raises FsError."""
+        if call.number not in self._exchanges:
+            self._exchanges = {number: one for number, one in self._exchanges.items() if not one.is_read}
+            if len(self._exchanges) >= REQUESTS_MAX:
+                raise FsError(errno.EBUSY)
+        request = self._exchanges.setdefault(call.number, _Exchange()).request
+        if call.offset > min(len(request), REQUEST_BYTES_MAX):
+            raise FsError(errno.EINVAL)
+        request[call.offset :] = call.data
+
+    async def get(self, call: ChannelCall) -> bytes:
+        """A piece of a reply. Raises FsError."""
+        if self.ended.is_set() or (exchange := self._exchanges.get(call.number)) is None:
+            raise FsError(attributes.NO_CHANNEL)
+        self._is_used = True
+        if exchange.reply is None:
+            exchange.reply = self._tasks.start(self._reply(bytes(exchange.request)))
+        await asyncio.wait([exchange.reply], timeout=_WAIT_S)
+        if not exchange.reply.done() or exchange.reply.cancelled():
+            raise FsError(attributes.NOT_YET)
+        piece = exchange.reply.result()[call.offset : call.offset + REPLY_PIECE_BYTES]
+        exchange.is_read = len(piece) < REPLY_PIECE_BYTES
+        return piece
+
+    async def _reply(self, raw: bytes) -> bytes:
+        try:
+            reply = await self._execute(decoding.decode(command_pb2.CommandRequest, raw))
+        except DecodeError:
+            reply = _failure(errno.EINVAL, "the mount cannot decode the request; use the mount's release of keelfs")
+        except FsError as error:
+            reply = _failure(error.errno, error.detail)
+        except ClientError as error:
+            reply = _failure(error.errno, str(error), error.exit_code)
+        return reply.SerializeToString()
+
+    async def _execute(self, asked: command_pb2.CommandRequest) -> command_pb2.CommandReply:
+        async with self._opening:
+            if self._session is None:
+                self._session = await UserSession.open(self._mount, self._user, self.top, self.mode, asked.open)
+                return self._session.described()
+        return command_pb2.CommandReply(response=await self._session.relay(asked.request))
+
+
+def _failure(number: int, detail: str, exit_code: int = 0) -> command_pb2.CommandReply:
+    printable = detail.encode(errors="backslashreplace").decode()
+    return command_pb2.CommandReply(response=pb.Response(errno=number, detail=printable), exit_code=exit_code)
+
+
+class CommandChannels:
+    """Implements VirtualXattrs for one volume of a mount. `close` it before the mount's own session."""
+
+    prefix = attributes.PREFIX
+
+    def __init__(self, mount: MetaClient, squash: Squash) -> None:
+        self._mount = mount
+        self._squash = squash
+        self._channels: dict[str, _Channel] = {}
+        self._tasks = BackgroundTasks()
+
+    async def close(self) -> None:
+        for channel in self._channels.values():
+            channel.ended.set()
+        await self._tasks.wait()
+
+    def answer(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
+        if name == attributes.URL:
+            return str(self._mount.url).encode()
+        call = ChannelCall.decode(name)
+        if call.verb == "open" and call.channel not in self._channels:
+            self._open(call.channel, ino, caller)
+        if (channel := self._find(call, ino)).uid != caller.uid:
+            raise FsError(attributes.NO_CHANNEL)
+        if call.verb == "get":
+            return channel.get(call)
+        if call.verb == "put":
+            channel.put(call)
+        elif call.verb == "close":
+            channel.ended.set()
+        elif call.verb != "open":
+            raise FsError(errno.EINVAL)
+        return b""
+
+    def set(self, ino: int, name: bytes) -> None:
+        if (call := ChannelCall.decode(name)).verb != "writable":
+            raise FsError(errno.EINVAL)
+        self._find(call, ino).mode = Mode.READ_WRITE
+
+    def _find(self, call: ChannelCall, ino: int) -> _Channel:
+        if (channel := self._channels.get(call.channel)) is None or channel.top != ino:
+            raise FsError(attributes.NO_CHANNEL)
+        return channel
+
+    def _open(self, name: str, ino: int, caller: Caller) -> None:
+        own = sum(one.uid == caller.uid for one in self._channels.values())
+        if own >= USER_CHANNELS_MAX or len(self._channels) >= CHANNELS_MAX:
+            raise FsError(attributes.TOO_MANY)
+        channel = self._channels[name] = _Channel(self._mount, caller.uid, ino, self._user_of(caller))
+        self._tasks.start(channel.run()).add_done_callback(lambda _: self._channels.pop(name))
+
+    def _user_of(self, caller: Caller) -> pb.Cred:
+        """The user as whom a process acts in the volume. Raises FsError if it could get more that way than by system calls."""
+        if self._squash.who != "all" and not permission.is_identified(caller):
+            raise FsError(attributes.UNKNOWN_CALLER)
+        if self._squash.maps(caller):
+            return permission.enforced_cred(self._squash.anon)
+        if caller.uid == 0 and not permission.overrides_permissions(caller):
+            raise FsError(attributes.LIMITED_ROOT)
+        return permission.enforced_cred(caller)

@@ -1,0 +1,141 @@
+"""A session that a mount has opened for a command of one of its users. The command may be any program, so it is not trusted.
+
+The servers confine the session to the user and to one directory, as they confine a tenant. This module adds the two rules that
+they do not apply to tenants (invariant A7):
+ - Only the requests that commands need pass, and always with the user's own IDs.
+ - An inode number counts only if the user could know a path to it. A directory of mode 711 protects files by their names alone.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from dataclasses import replace
+from typing import Any, Final
+
+from keelfs.base.bounded import Recent
+from keelfs.base.errors import ClientError, FsError, ignoring
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.attr import Attr
+from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.volume_url import SUBDIR_MAX
+from keelfs.core.access import grant as grants
+from keelfs.core.access.grant import Grant, Mode, Role
+from keelfs.core.model import DEPTH_MAX
+from keelfs.core.operations import CHANGES, REQUESTS
+from keelfs.protos import command_pb2
+from keelfs.protos import meta_pb2 as pb
+
+#: The requests that pass, with the fields that they keep.
+_FIELDS: Final = {
+    "admin_call": "method request",
+    "getattr": "ino",
+    "lookup": "parent name",
+    "readdir": "ino after limit attrs",
+    "listxattr": "ino",
+    "getxattr": "ino name",
+    "list_removed": "after",
+    "list_snapshots": "ino after displaced name frees_after",
+    "list_changed": "ino after until",
+    "clone_progress": "",
+    "clone": "ino parent name",
+    "mkdir": "parent name mode",
+    "link": "ino parent name",
+    "unlink": "parent name",
+    "rmdir": "parent name",
+    "rename": "parent name parent2 name2 flags",
+    "setattr": "ino valid mode uid gid mtime_s mtime_ns",
+    "setxattr": "ino name value",
+    "removexattr": "ino name",
+    "create_snapshot": "ino name path period",
+    "delete_snapshot": "number",
+}
+#: The other extended attributes need capabilities that root lacks in a container.
+_XATTRS: Final = (b"user.", b"system.")
+_KNOWN_MAX: Final = 16_384
+
+
+class UserSession:
+    """Relays one command's requests. Create it with `open`, and `close` it."""
+
+    def __init__(self, meta: MetaClient, user: pb.Cred) -> None:
+        self._meta = meta
+        self._user = user
+        self._known: Recent[int, bool] = Recent(_KNOWN_MAX)  # inodes to which the user knows a path
+        self._last_change = pb.Request()
+
+    @classmethod
+    async def open(cls, mount: MetaClient, user: pb.Cred, top: int, mode: Mode, asked: command_pb2.OpenSession) -> UserSession:
+        """Open a session below the directory `top`, which the kernel has let the user reach. Raises ClientError."""
+        if mount.attachment.snapshot:
+            raise ClientError(
+                "this is a mount of a snapshot; name a path on a mount of the live files", exit_code=ExitCode.USAGE
+            )
+        if max(len(asked.top), len(asked.path)) > SUBDIR_MAX or b".." in asked.path.split(b"/"):
+            raise ClientError("the path is too long, or contains `..`; name another one", exit_code=ExitCode.USAGE)
+        limit = Grant("user", Role.MOUNT, mount.url.volume, asked.top, mode, snapshots=True)
+        if user.uid and not mount.terms.squash:
+            limit = replace(limit, users=(user.uid,), groups=(user.gid, *user.groups), squash=True)
+        delegation = pb.Delegation(mounted=mount.url.subdir, limit_json=grants.encode(limit), top=top)
+        return cls(await mount.connect_for_user(user.uid, asked.path, delegation), user)
+
+    async def close(self) -> None:
+        await self._meta.close()
+
+    def described(self) -> command_pb2.CommandReply:
+        """The reply to OpenSession. It names the user as the volume knows it, which a container may call otherwise."""
+        terms, user = self._meta.terms, self._user
+        users, groups = (terms.users, terms.groups) if terms.squash else ((user.uid,), (user.gid, *user.groups))
+        told = {"users": users, "groups": groups, "squash": True}
+        return command_pb2.CommandReply(root=self._meta.root, terms_json=json.dumps(told))
+
+    async def relay(self, asked: pb.Request) -> pb.Response:
+        """Check a request, and return the servers' answer. Raises FsError."""
+        kind, request = self._rebuilt(asked)
+        for use in REQUESTS[kind].uses:
+            await self._require_known(getattr(getattr(request, kind), use.field))
+        if kind in CHANGES:
+            self._last_change = request
+        response = await (self._meta.change(request) if kind in CHANGES else self._meta.read(request))
+        if kind == "listxattr":
+            response.data = b"".join(name + b"\0" for name in response.data.split(b"\0") if name.startswith(_XATTRS))
+        self._learn(response)
+        return response
+
+    def _rebuilt(self, asked: pb.Request) -> tuple[str, pb.Request]:
+        """The kind of a request, and a copy that has only the permitted fields. Raises FsError."""
+        if (kind := asked.WhichOneof("op") or "") not in _FIELDS:
+            raise FsError(errno.EPERM, "a mount does not do this for its users; ask an administrator")
+        fields: dict[str, Any] = {name: getattr(getattr(asked, kind), name) for name in _FIELDS[kind].split()}
+        if kind.endswith("xattr") and "name" in fields and not fields["name"].startswith(_XATTRS):
+            raise FsError(errno.EPERM, "commands reach only the extended attributes `user.*` and the ACLs")
+        if hasattr(getattr(asked, kind), "cred"):
+            fields["cred"] = self._user
+        if kind == "clone_progress":
+            fields["seq"] = self._last_change.seq
+        operation: dict[str, Any] = {kind: fields}
+        return kind, pb.Request(**operation)
+
+    def _learn(self, response: pb.Response) -> None:
+        """Note the inodes that an answer has shown, unless `_require_known` can find them in a directory."""
+        shown = [Attr(response.attr).ino] if response.attr else []
+        shown += [one.ino for one in response.entries if one.attr and not Attr(one.attr).fields.parent]  # it has several
+        shown += [one.root for one in response.snapshots]
+        shown += [Attr(one.attr).fields.parent for one in response.removed_entries]
+        for ino in shown:
+            self._known.put(ino, True)
+
+    async def _require_known(self, wanted: int) -> None:
+        """Raise ENOENT unless the user could find the inode by listing directories, from one that it knows."""
+        ino, way = wanted, list[int]()
+        with ignoring(errno.ENOENT, errno.EACCES):
+            while ino and len(way) <= DEPTH_MAX:
+                if ino == self._meta.root or self._known.get(ino):
+                    for one in way:
+                        self._known.put(one, True)
+                    return
+                way.append(ino)
+                ino = Attr((await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr).fields.parent
+                await self._meta.read(pb.Request(access=pb.Access(ino=ino, mask=os.R_OK | os.X_OK, cred=self._user)))
+        raise FsError(errno.ENOENT, f"inode {wanted} is gone, or in a directory that you may not list")

@@ -1,0 +1,237 @@
+"""How a command reaches the servers through a mount, as the calling user and without credentials.
+
+`mount_for` decides whether a command does that. docs/internals/user-commands.md describes the whole way.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from keelfs.base.errors import ClientError, FsError, failing_as, ignoring
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.commands import attributes
+from keelfs.client.commands.attributes import REPLY_PIECE_BYTES, REQUEST_PIECE_BYTES, ChannelCall
+from keelfs.client.session.terms import Terms
+from keelfs.client.volume_url import SCHEME, VolumeUrl
+from keelfs.config import target as targets
+from keelfs.config.target import InodeLocation, MountTableEntry
+from keelfs.protocol.file_calls import REPLIES, FileCalls
+from keelfs.protos import admin_pb2, changelog_pb2, command_pb2
+from keelfs.protos import meta_pb2 as pb
+
+#: For so long a command waits for other commands to end, or for a new leader.
+_PATIENCE_S: Final = 45.0
+_AGAIN_S: Final = 0.2
+_NOT_OFFERED: Final = "it takes no commands, or runs an older release; ask an administrator", ExitCode.DENIED
+_REFUSALS: Final = {
+    attributes.NO_CHANNEL: (
+        "it was restarted, or the command was paused for too long; check what has been done, and repeat the command",
+        ExitCode.UNAVAILABLE,
+    ),
+    attributes.TOO_MANY: ("too many commands are running; end some, such as `keelfs watch`", ExitCode.UNAVAILABLE),
+    attributes.UNKNOWN_CALLER: (
+        "it cannot tell who you are; run the command where the mount can see your process, without an overlay or an ID map "
+        "in between. A pod with a sidecar needs shareProcessNamespace",
+        ExitCode.DENIED,
+    ),
+    attributes.LIMITED_ROOT: (
+        "it acts for root only with the capabilities CHOWN, DAC_OVERRIDE, FOWNER and FSETID; add them, or run as another user",
+        ExitCode.DENIED,
+    ),
+    errno.ENODATA: _NOT_OFFERED,
+    errno.EOPNOTSUPP: _NOT_OFFERED,
+}
+_EXIT: Final = {
+    errno.EACCES: ExitCode.DENIED,
+    errno.EPERM: ExitCode.DENIED,
+    errno.ENOENT: ExitCode.NO_VOLUME,
+    errno.EAGAIN: ExitCode.UNAVAILABLE,
+    errno.ENOTDIR: ExitCode.USAGE,
+}
+
+
+def mount_for(target: str, admin_at: str = "", *, takes_token: bool = False) -> MountTableEntry | None:
+    """The mount that a command asks about its target; below a junction, as if the attached volume were mounted there. None if
+    the command asks the servers itself: for a URL, with --admin, or with credentials of its own. Raises ClientError."""
+    if admin_at or target.startswith(SCHEME) or not targets.is_path(target):
+        return None
+    mount = targets.mount_of(path := targets.located(target))
+    if mount is None or targets.has_credentials(mount, takes_token=takes_token):
+        return None
+    return targets.entered(mount, path)
+
+
+def calls_for(target: str, admin_at: str = "") -> FileCalls:
+    """A client for questions about a command's target, which the caller must close. Raises ClientError."""
+    if (mount := mount_for(target, admin_at)) is not None:
+        return MountCalls(mount)
+    from keelfs.admin_client import client_for  # slow to import
+
+    return client_for(targets.server_admin_addresses(target, admin_at), target=target)
+
+
+def location_for(client: FileCalls, place: InodeLocation, target: str, below: str = "") -> InodeLocation:
+    """The result of `place_of`, in the form that this client needs: through a mount, files have only paths."""
+    if not isinstance(client, MountCalls):
+        return place
+    return InodeLocation(place.volume, client.path_of(targets.located(os.path.join(target, below.strip("/")))), 0)
+
+
+class MountChannel:
+    """A session that a mount keeps for this process, with its root at `path` from the volume's root. Blocking, and for one
+    thread. Raises ClientError; its exit code is NO_VOLUME if there is no such directory."""
+
+    def __init__(self, mount: MountTableEntry, path: bytes) -> None:
+        self._mountpoint = mount.mountpoint
+        self._name = os.urandom(16).hex()
+        self._numbers = itertools.count(1)
+        with failing_as(f"cannot ask the mount on {mount.mountpoint}"):
+            self._fd = os.open(mount.mountpoint, os.O_PATH)
+        self._directory = f"/proc/self/fd/{self._fd}"
+        try:
+            opened = self._open(command_pb2.OpenSession(top=mount.top, path=path))
+        except BaseException:
+            self.close()
+            raise
+        self.root: Final = opened.root
+        self.terms: Final = Terms.parse(opened.terms_json)
+
+    def close(self) -> None:
+        with contextlib.suppress(ClientError):
+            self._call("close")
+        os.close(self._fd)
+
+    def ask(self, request: pb.Request) -> pb.Response:
+        """Send a request, and wait for its answer. Raises FsError too."""
+        return self._wait(self.send(request)).response
+
+    def send(self, request: pb.Request) -> int:
+        """Send a request, and return its number for `poll`."""
+        return self._put(command_pb2.CommandRequest(request=request))
+
+    def poll(self, number: int) -> command_pb2.CommandReply | None:
+        """Wait a moment for a request's reply; None if it has not come. Raises FsError too."""
+        raw = bytearray()
+        with ignoring(attributes.NOT_YET, of=ClientError):
+            while len(piece := self._call("get", number, len(raw))) == REPLY_PIECE_BYTES:
+                raw += piece
+            return _checked(command_pb2.CommandReply.FromString(bytes(raw + piece)))
+        return None
+
+    def _open(self, asked: command_pb2.OpenSession) -> command_pb2.CommandReply:
+        for _ in _attempts():
+            with ignoring(attributes.TOO_MANY, of=ClientError):
+                self._call("open")
+                break
+        else:
+            self._call("open")
+        with contextlib.suppress(OSError):  # then the servers refuse changes with EROFS
+            os.setxattr(self._directory, ChannelCall(self._name, "writable").encode(), b"")
+        return self._wait(self._put(command_pb2.CommandRequest(open=asked)))
+
+    def _put(self, request: command_pb2.CommandRequest) -> int:
+        number, raw = next(self._numbers), request.SerializeToString()
+        for offset in range(0, len(raw), REQUEST_PIECE_BYTES):
+            self._call("put", number, offset, raw[offset : offset + REQUEST_PIECE_BYTES])
+        return number
+
+    def _wait(self, number: int) -> command_pb2.CommandReply:
+        while (reply := self.poll(number)) is None:
+            pass
+        return reply
+
+    def _call(self, verb: str, number: int = 0, offset: int = 0, data: bytes = b"") -> bytes:
+        try:
+            return os.getxattr(self._directory, ChannelCall(self._name, verb, number, offset, data).encode())
+        except OSError as error:
+            why, code = _REFUSALS.get(error.errno or 0, (f"{error.strerror}; check that it still works", ExitCode.FAILURE))
+            raise ClientError(
+                f"cannot ask the mount on {self._mountpoint}: {why}", exit_code=code, errno=error.errno or 0
+            ) from error
+
+
+def _attempts() -> Iterator[None]:
+    until_s = time.monotonic() + _PATIENCE_S
+    while time.monotonic() < until_s:
+        yield
+        time.sleep(_AGAIN_S)
+
+
+def _checked(reply: command_pb2.CommandReply) -> command_pb2.CommandReply:
+    response = reply.response
+    if reply.exit_code:
+        raise ClientError(response.detail, exit_code=reply.exit_code)
+    if response.errno:
+        raise FsError(response.errno, response.detail)
+    return reply
+
+
+class MountCalls(FileCalls):
+    """Asks through a mount about its volume, and about the attached volumes that `junctions` or `path_of` has found."""
+
+    def __init__(self, mount: MountTableEntry) -> None:
+        self._volumes = {VolumeUrl.parse(mount.source).volume: mount}
+        self._idle: tuple[str, MountChannel] | None = None  # the volume and the channel of the last call that has ended
+
+    def close(self) -> None:
+        if self._idle is not None:
+            self._idle[1].close()
+        self._idle = None
+
+    def path_of(self, path: Path) -> bytes:
+        """A located path on the mount, from the root of its volume."""
+        mount = targets.entered(targets.require_mount(path, "name one"), path)
+        self._volumes[VolumeUrl.parse(mount.source).volume] = mount
+        return mount.in_volume(path)
+
+    def junctions(self, volume: str, path: bytes = b"") -> list[admin_pb2.Junction]:
+        found, mount = super().junctions(volume, path), self._volumes[volume]
+        for one in found:
+            below = os.fsdecode(one.path.strip(b"/").removeprefix(mount.top).strip(b"/"))
+            self._volumes.setdefault(one.target, mount.attached(one.target, mount.mountpoint / below))
+        return found
+
+    def changelog_stat(self, volume: str = "") -> changelog_pb2.StatReply:
+        return self._call("Changelog.Stat", changelog_pb2.StatRequest(volume=volume))  # type: ignore[no-any-return]
+
+    def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
+        return self._pieces("Changelog.Watch", request)
+
+    def _call(self, method: str, request: Any, timeout_s: float | None = None, *, reads: bool = False) -> Any:
+        (reply,) = self._pieces(method, request)
+        return reply
+
+    def _pieces(self, method: str, request: Any) -> Iterator[Any]:
+        with contextlib.ExitStack() as unfinished:
+            channel = unfinished.enter_context(contextlib.closing(self._take_channel(request.volume)))
+            try:
+                response = _begin(channel, pb.AdminCall(method=method, request=request.SerializeToString()))
+                while not response.eof:
+                    yield REPLIES[method].FromString(response.data)
+                    response = channel.ask(pb.Request(admin_call=pb.AdminCall()))
+            except FsError as error:
+                why = error.detail or os.strerror(error.errno)
+                raise ClientError(why, exit_code=_EXIT.get(error.errno, ExitCode.FAILURE), errno=error.errno) from error
+            unfinished.pop_all()
+        self.close()
+        self._idle = request.volume, channel
+
+    def _take_channel(self, volume: str) -> MountChannel:
+        if self._idle is None or self._idle[0] != volume:
+            return MountChannel(mount := self._volumes[volume], mount.top)
+        channel, self._idle = self._idle[1], None
+        return channel
+
+
+def _begin(channel: MountChannel, call: pb.AdminCall) -> pb.Response:
+    for _ in _attempts():
+        with ignoring(errno.EAGAIN):
+            return channel.ask(pb.Request(admin_call=call))
+    return channel.ask(pb.Request(admin_call=call))

@@ -1,0 +1,59 @@
+"""The calls of the admin port that read about files. A command makes them there, or through a mount."""
+
+from __future__ import annotations
+
+import abc
+import math
+from collections.abc import Iterator
+from typing import Any, Final
+
+from keelfs.protos import admin_pb2, changelog_pb2
+
+#: The type of each call's replies.
+REPLIES: Final[dict[str, Any]] = {
+    "GetQuota": admin_pb2.Quota,
+    "ListQuotas": admin_pb2.QuotaPage,
+    "Summary": admin_pb2.SummaryReply,
+    "InodeInfo": admin_pb2.InodeInfoReply,
+    "ListJunctions": admin_pb2.JunctionPage,
+    "Changelog.Stat": changelog_pb2.StatReply,
+    "Changelog.Watch": changelog_pb2.Changes,
+}
+
+
+class FileCalls(abc.ABC):
+    """The base class of AdminClient and MountCalls. Blocking; errors are raised as ClientError."""
+
+    def inode_info(self, volume: str, *, path: bytes = b"", ino: int = 0, at_leader: bool = False) -> admin_pb2.InodeInfoReply:
+        """Describe an inode. Only with `at_leader` does that include who has it open or holds it exclusively."""
+        request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino, at_leader=at_leader)
+        return self._call("InodeInfo", request, reads=True)  # type: ignore[no-any-return]
+
+    def quota(self, whose: admin_pb2.QuotaRequest) -> admin_pb2.Quota:
+        return self._call("GetQuota", whose, reads=True)  # type: ignore[no-any-return]
+
+    def quotas(self, volume: str, *, everybody: bool = False, path: bytes = b"") -> Iterator[admin_pb2.Quota]:
+        """Every directory, user and group that has limits; with `everybody` also users and groups without. Through a mount,
+        the user gets its own, those of the directories that it can find, and those on the way to `path`."""
+        for page in self._pieces("ListQuotas", admin_pb2.ListQuotasRequest(volume=volume, all=everybody, path=path)):
+            yield from page.quotas
+
+    def summary(self, volume: str, *, path: bytes, ino: int, depth: int, entries: int) -> admin_pb2.SummaryReply:
+        request = admin_pb2.SummaryRequest(volume=volume, path=path, ino=ino, depth=depth, entries=entries)
+        return self._call("Summary", request, timeout_s=math.inf, reads=True)  # type: ignore[no-any-return]
+
+    def junctions(self, volume: str, path: bytes = b"") -> list[admin_pb2.Junction]:
+        """The volume's own junctions below a directory, by path."""
+        pages = self._pieces("ListJunctions", admin_pb2.ListJunctionsRequest(volume=volume, path=path))
+        return sorted((one for page in pages for one in page.junctions), key=lambda one: one.path)
+
+    @abc.abstractmethod
+    def changelog_stat(self, volume: str = "") -> changelog_pb2.StatReply: ...
+    @abc.abstractmethod
+    def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]: ...
+    @abc.abstractmethod
+    def close(self) -> None: ...
+    @abc.abstractmethod
+    def _call(self, method: str, request: Any, timeout_s: float | None = None, *, reads: bool = False) -> Any: ...
+    @abc.abstractmethod
+    def _pieces(self, method: str, request: Any) -> Iterator[Any]: ...
