@@ -145,6 +145,7 @@ nav:
           - internals/takeover.md
           - internals/snapshots.md
           - internals/proxies.md
+          - internals/user-commands.md
           - internals/backups.md
           - internals/moves.md
           - internals/groups.md

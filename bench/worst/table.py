@@ -471,6 +471,7 @@ WORST: Final[dict[str, Row]] = {
     "rmdir": _rmdir,
     "rename": _rename,
     "list_removed": _once("list_removed"),
+    "admin_call": _once("admin_call", lambda _: {"method": "Changelog.Stat"}),  # the other methods have their own rows
     **_rows("create_snapshot list_snapshots list_changed hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
     "acquire_lease": _acquire_lease,
     "create_file": _create_file,

@@ -40,7 +40,7 @@ def config_file() -> Path | None:
     if named:
         return Path(named)
     for candidate in (Path.home() / ".config/keelfs/keelfs.toml", Path("/etc/keelfs/keelfs.toml")):
-        if os.path.isfile(candidate) and os.access(candidate, os.R_OK):  # the home, or the machine's file, may be root's
+        if os.path.isfile(candidate):  # also False if the home is another user's
             return candidate
     return None
 

@@ -21,9 +21,10 @@ from typing import Any, NamedTuple
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import mount_lines, unescape
+from keelfs.client.commands import attributes
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.mounted import MountRecord, node_note
-from keelfs.config.settings import Settings, settings
+from keelfs.config.settings import Settings, config_file, settings
 from keelfs.core.inode import junctions
 
 FS_TYPE = "fuse.keelfs"
@@ -60,14 +61,18 @@ class MountTableEntry(NamedTuple):
         return b"/".join(part for part in (VolumeUrl.parse(self.source).subdir, b"" if below == b"." else below) if part)
 
 
-def keelfs_mounts() -> list[MountTableEntry]:
-    """Every KeelFS mount that this process sees, later ones last."""
+def keelfs_mounts(near: Path | None = None) -> list[MountTableEntry]:
+    """Every KeelFS mount that this process sees, later ones last. If another program has made the mount, as Apptainer does,
+    the table does not name it. Such a mount is asked, but only if it holds the absolute path `near`."""
     found = []
     for line in mount_lines():
         before, _, after = line.partition(" - ")
         kind, source = after.split(" ")[:2]
+        root, mountpoint, options = before.split(" ")[3:6]
+        if kind == "fuse" and near is not None and near.is_relative_to(unescape(mountpoint)):
+            with contextlib.suppress(OSError):
+                kind, source = FS_TYPE, os.fsdecode(os.getxattr(unescape(mountpoint), attributes.URL))
         if kind == FS_TYPE:
-            root, mountpoint, options = before.split(" ")[3:6]
             user = _USER.search(after.rpartition(" ")[2])
             place = Path(unescape(mountpoint)), unescape(source), Path(unescape(root))
             found.append(MountTableEntry(*place, int(user[1]) if user else 0, options.startswith("ro")))
@@ -77,8 +82,8 @@ def keelfs_mounts() -> list[MountTableEntry]:
 def mount_of(path: Path) -> MountTableEntry | None:
     """The KeelFS mount that holds `path`, which need not exist itself."""
     absolute = Path(os.path.abspath(path))
-    holding = [m for m in keelfs_mounts() if absolute == m.mountpoint or m.mountpoint in absolute.parents]
-    return max(holding, key=lambda m: len(m.mountpoint.parts), default=None)
+    holding = [m for m in keelfs_mounts(absolute) if absolute == m.mountpoint or m.mountpoint in absolute.parents]
+    return max(reversed(holding), key=lambda m: len(m.mountpoint.parts), default=None)
 
 
 def is_path(target: str) -> bool:
@@ -94,12 +99,19 @@ def names_volume(target: str) -> bool:
 
 
 def settings_for(target: str) -> Settings:
-    """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount."""
+    """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount.
+    Raises ClientError for a plain user without any, on the mount of another."""
+    if target.startswith(SCHEME) or not is_path(target) or (mount := mount_of(located(target))) is None:
+        return settings()
+    if os.geteuid() not in (0, mount.user) and not has_credentials(mount, takes_token=True):
+        why = "the mount does not run this command for its users, and you have no certificate of your own"
+        raise ClientError(f"{why}; ask an administrator, or give --tls-cert and --tls-key", exit_code=ExitCode.DENIED)
+    return _settings_at(mount)
+
+
+def _settings_at(mount: MountTableEntry) -> Settings:
     site = settings()
-    if target.startswith(SCHEME) or not is_path(target):
-        return site
-    mount = mount_of(located(target))
-    if mount is None or ((own := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and own.cert):
+    if (own := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and own.cert:
         return site
     try:
         files = MountRecord(mount.mountpoint).credentials()
@@ -112,9 +124,9 @@ def settings_for(target: str) -> Settings:
 
 def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
     """Whether this process can ask a mount's servers by itself. In a user namespace it cannot: its IDs mean nothing to them."""
-    if Path("/proc/self/uid_map").read_text().split()[:2] != ["0", "0"]:
+    if Path("/proc/self/uid_map").read_text().split()[:2] != ["0", "0"] or _is_closed(config_file() or ""):
         return False
-    site = settings_for(os.fspath(mount.mountpoint))
+    site = _settings_at(mount)
     if takes_token and site.has_token():
         return not _is_closed(site.token_file)
     if (files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None:
@@ -143,8 +155,8 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
 
 
 def located(text: str) -> Path:
-    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no mount."""
-    mountpoints = {one.mountpoint for one in keelfs_mounts()}
+    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no named mount."""
+    mountpoints = {one.mountpoint for one in keelfs_mounts(Path(os.path.abspath(text)))}
     path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
     while names:
         path = path.parent if (name := names.pop()) == os.pardir else path / name

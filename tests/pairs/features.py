@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import itertools
+import json
 import os
 import shutil
 import stat
@@ -27,6 +28,7 @@ from tests.kit.real import bursts
 from tests.kit.real.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
 from tests.kit.real.spills import spill
+from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User, as_user, refusal_to
 from tests.kit.waiting import wait_for
 from tests.pairs.place import Place
@@ -173,6 +175,29 @@ def user_quota(place: Place) -> Check:
     def check(place: Place) -> None:
         assert (place.there / "file").stat().st_uid == uid
         refuses_to_grow(place, place.file)
+
+    return check
+
+
+def user_commands(place: Place) -> Check:
+    """A user without credentials restores, clones and inspects its files through the first mount."""
+    user, home = User(200_000 + place.number, 200_000), place.here / "home"
+    home.mkdir()
+    (home / "mine").write_bytes(contents := os.urandom(9000))
+    for path in (home, home / "mine"):
+        os.chown(path, user.uid, user.gid)
+    keelfs_as(user, "file", "remove", home / "mine")
+    keelfs_as(user, "trash", "restore", home, "mine")
+    keelfs_as(user, "file", "clone", home / "mine", home / "copy")
+
+    def check(place: Place) -> None:
+        assert (place.there / "home" / "copy").read_bytes() == contents
+        assert (place.there / "home" / "copy").stat().st_uid == user.uid
+        shown = keelfs_as(user, "file", "summary", place.here / "home", "--json", check=False)
+        if refusal_to(user, lambda: os.listdir(place.here / "home")):  # the other feature has closed the place
+            assert (shown.stdout, bool(shown.returncode)) == ("", True)
+        else:
+            assert sorted(one["name"] for one in json.loads(shown.stdout)["entries"]) == ["copy", "mine"]
 
     return check
 
@@ -726,6 +751,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     access_list_through_pyfuse3,  # nor do these
     store_limits,
     snapshots,
+    user_commands,
     parts,
     mounted_snapshot,
 )

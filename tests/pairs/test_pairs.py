@@ -1,7 +1,7 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
 `make test` has each feature alone, and every fifth pair in one order. The soak has all others, and those of the gateway,
-of the pyfuse3 driver, of snapshots and of jobs in parts.
+of the pyfuse3 driver, of snapshots, of users' commands and of jobs in parts.
 """
 
 from __future__ import annotations
@@ -64,10 +64,11 @@ from tests.pairs.features import (
     small_attributes,
     snapshots,
     submount,
+    user_commands,
 )
 from tests.pairs.place import Place, Stage
 
-_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3, snapshots, parts, mounted_snapshot})
+_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3, snapshots, user_commands, parts, mounted_snapshot})
 
 
 def pairs() -> Iterator[ParameterSet]:

@@ -108,9 +108,9 @@ class WarmupReport:
 def find_files(paths: Iterable[str], report: WarmupReport) -> Iterator[WarmupFile]:
     """The regular files at and below these paths, each once. A symbolic link in a path is followed if it leads to something
     below its own directory. One that is found is followed if it leads to a file below the path. See also `model_folders`."""
-    mountpoints = tuple(os.path.join(one.mountpoint, "") for one in keelfs_mounts())
     seen: set[tuple[int, int]] = set()
     for top in paths:
+        mountpoints = tuple(os.path.join(one.mountpoint, "") for one in keelfs_mounts(Path(os.path.abspath(top))))
         try:
             real, found = _named(top, mountpoints)
         except OSError as error:

@@ -5,20 +5,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.volume.command_session import attach_nearest
 from keelfs.admin.volume.trash_view import Removed
-from keelfs.base.errors import ClientError, FsError
+from keelfs.base.errors import ClientError, FsError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import NS, Attr
 from keelfs.client.session.terms import own_cred
-from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.target import volume_path
 from keelfs.core.entry import RENAME_NOREPLACE
 from keelfs.core.model import NAME_MAX
 from keelfs.core.tree import trash
+from keelfs.mount_client import mount_for
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 
@@ -29,14 +32,20 @@ _DIR: Final = 0o4
 
 
 @contextlib.contextmanager
-def opened(target: str, url: VolumeUrl) -> Iterator[SessionTrash]:
-    """What was removed below the directory of the URL, to which a command's target has led. Raises ClientError."""
+def opened(target: str) -> Iterator[SessionTrash]:
+    """What was removed below a URL, or on the mount of a path. Raises ClientError."""
+    url, path = volume_path(target)
+    if (mount := mount_for(target, takes_token=True)) is not None:
+        url = replace(url, subdir=mount.top)
     with asyncio.Runner() as runner:
         client, top = runner.run(attach_nearest(target, url, "trash"))
         try:
-            yield SessionTrash(runner, client, top)
+            source = SessionTrash(runner, client, top)
+            with ignoring(errno.ENOENT, errno.ENOTDIR):
+                source.directory(path)  # the user may be unable to list the directories above it
+            yield source
         except FsError as error:
-            raise ClientError(f"cannot read the trash of {url}: {error}", errno=error.errno) from error
+            raise ClientError(f"cannot read the trash of {target}: {error}", errno=error.errno) from error
         finally:
             runner.run(client.close())
 
@@ -96,9 +105,10 @@ class SessionTrash:
     def directory(self, path: bytes) -> int:
         if not (path + b"/").startswith(self._paths[self._client.root] or b""):
             raise ClientError(f"{os.fsdecode(path)} is outside {os.fsdecode(self._top)}", exit_code=ExitCode.USAGE)
-        ino = self._client.root
+        ino, way = self._client.root, self._top + b"/" * bool(self._top)
         for name in filter(None, path[len(self._top) :].split(b"/")):
             ino = Attr(self._read(pb.Request(lookup=pb.Lookup(parent=ino, name=name))).attr).fields.ino
+            self._paths[ino] = way = way + name + b"/"
         return ino
 
     def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]:

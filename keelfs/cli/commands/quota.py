@@ -43,8 +43,8 @@ class Whose:
     path: Annotated[str, typer.Option("--path", help="Directory below TARGET. Default: TARGET itself.")] = ""
     uid: Annotated[str, typer.Option("--uid", help="User, by number or name.")] = ""
     gid: Annotated[str, typer.Option("--gid", help="Group, by number or name.")] = ""
-    default_user: Annotated[bool, typer.Option("--default-user", help="All users without limits of their own.")] = False
-    default_group: Annotated[bool, typer.Option("--default-group", help="All groups without limits of their own.")] = False
+    default_user: Annotated[bool, typer.Option("--default-user", help="Users who own no file yet.")] = False
+    default_group: Annotated[bool, typer.Option("--default-group", help="Groups that own no file yet.")] = False
 
 
 _TRASH = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")

@@ -158,7 +158,7 @@ def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: st
                 return TrashView(WholeTrash(client, url.volume))
     from keelfs.admin.volume import own_trash  # slow to import
 
-    return TrashView(stack.enter_context(own_trash.opened(target, url)))
+    return TrashView(stack.enter_context(own_trash.opened(target)))
 
 
 def _place(url: VolumeUrl, to: str) -> bytes:

@@ -191,13 +191,19 @@ def show_volume(target: TargetArgument, admin_at: AdminOption = "", as_json: Jso
         _show(client.volume(volume_of(target).volume), as_json)
 
 
+_InodesOption = Annotated[
+    str, typer.Option(help="Largest number of inodes; 0 = as the capacity implies.", rich_help_panel=_LIMITS)
+]
+_UserSnapshotsOption = Annotated[
+    int | None, typer.Option(min=0, help="Number of snapshots that each user but root may have.", rich_help_panel=_LIMITS)
+]
+
+
 def set_volume(
     target: TargetArgument,
     acl: Annotated[bool | None, typer.Option(help="Support POSIX ACLs.")] = None,
     capacity: Annotated[str, typer.Option(help="Largest total size; 0 = no limit.", rich_help_panel=_LIMITS)] = "",
-    inodes: Annotated[
-        str, typer.Option(help="Largest number of inodes; 0 = as the capacity implies.", rich_help_panel=_LIMITS)
-    ] = "",
+    inodes: _InodesOption = "",
     backup_interval: Annotated[
         str, typer.Option(help="Time between earlier backups; 0 = keep only the latest state.", rich_help_panel="Backups")
     ] = "",
@@ -205,9 +211,7 @@ def set_volume(
         int | None, typer.Option(min=1, help="Number of earlier backups to keep.", rich_help_panel="Backups")
     ] = None,
     trash_days: Annotated[int | None, typer.Option(min=0, max=36500, help=_TRASH_HELP, rich_help_panel=_LIMITS)] = None,
-    user_snapshots: Annotated[
-        int | None, typer.Option(min=0, help="Number of snapshots that each user but root may have.", rich_help_panel=_LIMITS)
-    ] = None,
+    user_snapshots: _UserSnapshotsOption = None,
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
     compression: CompressionOption = None,

@@ -7,7 +7,6 @@ closes it or falls silent. It does not outlast a takeover; its command then fail
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.clock import Alarm
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.commands import attributes
@@ -59,18 +59,16 @@ class _Channel:
         self._opening = asyncio.Lock()
         self._exchanges: dict[int, _Exchange] = {}
         self._tasks = BackgroundTasks()
-        self._is_used = True
         self.ended: Final = asyncio.Event()
+        self._idle = Alarm(self.ended.set)
 
     async def run(self) -> None:
         """Wait until the channel has ended or is idle, and close its session."""
         try:
-            while self._is_used and not self.ended.is_set():
-                self._is_used = False
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.ended.wait(), IDLE_S)
+            self._idle.set(IDLE_S)
+            await self.ended.wait()
         finally:
-            self.ended.set()
+            self._idle.close()
             await self._tasks.close()
             if self._session is not None:
                 await self._session.close()
@@ -90,7 +88,7 @@ class _Channel:
         """A piece of a reply. Raises FsError."""
         if self.ended.is_set() or (exchange := self._exchanges.get(call.number)) is None:
             raise FsError(attributes.NO_CHANNEL)
-        self._is_used = True
+        self._idle.reset(IDLE_S)
         if exchange.reply is None:
             exchange.reply = self._tasks.start(self._reply(bytes(exchange.request)))
         await asyncio.wait([exchange.reply], timeout=_WAIT_S)

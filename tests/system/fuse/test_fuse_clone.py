@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import hashlib
 import json
@@ -12,13 +11,10 @@ import stat
 import subprocess
 from pathlib import Path
 
-from keelfs.admin.volume import cloning
-from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.settings import settings
 from tests.kit.real.cluster import Cluster, keelfs
-from tests.kit.real.users import ALICE, as_user
+from tests.kit.real.user_commands import keelfs_as
+from tests.kit.real.users import ALICE
 from tests.kit.waiting import wait_for
 
 
@@ -108,23 +104,11 @@ def test_another_user_gets_his_own_and_only_what_he_can_read(cluster: Cluster, h
     home = here / "home"
     home.mkdir()
     os.chown(home, ALICE.uid, ALICE.gid)
-    access = settings().access(VolumeUrl.parse(cluster.url).addresses)  # she was given a certificate
-    "server".encode("idna")  # TLS loads this codec from files that she cannot read
-
-    def clone(name: str) -> str:
-        """What the command does after it has read its arguments; as Alice, who cannot start this interpreter."""
-        source, target = cloning.existing(str(here / "src")), cloning.to_be(str(home / name))
-        try:
-            asyncio.run(cloning.clone(source, target, access, lambda done, total: None))
-        except ClientError as error:
-            return f"{error.exit_code}: {error}"
-        return ""
-
-    assert as_user(ALICE, lambda: clone("copy")) == ""
+    keelfs_as(ALICE, "file", "clone", here / "src", home / "copy")
     for path in (home / "copy", home / "copy/f"):
         assert (path.stat().st_uid, path.stat().st_gid) == (ALICE.uid, ALICE.gid)
     (here / "src/f").chmod(0o600)
-    told = as_user(ALICE, lambda: clone("again"))
-    assert told.startswith(f"{ExitCode.DENIED:d}: ")
-    assert f"f cannot be read by user {ALICE.uid}" in told
+    told = keelfs_as(ALICE, "file", "clone", here / "src", home / "again", check=False)
+    assert told.returncode == ExitCode.DENIED
+    assert f"f cannot be read by user {ALICE.uid}" in told.stderr
     assert os.listdir(home) == ["copy"]

@@ -7,10 +7,13 @@ import ctypes
 import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final, TypeVar
 
+from tests.kit.real.user_commands import keelfs_as
+from tests.kit.real.users import User
 from tests.kit.waiting import wait_for
 from tests.system.whole.model import AREAS, Place, is_directory, is_file, volume_of
 from tests.system.whole.tree import difference, require_equal
@@ -116,17 +119,19 @@ class Step:
         assert result == wanted_result, f"the result {difference(result, wanted_result)}"
         return found == "success"
 
-    def command(self, *words: object, done: str | None = None, is_told: bool = True) -> str:
+    def command(self, *words: object, done: str | None = None, is_told: bool = True, asks_mount: bool = False) -> str:
         """Run `keelfs`, and return its output. Only a fault may make it fail, and then it is repeated.
 
         `done`: the refusal of a repetition which means that an earlier attempt has taken effect.
-        `is_told`: false if the words differ between runs, and so do not belong in the list of steps."""
+        `is_told`: false if the words differ between runs, and so do not belong in the list of steps.
+        `asks_mount`: run it without credentials."""
         if is_told:
-            self.tell(" ".join(["keelfs", *map(str, words)]))
+            self.tell(" ".join(["keelfs", *map(str, words)]) + " through the mount" * asks_mount)
+        run = partial(keelfs_as, User(0, 0)) if asks_mount else self.world.cluster.keelfs
         attempts = []
 
         def succeeds() -> bool:
-            attempts.append(last := self.world.cluster.keelfs(*words, check=False))
+            attempts.append(last := run(*words, check=False))
             if last.returncode == 0 or (len(attempts) > 1 and done is not None and done in last.stderr):
                 return True
             may_fail = self.is_disturbed and "Traceback" not in last.stderr

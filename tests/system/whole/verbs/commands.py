@@ -19,6 +19,12 @@ from tests.system.whole.world import MOUNTS, RECOVERY_S
 
 _SNAPSHOTS_MAX: Final = 5
 
+
+def _asks_mount(step: Step, target: object) -> bool:
+    """Whether a command goes through the mount: every second one with a path does."""
+    return step.number % 2 == 0 and not str(target).startswith("keel://")
+
+
 # -- snapshots and clones ------------------------------------------------------------------------------------------------------
 
 
@@ -27,7 +33,7 @@ def create_snapshot(step: Step) -> None:
     if len(step.model.snapshots) >= _SNAPSHOTS_MAX:
         delete_snapshot(step)
     directory, name = step.pick([*AREAS, *AREAS, *VOLUMES.values()]), f"s{step.number}"
-    step.command("snapshot", "create", step.target(directory), name, done="exists")
+    step.command("snapshot", "create", at := step.target(directory), name, done="exists", asks_mount=_asks_mount(step, at))
     step.model.snapshots[name] = Snapshot(directory, step.model.tree(directory))
 
 
@@ -36,7 +42,7 @@ def clone(step: Step) -> None:
     source = step.file_or_directory()
     if (target := step.new_name(source)).is_relative_to(source):
         raise Skip
-    step.command("file", "clone", step.top / source, step.top / target, done="exists")
+    step.command("file", "clone", step.top / source, step.top / target, done="exists", asks_mount=_asks_mount(step, step.top))
     build(step.model.tree(source), step.model.top / target)
     step.compare(target)
 
@@ -59,7 +65,7 @@ def restore_in_place(step: Step) -> None:
     step.world.close_files(step.model.open_on(step.mount) if step.is_disturbed else step.model.open_files)
     if step.model.open_files:
         raise Skip  # their mount may be paused
-    step.command("snapshot", "restore", step.target(area), name)
+    step.command("snapshot", "restore", at := step.target(area), name, asks_mount=_asks_mount(step, at))
     step.model.remove(area)
     build(tree, step.model.top / area)
     assert not (lines := differences(_without_links(scan(step.top / area)), _without_links(tree))), lines
@@ -86,7 +92,9 @@ def delete_snapshot(step: Step) -> None:
 @verb(Kind.COMMAND, weight=3)
 def restore_from_trash(step: Step) -> None:
     place = step.pick(step.model.trashed)
-    step.command("trash", "restore", step.target(place.parent), place.name, done="nothing")
+    step.command(
+        "trash", "restore", at := step.target(place.parent), place.name, done="nothing", asks_mount=_asks_mount(step, at)
+    )
     step.model.trashed.remove(place)
     (step.model.trash / place.name).rename(step.model.top / place)
     step.compare(place)

@@ -1,0 +1,328 @@
+"""Plain users run commands on root's mount, and hostile ones talk to the mount themselves (invariant A7)."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import typer
+
+from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.cli import metavars
+from keelfs.cli.main import make_app
+from keelfs.client.commands import attributes, channels
+from keelfs.client.commands.attributes import ChannelCall
+from keelfs.config.target import MountTableEntry, require_mount
+from keelfs.mount_client import MountChannel
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from tests.kit import trees
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.user_commands import keelfs_as
+from tests.kit.real.users import ALICE, BOB, CAROL, User, as_user, outcome
+
+ROOT: Final = User(0, 0)
+#: What a user may do in its own directory, `@`, in this order, each with a part of the output.
+OWN: Final = {
+    "quota get @": "/alice",
+    "quota list @": "/alice",
+    "file info @/set/secret": "/alice/set/secret",
+    "file summary @ --depth 2": "secret",
+    "volume junctions @": "volume",
+    "warmup @/set": "files",
+    "watch @ --history": "/alice/set/secret",
+    "trash list @": "secret-gone",
+    "trash restore @ .": "1 file or directory is restored",
+    "snapshot create @ v1": "is created",
+    "snapshot list @": "v1",
+    "snapshot schedule @": "no schedule",
+    "file clone @/set @/copy": "2 inodes",
+    "file remove @/set": "1 file and 1 directory",
+    "snapshot diff @ v0": "- set/secret",
+    "snapshot restore @ v0 set": "1 restored",
+    "snapshot delete @ v0": "is deleted",
+}
+#: What needs a certificate, even there.
+REFUSED: Final = (
+    *("quota set @ --bytes 9GiB", "quota unset @", "quota check @", "snapshot hold @ v0", "snapshot release @ held"),
+    *("snapshot schedule @ --daily 1", "file remove @/set --skip-trash", "compact @", "gc @", "fsck @", "token create @"),
+    *("import s3://bucket/x @/x", "export @ s3://bucket/x", "volume show @", "volume set @ --user-snapshots 99"),
+    *("volume attach other @/x", "volume detach @/set", "volume dump @ -", "grant add me @", "grant revoke admin @"),
+    "backup run @",
+)
+
+
+@pytest.fixture(scope="module")
+def cluster(module_home: Path) -> Iterator[Cluster]:
+    with Cluster(module_home) as running:
+        running.start("--trash-days", "1")
+        running.mount("mnt")
+        yield running
+
+
+def make_home(path: Path, user: User, mode: int = 0o700) -> Path:
+    (path / "set").mkdir(parents=True)
+    for name in ("set/secret", "secret-gone"):
+        (path / name).write_bytes(b"contents" * 1000)
+    for one in (path, *path.rglob("*")):
+        os.chown(one, user.uid, user.gid)
+    (path / "secret-gone").unlink()
+    path.chmod(mode)
+    return path
+
+
+@pytest.fixture
+def alice(here: Path) -> Path:
+    """Her home, in a directory that nobody may list."""
+    here.chmod(0o711)
+    return make_home(here / "alice", ALICE)
+
+
+def run(user: User, line: str, at: Path) -> tuple[int, str]:
+    done = keelfs_as(user, *line.replace("@", str(at)).split(), check=False)
+    assert "Traceback" not in done.stderr, done.stderr
+    return done.returncode, done.stdout + done.stderr
+
+
+def ok(user: User, line: str, at: Path) -> str:
+    code, output = run(user, line, at)
+    assert code == 0, f"{line}: {output}"
+    return output
+
+
+@contextlib.contextmanager
+def mounted(at: Path, *arguments: str | Path) -> Iterator[Path]:
+    at.chmod(0o755)
+    subprocess.run(["mount", *arguments, at], check=True)
+    try:
+        yield at
+    finally:
+        subprocess.run(["umount", at], check=True)
+
+
+def commands_with_paths(command: Any, name: str = "") -> Iterator[str]:
+    for word, below in getattr(command, "commands", {}).items():
+        yield from commands_with_paths(below, f"{name}{word} ")
+    if any(kind in one for one in metavars.usage(command) for kind in ("PATH", "TARGET", "SRC")):
+        yield name
+
+
+def test_every_command_with_a_path_as_its_owner_and_as_another_user(cluster: Cluster, alice: Path) -> None:
+    tried = (*OWN, *REFUSED, "doctor @", "cluster certs show @")
+    names = commands_with_paths(typer.main.get_command(make_app()))
+    assert [name for name in names if not any(line.startswith(name) for line in tried)] == []
+    cluster.keelfs("quota", "set", alice, "--bytes", "1GiB")
+    cluster.keelfs("snapshot", "create", alice, "v0")
+    cluster.keelfs("snapshot", "create", alice, "held")
+    cluster.keelfs("snapshot", "hold", alice, "held")
+    before = trees.seen(alice)
+    for line in tried:
+        code, output = run(BOB, line, alice)
+        assert code or line.startswith(("quota list", "trash list", "volume junctions", "doctor")), line
+        assert "secret" in line or "secret" not in output, line
+        assert "1 GiB" not in output, line
+    for line in REFUSED:
+        code, output = run(ALICE, line, alice)
+        assert (bool(code), "administrator" in output) == (True, True), f"{line}: {output}"
+    assert trees.seen(alice) == before
+    for line, part in OWN.items():
+        assert part in ok(ALICE, line, alice), line
+    assert sorted(os.listdir(alice)) == ["copy", "secret-gone", "set"]
+    assert {one.stat().st_uid for one in alice.rglob("*")} == {ALICE.uid}
+    assert (alice / "set/secret").read_bytes() == (alice / "copy/secret").read_bytes() == b"contents" * 1000
+
+
+def test_supplementary_groups_count_and_also_shut_out(here: Path) -> None:
+    team = make_home(here / "team", User(0, BOB.groups[0]), 0o750)
+    in_many = User(4199, 4199, (*range(9000, 9300), BOB.groups[0]))
+    assert [run(user, "file summary @", team)[0] for user in (in_many, ALICE)] == [0, ExitCode.DENIED]
+    team.chmod(0o705)
+    assert [run(user, "file summary @", team)[0] for user in (in_many, ALICE)] == [ExitCode.DENIED, 0]
+
+
+def test_a_summary_and_a_watch_leave_out_the_closed_directories_of_others(alice: Path) -> None:
+    make_home(alice / "bob", BOB).joinpath("hidden").touch()
+    assert "hidden" not in ok(ALICE, "file summary @ --depth 5", alice)
+    (alice / "bob/hidden").rename(alice / "given")
+    (alice / "bob").chmod(0o755)  # what it had while it was closed stays hidden
+    seen = ok(ALICE, "watch @ --history", alice)
+    assert ("given" in seen, "hidden" in seen) == (True, False)
+
+
+def test_removing_a_tree_spares_what_rm_could_not_remove(alice: Path, here: Path, home: Path) -> None:
+    theirs = make_home(alice / "set/bob", BOB, 0o755)
+    assert "Permission denied" in run(ALICE, "file remove @/set", alice)[1]
+    assert (theirs / "set/secret").exists()
+    (alice / "link").symlink_to(other := make_home(here / "other", ALICE))
+    assert run(ALICE, "file remove @/link/set", alice)[0]
+    ok(ALICE, "file remove @/link", alice)
+    with mounted(make_home(alice / "outer", ALICE) / "set", "--bind", other):
+        assert "mountpoint" in run(ALICE, "file remove @/outer", alice)[1]
+    assert (other / "set/secret").exists()
+
+
+def test_the_administrator_limits_and_holds_snapshots(cluster: Cluster, here: Path) -> None:
+    carol = make_home(here / "carol", CAROL)
+    cluster.keelfs("volume", "set", here, "--user-snapshots", "1")
+    try:
+        ok(CAROL, "snapshot create @ one", carol)
+        assert "--user-snapshots" in run(CAROL, "snapshot create @/set two", carol)[1]
+        cluster.keelfs("snapshot", "hold", carol, "one")
+        assert "holds" in run(CAROL, "snapshot delete @ one", carol)[1]
+        cluster.keelfs("snapshot", "release", carol, "one")
+        ok(CAROL, "snapshot delete @ one", carol)
+        ok(CAROL, "snapshot create @/set two", carol)
+    finally:
+        cluster.keelfs("volume", "set", here, "--user-snapshots", "16")
+    cluster.keelfs("fsck", here)
+
+
+# --- hostile programs ---------------------------------------------------------------------------------------------------
+
+
+def answers(user: User, mount: MountTableEntry, *requests: pb.Request, path: bytes | None = None) -> Any:
+    """The errno of each request in one session, or why there is no session."""
+
+    def answer(channel: MountChannel, request: pb.Request) -> int:
+        try:
+            return channel.ask(request).errno
+        except FsError as error:
+            return error.errno
+
+    def act() -> object:
+        try:
+            with contextlib.closing(MountChannel(mount, mount.top if path is None else path)) as channel:
+                return [answer(channel, one) for one in requests]
+        except ClientError as error:
+            return str(error).partition(": ")[2]
+
+    return as_user(user, act)
+
+
+def test_a_guessed_inode_number_does_not_replace_a_secret_name(here: Path, alice: Path) -> None:
+    hidden = make_home(here / "bob", BOB, 0o755) / "set/secret"
+    ino, mount = hidden.stat().st_ino, require_mount(here, "")
+    home = pb.Request(lookup=pb.Lookup(parent=here.stat().st_ino, name=b"alice"))
+    named = pb.Request(lookup=pb.Lookup(parent=here.stat().st_ino, name=b"bob"))
+    clone = pb.Request(clone=pb.Clone(ino=ino, parent=alice.stat().st_ino, name=b"stolen"))
+    info = pb.Request(
+        admin_call=pb.AdminCall(method="InodeInfo", request=admin_pb2.InodeInfoRequest(ino=ino).SerializeToString())
+    )
+    found = answers(ALICE, mount, home, clone, info, named, clone, path=mount.in_volume(here))
+    assert found == [0, errno.ENOENT, errno.ENOENT, 0, 0]
+
+
+def test_a_program_chooses_neither_its_user_nor_its_requests(here: Path) -> None:
+    mount, ino, root = require_mount(here, ""), here.stat().st_ino, pb.Cred(uid=0)
+    requests = (
+        pb.Request(mkdir=pb.MkDir(parent=ino, name=b"x", mode=0o777, cred=root), at_ns=1),
+        pb.Request(create_snapshot=pb.CreateSnapshot(ino=ino, name=b"x", cred=root)),
+        pb.Request(take_deletes=pb.TakeDeletes(limit=1)),
+        pb.Request(admin_call=pb.AdminCall(method="RemoveTree")),
+        pb.Request(admin_call=pb.AdminCall(method="Summary", request=b"\xff")),
+    )
+    found = answers(ALICE, mount, *requests, path=mount.in_volume(here))
+    assert found == [errno.EACCES, errno.EPERM, errno.EPERM, errno.EINVAL, errno.EINVAL]
+
+
+def test_root_in_a_container_stays_inside_its_bind_mount(here: Path, alice: Path, home: Path) -> None:
+    with mounted(home, "--bind", alice):
+        mount = require_mount(home, "")
+        ok(ROOT, "file clone @/set @/copy", home)
+        outside = pb.Request(readdir=pb.ReadDir(ino=here.stat().st_ino))
+        above = pb.Request(lookup=pb.Lookup(parent=alice.stat().st_ino, name=b".."))
+        trusted = pb.Request(setxattr=pb.SetXattr(ino=alice.stat().st_ino, name=b"trusted.x"))
+        assert answers(ROOT, mount, above, outside, trusted) == [0, errno.ENOENT, errno.EPERM]
+        assert "outside the mount" in answers(ROOT, mount, path=b"")
+        (refusal,) = {answers(ROOT, mount._replace(root=Path(one))) for one in ("/", f"/{here.name}", "/missing")}
+        assert "was moved" in refusal
+
+
+def test_a_read_only_bind_mount_allows_no_change(alice: Path, home: Path) -> None:
+    with mounted(home, "--bind", "-o", "ro", alice):
+        assert "secret-gone" in ok(ALICE, "trash list @", home)
+        for line in ("trash restore @ .", "file clone @/set @/copy", "snapshot create @ v1"):
+            assert "read-only" in run(ALICE, line, home)[1]
+    assert os.listdir(alice) == ["set"]
+
+
+def opening(at: Path) -> Callable[[], object]:
+    return lambda: os.getxattr(at, ChannelCall(os.urandom(16).hex(), "open").encode()).decode()
+
+
+def test_an_overlay_does_not_lend_roots_rights(here: Path, home: Path, tmp_path: Path) -> None:
+    with mounted(home, "-t", "overlay", "-o", f"lowerdir={here}:{tmp_path}", "overlay"):
+        assert as_user(ALICE, opening(home)) == errno.errorcode[attributes.UNKNOWN_CALLER]
+
+
+@pytest.mark.parametrize("prefix", ["setpriv --bounding-set -dac_override", "unshare -Ur"])
+def test_root_needs_its_capabilities(here: Path, prefix: str) -> None:
+    name = ChannelCall(os.urandom(16).hex(), "open").encode().decode()
+    done = subprocess.run([*prefix.split(), "getfattr", "-n", name, here], capture_output=True, text=True, check=False)
+    assert os.strerror(attributes.LIMITED_ROOT) in done.stderr
+
+
+def test_one_user_cannot_take_all_channels(alice: Path) -> None:
+    found = as_user(User(4198, 4198), lambda: [outcome(opening(alice)) for _ in range(channels.CHANNELS_MAX)])
+    assert found.count("") == channels.USER_CHANNELS_MAX
+    ok(ALICE, "quota get @", alice)
+
+
+# --- other kinds of mounts ----------------------------------------------------------------------------------------------
+
+
+def test_a_user_gets_no_more_than_the_mounts_token(cluster: Cluster, here: Path, alice: Path) -> None:
+    url, token = f"{cluster.url}/{here.name}", cluster.home / "token"
+    cluster.keelfs("token", "create", url, "--out", token)
+    pod = cluster.mount("pod", "--token-file", token, "--driver", "pyfuse3", "--squash", "root", url=url) / "alice"
+    assert "secret" in ok(ALICE, "file summary @/set", pod)
+    ok(ALICE, "trash restore @ secret-gone", pod)
+    assert "--snapshots" in run(ALICE, "snapshot create @ v1", pod)[1]
+    assert run(ALICE, f"quota get @ --uid {ALICE.uid}", pod)[0] == ExitCode.DENIED
+    assert run(ROOT, "file summary @", pod)[0] == ExitCode.DENIED
+    cluster.unmount("pod")
+
+
+def test_commands_cross_a_junction(cluster: Cluster, alice: Path) -> None:
+    cluster.keelfs("format", cluster.url_of("inner"), "--store", f"{cluster.store}.inner")
+    cluster.keelfs("volume", "attach", "inner", alice / "data")
+    try:
+        make_home(alice / "data", ALICE)
+        ok(ALICE, "file clone @/data/set @/data/inner-copy", alice)
+        assert "inner-copy" in ok(ALICE, "file summary @ --cross-junctions", alice)
+        assert "inner-copy" in ok(ALICE, "watch @ --history --cross-junctions", alice)
+        ok(ALICE, "snapshot create @ both --cross-junctions", alice)
+        assert os.listdir(alice / "data/.snapshots") == ["both"]
+        assert "junction" in run(ROOT, "file remove @", alice)[1]
+        assert (alice / "data/set/secret").exists()
+    finally:
+        cluster.keelfs("volume", "detach", alice / "data")
+
+
+def test_commands_work_at_a_mirror(cluster: Cluster, here: Path, alice: Path) -> None:
+    cluster.keelfs("file", "summary", here)  # the mount sends what it has done under a lease
+    with cluster.mirror("far") as far:
+        far.server.start()
+        there = far.mount("mnt", "--consistency", "strong") / here.name / "alice"
+        for line in ("file summary @", "trash restore @ .", "snapshot create @ far", "file clone @/set @/copy"):
+            assert run(BOB, line, there)[0], line
+            ok(ALICE, line, there)
+    assert (alice / "copy").stat().st_uid == ALICE.uid
+
+
+def test_a_user_sees_its_own_quotas_and_no_others(cluster: Cluster, alice: Path) -> None:
+    for whose in (["--default-user"], ["--uid", ALICE.uid], ["--gid", BOB.groups[0]], ["--gid", ALICE.gid]):
+        cluster.keelfs("quota", "set", alice, *whose, "--bytes", "5GiB")
+    newcomer = BOB._replace(uid=4197)
+    listed = json.loads(keelfs_as(newcomer, "quota", "list", cluster.mountpoint, "--json").stdout)
+    assert [(one["kind"], one["number"]) for one in listed] == [("user", newcomer.uid), ("group", BOB.groups[0])]
+    assert "5 GiB" in ok(ALICE, f"quota get @ --uid {ALICE.uid}", alice)
+    assert run(ALICE, f"quota get @ --uid {BOB.uid}", alice)[0] == ExitCode.DENIED
