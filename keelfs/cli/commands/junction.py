@@ -45,6 +45,7 @@ def attach(
         client.volume(volume)  # a junction knows only a name, so the servers would accept any
         client.set_junction(url.volume, path, volume)
     say(f"volume {volume} is attached at {target}")
+    say("warning: programs see no mount point there, so removing a directory above it can empty the volume")
 
 
 def detach(target: _PlaceArgument, admin_at: AdminOption = "") -> None:

@@ -1,7 +1,7 @@
 """The Operations of a tree of volumes: each call goes to the file system that has its inode.
 
-A tree is in one of two states. Until a lookup or a listing shows a junction, `_Direct` watches these two calls, and all others
-go straight to the top volume. From then on, `_Routed` takes every call.
+A tree is in one of two states. Until a lookup or a listing shows a junction, `_Direct` watches these two calls and opendir,
+and all others go straight to the top volume. From then on, `_Routed` takes every call.
 
 For a kernel, the lookup of a junction returns attributes with the flag JUNCTION. Drivers do not let it cache those, so it asks
 for the real ones before it checks a permission. Without a kernel, the lookup itself waits for them.
@@ -23,6 +23,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, as_junction, parent_of, shown_at
 from keelfs.client.files.open_files import DirHandle
 from keelfs.client.junctions.volumes import AttachedVolume, AttachedVolumes, Junction, VolumeClient, VolumeKernel
+from keelfs.client.junctions.walks import Walks
 from keelfs.client.operations import (
     PART_OF,
     AttrChanges,
@@ -217,7 +218,7 @@ class _Direct:
         for name, part in _PARTS.items():
             if not hasattr(self, name):
                 setattr(self, name, getattr(getattr(first if name in PART_OF else client.files, part), name))
-        self._lookup, self._readdir = first.names.lookup, first.listings.readdir
+        self._lookup, self._opendir, self._readdir = first.names.lookup, first.listings.opendir, first.listings.readdir
         self._routed = routed
         self._top = top
 
@@ -226,6 +227,10 @@ class _Direct:
         if found is None or (type(found) is Attr and not found.inode_flags & JUNCTION):
             return found
         return self._routed.looked_up(found, self._top)
+
+    def opendir(self, ino: int, caller: Caller) -> Any:
+        self._routed.walks.note(caller.pid, self._top)
+        return self._opendir(ino, caller)
 
     def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
         found = self._readdir(ino, fh, cookie, plus=plus)
@@ -240,6 +245,7 @@ class _Routed:
 
     def __init__(self, tree: Junctions, top: VolumeClient) -> None:
         self.volumes = tree.volumes
+        self.walks = Walks()
         self._tree = tree
         self._top = top
         self._directories: dict[int, tuple[AttachedVolume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
@@ -384,7 +390,10 @@ class _Routed:
 
     async def opendir(self, ino: int, caller: Caller) -> Opened:
         """Open a directory. The handle stays with its volume, even if the junction is detached."""
+        if self.volumes.kernel is not None and (junction := self.volumes.junctions.get(ino)) is not None:
+            await self.walks.check(caller.pid, junction.above)
         at = await self.volumes.reach(ino)
+        self.walks.note(caller.pid, at[0])
         opened: Opened = await result_of(self._call_at(at, "opendir", _unchanged, caller))
         if at[1] is not self._top:
             self._directories[opened.fh] = at

@@ -111,6 +111,19 @@ def test_programs_work_across_junctions_as_across_mount_points(site: Site, tmp_p
     assert site.sh("find tree").stdout.split() == ["tree", "tree/a", "tree/a/b"]
 
 
+def test_commands_that_stay_on_one_file_system_delete_nothing_in_an_attached_volume(site: Site) -> None:
+    site.sh("mkdir project empty")
+    site.attach("project/data")
+    site.sh("mkdir project/data/sub; touch project/data/set project/data/sub/set")
+    for command in ("rm -rf --one-file-system project", "find project -xdev -delete", "rsync -ax --delete empty/ project/"):
+        done = site.sh(f"touch project/code; {command}", check=False)
+        assert done.returncode
+        assert "Invalid cross-device link" in done.stderr
+        assert site.sh("find project -type f | sort").stdout.split() == ["project/data/set", "project/data/sub/set"]
+    site.sh("find project/data -xdev -mindepth 1 -delete")
+    assert not os.listdir(site.here / "project/data")
+
+
 def test_a_junction_is_like_a_mount_point(site: Site) -> None:
     (site.here / "up").mkdir()
     name, junction = site.attach("up/j", "--capacity", "1GiB"), site.here / "up/j"

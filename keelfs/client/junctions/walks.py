@@ -1,0 +1,72 @@
+"""Stops `rm --one-file-system`, `find -xdev` and `rsync -x` at junctions, so that they delete nothing in an attached volume.
+
+These programs compare device numbers, but a FUSE mount has only one: Linux makes submounts only for virtiofs. So the mount
+reads the option from the program's command line, and refuses to open the junction. This guards against accidents, not attacks.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.bounded import BoundedMap
+from keelfs.base.errors import FsError
+from keelfs.base.workers import Workers
+
+#: The options that keep each program on one file system. rm accepts abbreviations. In rsync's, a value follows B, e, f, M or T.
+_OPTIONS: Final = {
+    b"rm": re.compile(rb"--o"),
+    b"find": re.compile(rb"-(xdev|mount)$"),
+    b"rsync": re.compile(rb"--one-file-system$|-[^-BefMT ]*x"),
+}
+_COMMAND_BYTES_MAX: Final = 6 << 20  # the limit of execve(2)
+_WALKS_MAX: Final = 16384
+
+
+class Walks:
+    """Remembers in which volumes each process has opened directories. A walk that begins at a junction may enter it."""
+
+    def __init__(self) -> None:
+        self._began_s = _uptime_s()
+        self._opened_s: BoundedMap[tuple[int, object], float] = BoundedMap(_WALKS_MAX)
+
+    def note(self, pid: int, volume: object) -> None:
+        """Record that a process opens a directory of this volume."""
+        self._opened_s.put((pid, volume), _uptime_s())
+
+    async def check(self, pid: int, above: object) -> None:
+        """Raise FsError (EXDEV) if the process comes from the volume above a junction, and was told to stay there."""
+        opened_s = self._opened_s.get((pid, above), self._began_s)  # it may have been there before a takeover
+        # The command line may be in a mapped file that does not answer, which must hold up only this caller.
+        thread = Workers("walk", 1)
+        stays = thread.run(lambda: _stays(pid, started_by_s=opened_s))
+        thread.close()
+        if await stays:
+            raise FsError(errno.EXDEV, f"process {pid} was told to stay on one file system")
+
+
+def stays_on_one_file_system(command: Sequence[bytes]) -> bool:
+    """Whether a command line has such an option. A file name that looks like one counts too, which is the safe error."""
+    option = _OPTIONS.get(os.path.basename(command[0]))
+    return option is not None and any(map(option.match, command[1:]))
+
+
+def _stays(pid: int, *, started_by_s: float) -> bool:
+    """Whether the process has such an option. False if it is not visible, or started later and only reuses the number."""
+    try:
+        with open(f"/proc/{pid}/cmdline", "rb") as file:
+            if not stays_on_one_file_system(file.read(_COMMAND_BYTES_MAX).split(b"\0")):
+                return False
+        start_ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return False
+    return start_ticks / os.sysconf("SC_CLK_TCK") <= started_by_s
+
+
+def _uptime_s() -> float:
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
