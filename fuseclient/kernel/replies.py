@@ -11,11 +11,13 @@ import stat
 import struct
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from keelfs.base.buffers import Buffer
 from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, DirItem, LockRange, Opened, StatFs
+from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.protos.attr_layout import JUNCTION
 
@@ -105,8 +107,8 @@ def statfs(unique: int, s: StatFs) -> bytes:
     return body(unique, packed)
 
 
-def directory(items: Sequence[DirItem], size_max: int) -> bytes:
-    """The body of a READDIR reply, with as many entries as fit."""
+def directory(items: Sequence[DirItem], size_max: int, ino_mask: int = -1) -> bytes:
+    """The body of a READDIR reply, with as many entries as fit. `ino_mask`: the bits of inode numbers that programs see."""
     pieces: list[bytes] = []
     left = size_max
     for name, ino, kind, cookie, _ in items:
@@ -114,7 +116,7 @@ def directory(items: Sequence[DirItem], size_max: int) -> bytes:
         left -= 24 + len(name) + len(padding)
         if left < 0:
             break
-        pieces.append(_DIRENT(ino, cookie, len(name), kind) + name + padding)
+        pieces.append(_DIRENT(ino & ino_mask, cookie, len(name), kind) + name + padding)
     return b"".join(pieces)
 
 
@@ -165,6 +167,11 @@ def same_entry(unique: int, nodeid: int, identity: int) -> bytes:
     return body(unique, p.ENTRY_OUT_HEAD.pack(nodeid, identity >> 4, 0, 0, 0, 0) + attr)
 
 
+def _with_live_number(raw: bytes) -> bytes:
+    """The kernel's part of the attributes, without the snapshot's slot in the inode number."""
+    return raw[: INO_BITS // 8].ljust(8, b"\0") + raw[8:88]
+
+
 class Replies:
     """Encodes the replies that have a cache lifetime.
 
@@ -172,9 +179,14 @@ class Replies:
     clears the bits without updating that cache. `set_id` collects the inodes for which such attributes were sent.
 
     `negative_ttl_s`: for how long the kernel may cache that a name is missing.
+    `live_numbers`: programs see the inode numbers that a snapshot's files have in the live tree. Node ids stay as they are.
     """
 
-    def __init__(self, *, entry_ttl_s: float, attr_ttl_s: float, negative_ttl_s: float = 0.0) -> None:
+    def __init__(
+        self, *, entry_ttl_s: float, attr_ttl_s: float, negative_ttl_s: float = 0.0, live_numbers: bool = False
+    ) -> None:
+        self.ino_mask = (1 << INO_BITS) - 1 if live_numbers else -1
+        self._shown: Callable[[bytes], bytes] = _with_live_number if live_numbers else itemgetter(slice(88))
         self.entry_ttl_s = entry_ttl_s
         (entry, entry_nsec), (attr, attr_nsec), (negative, negative_nsec) = map(
             split_seconds, (entry_ttl_s, attr_ttl_s, negative_ttl_s)
@@ -193,7 +205,7 @@ class Replies:
 
     def entry(self, unique: int, nodeid: int, attr: Attr) -> bytes:
         raw = attr.raw
-        return _ENTRY_START(_ENTRY_BYTES, 0, unique, nodeid) + self._rest(raw) + raw[:88]
+        return _ENTRY_START(_ENTRY_BYTES, 0, unique, nodeid) + self._rest(raw) + self._shown(raw)
 
     def _rest(self, raw: bytes) -> bytes:
         """The part of an entry between its node id and its attributes."""
@@ -215,8 +227,8 @@ class Replies:
         raw = attr.raw
         if raw[_TYPE_AT] in _SET_ID:
             self.set_id.add(attr.ino)
-            return _HEADER(_ATTR_BYTES, 0, unique) + bytes(p.ATTR_OUT_HEAD.size) + raw[:88]
-        return _HEADER(_ATTR_BYTES, 0, unique) + self._attr_head + raw[:88]
+            return _HEADER(_ATTR_BYTES, 0, unique) + bytes(p.ATTR_OUT_HEAD.size) + self._shown(raw)
+        return _HEADER(_ATTR_BYTES, 0, unique) + self._attr_head + self._shown(raw)
 
     def statx(self, unique: int, attr: Attr) -> bytes:
         """The reply to STATX. Linux 7.3 and older use only the basic attributes and btime, and drop the inode flags."""
@@ -225,14 +237,15 @@ class Replies:
         times = (f.atime_s, f.atime_nsec, btime, btime_nsec, f.ctime_s, f.ctime_nsec, f.mtime_s, f.mtime_nsec)
         device = (f.rdev >> 8 & 0xFFF, f.rdev & 0xFF | f.rdev >> 12 & 0xFFF00)
         who, flags = (f.nlink, f.uid, f.gid, f.mode & 0xFFFF), inode_flags_of(attr) & _STATX_FLAGS
-        packed = p.STATX.pack(_STATX_MASK, f.blksize, flags, *who, f.ino, f.size, f.blocks, _STATX_FLAGS, *times, *device, 0, 0)
+        ino = f.ino & self.ino_mask
+        packed = p.STATX.pack(_STATX_MASK, f.blksize, flags, *who, ino, f.size, f.blocks, _STATX_FLAGS, *times, *device, 0, 0)
         if is_set_id(attr):
             self.set_id.add(f.ino)
             return body(unique, bytes(p.STATX_OUT_HEAD.size) + packed)
         return body(unique, self._statx_head + packed)
 
     def created(self, unique: int, nodeid: int, attr: Attr, file: Opened) -> bytes:
-        entry = _ENTRY_START(_CREATE_BYTES, 0, unique, nodeid) + self._rest(attr.raw) + attr.raw[:88]
+        entry = _ENTRY_START(_CREATE_BYTES, 0, unique, nodeid) + self._rest(attr.raw) + self._shown(attr.raw)
         return entry + _OPEN(file.fh, _open_flags(file), file.backing)
 
     def directory_plus(self, items: Sequence[DirItem], size_max: int) -> ReaddirPlusReply:
@@ -248,11 +261,12 @@ class Replies:
             left -= 152 + len(name) + len(padding)
             if left < 0:
                 break
+            dirent = _DIRENT(ino & self.ino_mask, cookie, len(name), kind) + name + padding
             if attr is None or name in _DOTS:
-                pieces.append(_NO_ENTRY + _DIRENT(ino, cookie, len(name), kind) + name + padding)
+                pieces.append(_NO_ENTRY + dirent)
             else:
                 raw = attr.raw
-                pieces.append(raw[:8] + self._rest(raw) + raw[:88] + _DIRENT(ino, cookie, len(name), kind) + name + padding)
+                pieces.append(raw[:8] + self._rest(raw) + self._shown(raw) + dirent)
                 referenced.append((name, attr))
         return ReaddirPlusReply(b"".join(pieces), referenced)
 

@@ -38,6 +38,7 @@ from keelfs.client.operations import (
 )
 from keelfs.client.statistics.meter import MountTotals
 from keelfs.core.model import DIRECTORY_TYPE
+from keelfs.core.snapshots.namespace import is_list, is_live
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.callers import locks_open_file
@@ -88,7 +89,11 @@ class RouteContext:
     def _replies(self, entry_ttl_s: float, attr_ttl_s: float) -> Replies:
         """The replies with these lifetimes. Missing names are cached only in a tree that never changes (dentries.py)."""
         negative_ttl_s = 0 if self.nodes.is_exact else entry_ttl_s
-        made = Replies(entry_ttl_s=entry_ttl_s, attr_ttl_s=attr_ttl_s, negative_ttl_s=negative_ttl_s)
+        # Only where no second version of a file has the same device number: diff and cp would take the two for one file.
+        is_one_snapshot = not is_live(self.root) and not is_list(self.root)
+        made = Replies(
+            entry_ttl_s=entry_ttl_s, attr_ttl_s=attr_ttl_s, negative_ttl_s=negative_ttl_s, live_numbers=is_one_snapshot
+        )
         made.set_id = self.set_id
         return made
 
@@ -594,7 +599,7 @@ def _opened_directory(port: RouteContext, unique: int, ino: int, r: codec.Open, 
 
 
 def _listing(port: RouteContext, unique: int, ino: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
-    return replies.body(unique, replies.directory(items, r.size))
+    return replies.body(unique, replies.directory(items, r.size, port.replies.ino_mask))
 
 
 def _left_to_lookups(port: RouteContext, parent: int, items: Sequence[DirItem]) -> set[int]:

@@ -168,15 +168,18 @@ def refuse_link(path: Path, found: os.stat_result) -> None:
         raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
 
 
+def inode_number(path: str | Path) -> int:
+    """The number by which the servers know a file on a mount. Raises OSError."""
+    return int(os.getxattr(path, junctions.INODE, follow_symlinks=False))
+
+
 def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[VolumeUrl, int]:
     """The URL of the mount, or of the attached volume, that a path is on, and the path's inode.
     `instead`: see `require_mount`. Raises ClientError."""
     try:
         path = located(text)
         mount = require_mount(path, instead, text)
-        found, inner = lstat_on(mount, path), entered(mount, path)
-        is_junction = inner is not mount and inner.mountpoint == path  # programs see its number, not that of the root
-        ino = int(os.getxattr(path, junctions.ROOT, follow_symlinks=False)) if is_junction else found.st_ino
+        found, inner, ino = lstat_on(mount, path), entered(mount, path), inode_number(path)
     except OSError as error:
         raise ClientError(f"{text}: {error.strerror}", errno=error.errno or 0) from error
     if not may_be_link:

@@ -18,7 +18,7 @@ from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount
+from keelfs.config.target import MountTableEntry, entered, inode_at, inode_number, located, require_mount
 from keelfs.objects.slices import ZEROS
 from keelfs.protos import admin_pb2
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -110,7 +110,7 @@ def _ask_by_path(client: AdminClient, mount: MountTableEntry, what: str) -> admi
         url, ino = inode_at(what, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino, at_leader=True)
     with failing_as(f"{what}"):
-        ino = os.lstat(what).st_ino
+        ino = inode_number(what)
     return client.inode_info(volume, ino=ino, at_leader=True)
 
 

@@ -44,6 +44,7 @@ from keelfs.client.operations import (
 )
 from keelfs.core.inode.acl import NAMES as ACL_NAMES
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
+from keelfs.core.inode.junctions import INODE
 from keelfs.core.inode.permission import without_suid
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
@@ -300,6 +301,8 @@ class Attributes:
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
         if self.virtual is not None and name.startswith(self.virtual.prefix):
             return self.virtual.answer(ino, name, caller)
+        if name == INODE:
+            return b"%d" % ino
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
         if name.startswith(_VIRTUAL):

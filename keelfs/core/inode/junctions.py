@@ -26,6 +26,8 @@ FLAGS: Final = JUNCTION | IMMUTABLE
 TARGET: Final = b"system.keel.junction"
 #: A mount answers this one in an attached volume, with the real inode number of that volume's root.
 ROOT: Final = b"system.keel.root"
+#: A mount answers this one with an inode's number at the servers. st_ino differs at a junction, and in a mounted snapshot.
+INODE: Final = b"system.keel.inode"
 #: Every inode of a volume with junctions has this attribute.
 ANY: Final = b"system.keel.has_junctions"
 

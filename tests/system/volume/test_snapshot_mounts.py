@@ -15,6 +15,7 @@ import fsspec
 import pytest
 
 import keelfs
+from keelfs.config.target import inode_at
 from tests.kit.real.cluster import Cluster
 
 OLD, NEW = os.urandom(300_000), os.urandom(300_000)
@@ -85,6 +86,23 @@ def test_programs_tell_old_from_new(here: Path, volume: keelfs.Volume, tmp_path:
             file.read(10)
     volume.create_snapshot("data", "v1")
     assert (then / "sub/f").read_bytes() == NEW
+
+
+def test_a_mounted_snapshot_shows_the_live_inode_numbers(cluster: Cluster, here: Path, volume: keelfs.Volume) -> None:
+    data = here / "data"
+    then = versions(data, volume)
+    mounted = cluster.mount("then", url=f"{volume.url}/data@v1")
+    try:
+        live = (data / "sub/f").stat().st_ino
+        assert (mounted / "sub/f").stat().st_ino == live
+        assert {(one.inode(), one.stat().st_ino) for one in os.scandir(mounted / "sub")} == {(live, live)}
+        assert int(subprocess.check_output(["stat", "-c", "%i %W", mounted / "sub/f"]).split()[0]) == live
+        assert mounted.stat().st_ino == data.stat().st_ino
+        assert run("diff", "-r", data, mounted) == 1
+        assert (mounted / "sub/link").read_bytes() == OLD
+        assert inode_at(str(mounted / "sub/f"), "")[1] == (then / "sub/f").stat().st_ino  # commands mean the old version
+    finally:
+        cluster.unmount("then")
 
 
 @pytest.mark.soak
