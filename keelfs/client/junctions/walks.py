@@ -29,7 +29,7 @@ _WALKS_MAX: Final = 16384
 
 
 class Walks:
-    """Remembers in which volumes each process has opened directories. A walk that begins at a junction may enter it."""
+    """Remembers in which volumes each process has opened directories. One that works only below a junction may open it."""
 
     def __init__(self) -> None:
         self._began_s = _uptime_s()

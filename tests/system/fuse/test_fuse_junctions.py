@@ -118,9 +118,9 @@ def test_commands_that_stay_on_one_file_system_delete_nothing_in_an_attached_vol
     for command in ("rm -rf --one-file-system project", "find project -xdev -delete", "rsync -ax --delete empty/ project/"):
         done = site.sh(f"touch project/code; {command}", check=False)
         assert done.returncode
-        assert "Invalid cross-device link" in done.stderr
+        assert "project/data" in done.stderr
         assert site.sh("find project -type f | sort").stdout.split() == ["project/data/set", "project/data/sub/set"]
-    site.sh("find project/data -xdev -mindepth 1 -delete")
+    site.sh("cd project/data; find . -xdev -mindepth 1 -delete")
     assert not os.listdir(site.here / "project/data")
 
 

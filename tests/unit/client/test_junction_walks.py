@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 
 import pytest
@@ -28,14 +29,14 @@ def test_options_are_recognized(command: bytes, stays: bool) -> None:
     assert walks.stays_on_one_file_system(command.split(b" ")) == stays
 
 
-async def test_a_walk_is_stopped_after_a_takeover_but_not_for_a_reused_number(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_walk_is_stopped_after_a_takeover_but_not_for_a_reused_number(monkeypatch: pytest.MonkeyPatch) -> None:
     command = ["find", "-c", "echo; read", "-xdev"]
     with subprocess.Popen(command, executable="bash", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as walker:
         assert walker.stdout is not None
         walker.stdout.readline()
         with pytest.raises(FsError, match="one file system"):
-            await walks.Walks().check(walker.pid, "above")
+            asyncio.run(walks.Walks().check(walker.pid, "above"))
         monkeypatch.setattr(walks, "_uptime_s", lambda: 0.0)
         earlier = walks.Walks()
         earlier.note(walker.pid, "above")
-        await earlier.check(walker.pid, "above")
+        asyncio.run(earlier.check(walker.pid, "above"))
