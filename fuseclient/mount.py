@@ -97,6 +97,7 @@ OPTIONS: Final = {
     "async": ("sync", False),  # as in mount(8), it does not undo `dirsync`
     "sync": ("sync", True),
     "dirsync": ("dirsync", True),
+    "idmap": ("idmap", True),
     "allow_other": ("allow_other", True),
     "nonempty": ("nonempty", True),
 }
@@ -205,6 +206,7 @@ async def _serve_parts(
     if meta.url != config.url:  # commands find the volume by the mount's source
         config = replace(config, url=meta.url, source="")
     is_read_only = config.mounts or options.read_only  # the terms cannot change a mount that another process has made
+    _check_idmap(config, options, meta.terms)
     config = config.under(meta.terms)
     skips_opens = _skips_opens(config, meta.attachment, is_read_only=is_read_only)
     options = config.mount_options()
@@ -267,6 +269,7 @@ def _with_attached(
         if meta.settings.acl and options.default_permissions and not top.files.acl:
             why = f"volume {meta.url.volume!r} has ACLs, and this mount enforces none; mount that volume by itself"
             raise ClientError(why, exit_code=ExitCode.USAGE)
+        _check_idmap(config, options, meta.terms)
         await _require_outside(config, meta.settings)
         return config.under(meta.terms).squash.wrap
 
@@ -274,6 +277,15 @@ def _with_attached(
     return cross_junctions(
         config, top, parts, set_aside, stack, read_only=options.read_only, sync=options.sync, log=log, adapt=adapt
     )
+
+
+def _check_idmap(config: MountConfig, options: kernel_mount.MountOptions, terms: Terms) -> None:
+    """Raise ClientError if rights would depend on the uids that kernel/idmap.py infers, or the option would have no effect."""
+    if config.worker is not None and config.worker.has(InitFlag.ALLOW_IDMAP, wanted=options.idmap) != options.idmap:
+        raise ClientError("cannot add or remove the option idmap on a running mount. Unmount, and mount again")
+    if options.idmap and (config.driver != "kernel" or config.squash.who != "none" or terms.users):
+        why = "the option idmap does not work with --squash, --driver pyfuse3 or a grant that names users; mount without it"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
 
 
 def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:
@@ -373,7 +385,7 @@ def _file_system(
         prefetch=config.prefetch,
         strong=strong,
         atime=NOATIME if options.read_only else options.atime,
-        acl=acl if config.worker is None else config.worker.has_acl(acl),
+        acl=acl if config.worker is None else config.worker.has(InitFlag.POSIX_ACL, wanted=acl),
     )
     return FileSystem(meta, data, chosen, reservation=reservation)
 
@@ -392,6 +404,7 @@ async def _kernel_driver(
     config: MountConfig, options: kernel_mount.MountOptions, operations: Operations, meter: RequestMeter | None
 ) -> AsyncIterator[Driver]:
     wanted = WANTED | (InitFlag.POSIX_ACL if operations.acl else 0) | (InitFlag.PASSTHROUGH if config.passthrough_bytes else 0)
+    wanted |= InitFlag.ALLOW_IDMAP if options.idmap else 0
     chosen = DriverOptions(wanted=int(wanted), suid=not options.nosuid).for_buffer(config.buffer_bytes)
     if isinstance(operations, SnapshotCalls):
         chosen = chosen.without_opens()

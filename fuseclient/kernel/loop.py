@@ -38,6 +38,7 @@ from keelfs.fuseclient.kernel import codec, replies, unseen
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers
 from keelfs.fuseclient.kernel.codec import ProtocolError
+from keelfs.fuseclient.kernel.idmap import identify
 from keelfs.fuseclient.kernel.mount import KernelMount
 from keelfs.fuseclient.kernel.negotiation import (
     MAX_WRITE_BYTES,
@@ -104,6 +105,7 @@ class KernelDriver:
     ) -> None:
         self.ready = asyncio.Event()
         self.agreed: Negotiated | None = None
+        self._identifies_callers = False
         self._fd = fd
         self._options = options or DriverOptions()
         self._mount = mount
@@ -266,6 +268,9 @@ class KernelDriver:
             log.exception("request %d failed", opcode)
             return monotonic()
         ino, caller, value, now_s = self._root if nodeid == p.ROOT_ID else nodeid, _caller(uid, gid, pid), None, 0.0
+        if self._identifies_callers:
+            caller = identify(opcode, caller)
+            uid = caller.uid
         if ino in self._invalid.inodes and opcode in _FILLS_CACHE:
             del self._invalid.inodes[ino]
         try:
@@ -524,6 +529,7 @@ class KernelDriver:
 
     def _begin(self, agreed: Negotiated) -> None:
         self.agreed = agreed
+        self._identifies_callers = agreed.has(InitFlag.ALLOW_IDMAP)
         self._routes = routes(agreed.flags)
         self._port.caches_listings = agreed.drops_listings
         if not agreed.has(InitFlag.HAS_EXPIRE_ONLY):

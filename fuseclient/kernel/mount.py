@@ -58,6 +58,7 @@ class MountOptions:
     sync: bool = False  # shown by findmnt, like `dirsync`; the file system itself does what they say
     dirsync: bool = False
     nonempty: bool = False  # allow a mountpoint that is not empty
+    idmap: bool = False  # allow ID-mapped mounts of this one; negotiated in INIT
     max_read: int = MAX_READ_BYTES
 
     @property

@@ -103,11 +103,13 @@ def needs_another_round(init: Init) -> bool:
 
 
 def negotiate(init: Init, options: DriverOptions) -> Negotiated:
-    """Derive the common settings from the kernel's offer. Raises ClientError if the kernel is older than Linux 5.4."""
+    """Derive the common settings from the kernel's offer. Raises ClientError if the kernel is too old."""
     if init.major != p.VERSION_MAJOR or init.minor < p.MINOR_OLDEST:
         raise ClientError(
             f"the kernel speaks FUSE {init.major}.{init.minor}; KeelFS needs 7.{p.MINOR_OLDEST} (Linux 5.4) or later"
         )
+    if options.wanted & ~init.flags & InitFlag.ALLOW_IDMAP:
+        raise ClientError("this kernel has no ID-mapped FUSE mounts; use Linux 6.12 or later, or remove the option idmap")
     wanted = options.wanted | (InitFlag.READDIRPLUS_AUTO if options.adaptive_readdirplus else 0)
     return Negotiated(min(init.minor, p.MINOR_NEWEST), init.flags & wanted, MAX_WRITE_BYTES)
 

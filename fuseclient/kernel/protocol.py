@@ -109,6 +109,7 @@ class InitFlag(enum.IntFlag):
     DIRECT_IO_ALLOW_MMAP = 1 << 36
     PASSTHROUGH = 1 << 37
     HAS_RESEND = 1 << 39
+    ALLOW_IDMAP = 1 << 40
     HAS_SYNCFS = 1 << 44  # 7.47
 
 

@@ -110,9 +110,9 @@ class Worker:
         """Whether this worker calls mount(2). The others must not access the mountpoint."""
         return self._connection is None
 
-    def has_acl(self, wanted: bool) -> bool:
-        """Whether the kernel enforces ACLs."""
-        return wanted if self._saved is None else self._saved.agreed.has(InitFlag.POSIX_ACL)
+    def has(self, flag: InitFlag, *, wanted: bool) -> bool:
+        """Whether the connection has this capability; the first worker decides."""
+        return wanted if self._saved is None else self._saved.agreed.has(flag)
 
     def skips_opens(self, snapshot: int, *, wanted: bool) -> bool:
         """Whether the kernel sends no opens; the first worker decides. `snapshot`: the number of the one that the root is in

@@ -45,6 +45,18 @@ FATTR_CTIME: Final = 1 << 10
 FATTR_KILL_SUIDGID: Final = 1 << 11
 
 
+#: The uid and gid of a caller that a mount with the option `idmap` cannot identify. No file has them.
+UNKNOWN_ID: Final = 0xFFFFFFFF
+
+
+class IdMap(NamedTuple):
+    """The IDs of this machine that stand for a volume's IDs from 0 to `size` - 1."""
+
+    first_uid: int
+    first_gid: int
+    size: int
+
+
 class Caller(NamedTuple):
     """The process that made a request, as the kernel names it. `enforce`: the kernel did not check permissions (squash.py)."""
 
@@ -53,6 +65,7 @@ class Caller(NamedTuple):
     pid: int
     enforce: bool = False
     groups: tuple[int, ...] = ()  # supplementary ones, for `enforce`; the kernel does not tell them
+    id_map: IdMap | None = None  # only on a mount with the option `idmap`
 
 
 class Opened(NamedTuple):

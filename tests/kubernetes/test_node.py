@@ -9,7 +9,22 @@ from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
-from tests.kubernetes.mount_pods import ClaimMount, wait_for_event
+from tests.kubernetes.mount_pods import ClaimMount, storage_class, wait_for_event
+
+
+def test_pods_with_and_without_user_namespaces_see_the_same_owners(release: Release, namespace: Namespace) -> None:
+    storage_class(release, "mapped", ("idmap",))
+    namespace.claim("data", storageClassName="mapped")
+    user = {"runAsUser": 1001, "runAsGroup": 1001, "fsGroup": 3000}
+    namespace.pod("ann", "data", node="node1", hostUsers=False, securityContext=user)
+    namespace.pod("root", "data", node="node1", hostUsers=False)
+    namespace.pod("host", "data", node="node1")
+    namespace.wait_ready("ann", "root", "host")
+
+    namespace.sh("ann", "echo secret >/data/note; chmod 600 /data/note")
+    assert {namespace.sh(pod, "stat -c %u:%g:%a /data/note") for pod in ("ann", "root", "host")} == {"1001:3000:600"}
+    namespace.sh("root", "chown 1002 /data/note")
+    assert "Permission denied" in namespace.sh("ann", "! cat /data/note 2>&1")
 
 
 def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Release, namespace: Namespace) -> None:
@@ -40,7 +55,7 @@ def test_users_on_two_nodes_share_a_claim_under_its_acls_and_quota(release: Rele
     namespace.sh("ann", "dd if=/dev/zero of=/data/a bs=1M count=5 conv=fsync")
     assert "quota exceeded" in namespace.sh("bob", "! dd if=/dev/zero of=/data/b bs=1M count=5 conv=fsync 2>&1")
 
-    wait_for_event(namespace, "isolated", "UserNamespaceUnsupported", "remove hostUsers")
+    wait_for_event(namespace, "isolated", "UserNamespaceUnsupported", "add idmap")
     wait_for_event(namespace, "isolated", "Failed")
     assert namespace.get("pod", "isolated")["status"]["phase"] == "Pending"
 

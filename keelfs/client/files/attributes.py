@@ -176,8 +176,9 @@ class Attributes:
         return await self._change(request, caller)
 
     def _is_rechecked(self, caller: Caller) -> bool:
-        """Whether the caller is a plain user whose right to a change only the kernel has checked, perhaps with an old owner."""
-        return bool(caller.uid) and not caller.enforce and self._cache.kernel is not None
+        """Whether the caller is a plain user whose right to a change only the kernel has checked, perhaps with an old owner.
+        A container's root counts as one."""
+        return (caller.uid != 0 or caller.id_map is not None) and not caller.enforce and self._cache.kernel is not None
 
     async def _may_precede_write(self, ino: int, mode: int) -> bool:
         """Whether a chmod only clears the set-id bits of a file that is open for writing. Without KILLPRIV_V2, the kernel sends

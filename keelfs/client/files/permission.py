@@ -62,6 +62,21 @@ def groups_of(pid: int) -> frozenset[int]:
     return _groups_in(_status_of(pid))
 
 
+def ids_of(pid: int) -> tuple[int, int] | None:
+    """The uid and gid with which a process uses files. None if it is not visible, or a kernel thread: nfsd acts for others."""
+    status = _status_of(pid)
+    if not status or int(status.get("Kthread", "0")):
+        return None
+    return int(status["Uid"].split()[3]), int(status["Gid"].split()[3])
+
+
+def _mapped(groups: frozenset[int], caller: Caller) -> frozenset[int]:
+    """The numbers that the groups of a caller's process have in the volume."""
+    if (ids := caller.id_map) is None:
+        return groups
+    return frozenset(gid - ids.first_gid for gid in groups if 0 <= gid - ids.first_gid < ids.size)
+
+
 def _groups_in(status: dict[str, str]) -> frozenset[int]:
     return frozenset(int(word) for word in status.get("Groups", "").split() if word.isdigit())
 
@@ -73,10 +88,11 @@ def _capabilities_in(status: dict[str, str]) -> int:
 def capabilities_of(pid: int) -> int:
     """The effective capabilities of a process, one bit each. 0 if it is not visible or in another user namespace."""
     capabilities = _capabilities_in(_status_of(pid))
-    return capabilities if capabilities and _shares_user_namespace(pid) else 0
+    return capabilities if capabilities and shares_user_namespace(pid) else 0
 
 
-def _shares_user_namespace(pid: int) -> bool:
+def shares_user_namespace(pid: int) -> bool:
+    """Whether a process is in our user namespace."""
     try:
         return os.readlink(f"/proc/{pid}/ns/user") == os.readlink("/proc/self/ns/user")
     except PermissionError:  # normal for a mount that is not root, as in a mount pod
@@ -118,13 +134,16 @@ class _Process:
         return _status_of(self._caller.pid)
 
     def is_borrowing(self) -> bool:
-        """Whether the request has another uid than the process. overlayfs, for example, lends credentials."""
-        return self._status.get("Uid", "").split()[3:] not in ([], [str(self._caller.uid)])
+        """Whether the request has another uid than the process. overlayfs, for example, lends credentials. An ID map has the
+        same effect, and must give no capabilities."""
+        return self._caller.id_map is None and self._status.get("Uid", "").split()[3:] not in ([], [str(self._caller.uid)])
 
     def in_group(self, gid: int, *, if_invisible: bool) -> bool:
         """Whether the caller is a member. `if_invisible` is the answer for a supplementary group of a process that /proc does
         not show. The kernel has then made the only check, and perhaps with a group that the file no longer has."""
-        return gid == self._caller.gid or (gid in _groups_in(self._status) if self._status else if_invisible)
+        return gid == self._caller.gid or (
+            gid in _mapped(_groups_in(self._status), self._caller) if self._status else if_invisible
+        )
 
     def is_capable_over(self, capability: int, uid: int, gid: int | None = None) -> bool:
         """Whether the caller has the capability in a user namespace that maps these IDs. Borrowed credentials have all
@@ -132,7 +151,11 @@ class _Process:
         pid = self._caller.pid
         if not (self.is_borrowing() or _capabilities_in(self._status) >> capability & 1):
             return False
-        return _shares_user_namespace(pid) or (_maps(pid, "uid_map", uid) and (gid is None or _maps(pid, "gid_map", gid)))
+        if (ids := self._caller.id_map) is not None:
+            if max(uid, gid or 0) >= ids.size:
+                return False
+            uid, gid = uid + ids.first_uid, None if gid is None else gid + ids.first_gid
+        return shares_user_namespace(pid) or (_maps(pid, "uid_map", uid) and (gid is None or _maps(pid, "gid_map", gid)))
 
 
 def check_owner(attr: Attr, changes: AttrChanges | None, caller: Caller) -> pb.OwnerCheck:
@@ -168,7 +191,7 @@ def keeps_setgid(attr: Attr, caller: Caller) -> bool:
     """Whether a file stays setgid when the caller changes its permissions (chmod(2)). This is for a driver that does not
     learn the kernel's verdict."""
     gid = attr.fields.gid
-    return caller.gid == gid or gid in groups_of(caller.pid) or is_capable(caller, CAP_FSETID)
+    return caller.gid == gid or gid in _mapped(groups_of(caller.pid), caller) or is_capable(caller, CAP_FSETID)
 
 
 def is_lent_root(caller: Caller) -> bool:
@@ -193,7 +216,8 @@ def wanted_by(flags: int) -> int:
 
 def enforced_cred(caller: Caller) -> pb.Cred:
     """The caller with all its groups, for checks by the server."""
-    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=caller.groups or sorted(groups_of(caller.pid)), enforce=True)
+    groups = caller.groups or sorted(_mapped(groups_of(caller.pid), caller))
+    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=groups, enforce=True)
 
 
 def may_open(attr: Attr, flags: int, caller: Caller) -> bool:
@@ -202,8 +226,12 @@ def may_open(attr: Attr, flags: int, caller: Caller) -> bool:
     fields = attr.fields
     if caller.uid == fields.uid:
         granted = fields.mode >> 6
-    elif caller.gid == fields.gid or fields.gid in groups_of(caller.pid):
+    elif caller.gid == fields.gid or fields.gid in _mapped(groups_of(caller.pid), caller):
         granted = fields.mode >> 3
     else:
         granted = fields.mode
-    return granted & wanted == wanted or is_capable(caller, CAP_DAC_OVERRIDE)
+    if granted & wanted == wanted:
+        return True
+    if caller.id_map is not None:
+        return _Process(caller).is_capable_over(CAP_DAC_OVERRIDE, fields.uid, fields.gid)
+    return is_capable(caller, CAP_DAC_OVERRIDE)

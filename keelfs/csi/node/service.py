@@ -45,8 +45,8 @@ _POD_FIELDS: Final = {"name": names.POD_NAME, "namespace": names.POD_NAMESPACE, 
 _NOWHERE: Final = {f"{names.PREFIX}topology": "none"}  # a driver that advertises topology must return one
 _NUMBER_MAX: Final = 2**63 - 1
 _NO_USER_NAMESPACES: Final = (
-    "a pod with hostUsers: false cannot use KeelFS volumes, because KeelFS has no ID-mapped mounts; "
-    "remove hostUsers, and set runAsUser instead"
+    "a pod with hostUsers: false needs an ID-mapped mount; add idmap to the mountOptions of the PersistentVolume, "
+    "and then create the volume's pods on this node again"
 )
 
 _log = get_logger(__name__)
@@ -163,7 +163,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         mode, group = arguments.access_mode(request.volume_capability), arguments.group(request.volume_capability)
         pod = {field: request.volume_context.get(key, "")[:253] for field, key in _POD_FIELDS.items()}
         target = PublishTarget(read_only=request.readonly or mode in READ_ONLY_MODES, pod=pod if all(pod.values()) else {})
-        if target.pod and not mounted_at(path) and await self._has_user_namespace(pod["uid"]):
+        found = self._mounts.of(request.volume_id)
+        lacks_idmap = found is not None and "idmap" not in found.record.options
+        if lacks_idmap and target.pod and not mounted_at(path) and await self._has_user_namespace(pod["uid"]):
             # The container runtime refuses it. After an error here, the kubelet would hold up all pods of the volume.
             await self._host.cluster.warn(pod, "UserNamespaceUnsupported", _NO_USER_NAMESPACES)
         mount, staged = self._admit(request, path, mode, target)

@@ -276,8 +276,8 @@ RULES: Final = (
     ProblemRule(
         "user-namespace",
         "down",
-        "KeelFS does not work in user namespaces",
-        "Create the pod again without `hostUsers: false`.",
+        "The volume is not mounted for user namespaces",
+        "Add `idmap` to the `mountOptions` of the PersistentVolume, and create its pods on {node} again.",
         _of_pod(lambda case, pod: not pod.started and any(one.reason == "UserNamespaceUnsupported" for one in case.events)),
     ),
     ProblemRule(

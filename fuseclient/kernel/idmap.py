@@ -1,0 +1,52 @@
+"""Identifies callers on a mount with the option `idmap` (docs/reference/filesystem.md#id-mapped-mounts).
+
+With ALLOW_IDMAP, the kernel sends a uid and a gid only in requests that create an inode, even through a mount without a map. No
+request tells through which mount it came. So the IDs come from /proc, on the assumption that a container's mounts have the map
+of its user namespace. That guess must give nobody a right, so it is used only in requests that the kernel has checked already.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.mount_table import mount_lines
+from keelfs.client.files.permission import ids_of, shares_user_namespace
+from keelfs.client.operations import UNKNOWN_ID, Caller, IdMap
+from keelfs.fuseclient.kernel.protocol import Opcode
+
+_CHECKED: Final = frozenset(
+    Opcode[name] for name in ("SETATTR", "SETXATTR", "REMOVEXATTR", "LINK", "UNLINK", "RMDIR", "RENAME", "RENAME2", "OPEN")
+)
+_SAME_IDS: Final = IdMap(0, 0, UNKNOWN_ID)
+_NO_IDS: Final = IdMap(0, 0, 0)
+
+
+def identify(opcode: int, sent: Caller) -> Caller:
+    """The caller with its IDs in the volume, or UNKNOWN_ID. IDs that the kernel has sent stay as they are."""
+    unknown, has_ids = sent._replace(id_map=_NO_IDS), sent.uid != UNKNOWN_ID
+    if shares_user_namespace(sent.pid):
+        id_map = _SAME_IDS
+    elif has_ids or opcode in _CHECKED:
+        id_map = _container_map(sent.pid)
+    else:
+        return unknown
+    if (ids := ids_of(sent.pid)) is None:
+        return unknown
+    uid, gid = ids[0] - id_map.first_uid, ids[1] - id_map.first_gid
+    if not (0 <= uid < id_map.size and 0 <= gid < id_map.size) or (has_ids and (uid, gid) != (sent.uid, sent.gid)):
+        return unknown
+    return Caller(uid, gid, sent.pid, id_map=id_map)
+
+
+def _container_map(pid: int) -> IdMap:
+    """The map of a process's user namespace, if that is one range from 0 on and the process has only ID-mapped KeelFS mounts.
+    A range of one ID does not count: every user can make such a namespace."""
+    try:
+        uids, gids = ([*map(int, Path(f"/proc/{pid}/{name}").read_bytes().split())] for name in ("uid_map", "gid_map"))
+        if len(uids) != 3 or len(gids) != 3 or uids[0] or gids[0] or (size := min(uids[2], gids[2])) == 1:
+            return _SAME_IDS
+        ours = [line.split(" ")[5] for line in mount_lines(Path(f"/proc/{pid}/mountinfo")) if " - fuse.keelfs " in line]
+    except OSError:
+        return _NO_IDS
+    return IdMap(uids[1], gids[1], size) if ours and all("idmapped" in options for options in ours) else _SAME_IDS
