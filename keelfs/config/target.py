@@ -14,6 +14,7 @@ import errno
 import os
 import re
 import stat
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -122,13 +123,20 @@ def located(text: str) -> Path:
 
 def lstat_on(mount: MountTableEntry, path: Path) -> os.stat_result:
     """Call lstat on a located path. Raises OSError, and ClientError for a symbolic link on the way."""
+    with _opened_on(mount, path) as fd:
+        return os.fstat(fd)
+
+
+@contextlib.contextmanager
+def _opened_on(mount: MountTableEntry, path: Path) -> Iterator[int]:
+    """Open a located path with O_PATH, without following symbolic links."""
     at, fd = mount.mountpoint, os.open(mount.mountpoint, os.O_PATH)
     try:
         for name in path.relative_to(at).parts:
             refuse_link(at, os.fstat(fd))
             at, above, fd = at / name, fd, os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=fd)
             os.close(above)
-        return os.fstat(fd)
+        yield fd
     finally:
         os.close(fd)
 
@@ -168,18 +176,15 @@ def refuse_link(path: Path, found: os.stat_result) -> None:
         raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
 
 
-def inode_number(path: str | Path) -> int:
-    """The number by which the servers know a file on a mount. Raises OSError."""
-    return int(os.getxattr(path, junctions.INODE, follow_symlinks=False))
-
-
 def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[VolumeUrl, int]:
     """The URL of the mount, or of the attached volume, that a path is on, and the path's inode.
     `instead`: see `require_mount`. Raises ClientError."""
     try:
         path = located(text)
         mount = require_mount(path, instead, text)
-        found, inner, ino = lstat_on(mount, path), entered(mount, path), inode_number(path)
+        with _opened_on(mount, path) as fd:
+            found, ino = os.fstat(fd), int(os.getxattr(f"/proc/self/fd/{fd}", junctions.INODE))
+        inner = entered(mount, path)
     except OSError as error:
         raise ClientError(f"{text}: {error.strerror}", errno=error.errno or 0) from error
     if not may_be_link:

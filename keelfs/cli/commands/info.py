@@ -18,7 +18,8 @@ from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import MountTableEntry, entered, inode_at, inode_number, located, require_mount
+from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount
+from keelfs.core.inode.junctions import INODE
 from keelfs.objects.slices import ZEROS
 from keelfs.protos import admin_pb2
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -110,7 +111,7 @@ def _ask_by_path(client: AdminClient, mount: MountTableEntry, what: str) -> admi
         url, ino = inode_at(what, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino, at_leader=True)
     with failing_as(f"{what}"):
-        ino = inode_number(what)
+        ino = int(os.getxattr(what, INODE, follow_symlinks=False))
     return client.inode_info(volume, ino=ino, at_leader=True)
 
 
