@@ -19,6 +19,7 @@ from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount, volume_path
+from keelfs.core.inode.junctions import INODE
 from keelfs.mount_client import MountCalls, calls_for
 from keelfs.objects.slices import ZEROS
 from keelfs.protocol.file_calls import FileCalls
@@ -118,7 +119,7 @@ def _ask_by_path(client: FileCalls, mount: MountTableEntry, what: str) -> admin_
         url, ino = inode_at(what, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino, at_leader=True)
     with failing_as(f"{what}"):
-        ino = os.lstat(what).st_ino
+        ino = int(os.getxattr(what, INODE, follow_symlinks=False))
     return client.inode_info(volume, ino=ino, at_leader=True)
 
 

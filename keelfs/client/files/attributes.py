@@ -44,6 +44,7 @@ from keelfs.client.operations import (
 )
 from keelfs.core.inode.acl import NAMES as ACL_NAMES
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
+from keelfs.core.inode.junctions import INODE
 from keelfs.core.inode.permission import without_suid
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
@@ -176,8 +177,9 @@ class Attributes:
         return await self._change(request, caller)
 
     def _is_rechecked(self, caller: Caller) -> bool:
-        """Whether the caller is a plain user whose right to a change only the kernel has checked, perhaps with an old owner."""
-        return bool(caller.uid) and not caller.enforce and self._cache.kernel is not None
+        """Whether the caller is a plain user whose right to a change only the kernel has checked, perhaps with an old owner.
+        A container's root counts as one."""
+        return (caller.uid != 0 or caller.id_map is not None) and not caller.enforce and self._cache.kernel is not None
 
     async def _may_precede_write(self, ino: int, mode: int) -> bool:
         """Whether a chmod only clears the set-id bits of a file that is open for writing. Without KILLPRIV_V2, the kernel sends
@@ -302,6 +304,8 @@ class Attributes:
         for virtual in self.virtual:
             if name.startswith(virtual.prefix):
                 return virtual.answer(ino, name, caller)
+        if name == INODE:
+            return b"%d" % ino
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
         if name.startswith(_VIRTUAL):
