@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from keelfs.base.clock import Alarm
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.commands import attributes
 from keelfs.client.commands.attributes import REPLY_PIECE_BYTES, ChannelCall
@@ -117,7 +118,7 @@ class _Channel:
         return command_pb2.CommandReply(response=await self._session.relay(asked.request))
 
 
-def _failure(number: int, detail: str, exit_code: int = 0) -> command_pb2.CommandReply:
+def _failure(number: int, detail: str, exit_code: int = ExitCode.OK) -> command_pb2.CommandReply:
     printable = detail.encode(errors="backslashreplace").decode()
     return command_pb2.CommandReply(response=pb.Response(errno=number, detail=printable), exit_code=exit_code)
 

@@ -172,7 +172,7 @@ class MetaClient:
         url = VolumeUrl(tuple(dict.fromkeys(nodes)), self.url.volume, subdir)
         options = pb.Attach(consistency=self._options.consistency, transient=True, delegation=delegation)
         name = f"{self._name}, for a command of user {uid}"
-        return await MetaClient.connect(url, name, access=access, options=options, timeouts=Timeouts(close_s=1.0))
+        return await MetaClient.connect(url, name, access=access, options=options, timeouts=Timeouts(full_s=0.0, close_s=1.0))
 
     async def close(self) -> None:
         """End the session. Requests that stay unanswered for `close_s` fail with EIO."""

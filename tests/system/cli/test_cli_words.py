@@ -43,8 +43,8 @@ def test_a_missing_permission_is_no_bug(monkeypatch: pytest.MonkeyPatch, capsys:
 def test_each_object_of_a_file_has_a_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     extent = admin_pb2.ExtentInfo(len=9, slice=1, objects=["main/1_0", "main/1_1"])
     reply = admin_pb2.InodeInfoReply(attr=bytes(ATTR.size), chunks=[admin_pb2.ChunkInfo(extents=[extent])])
-    client = SimpleNamespace(inode_info=lambda *_, **__: reply)
-    monkeypatch.setattr(info, "asked", lambda *_: contextlib.nullcontext(client))
+    client = SimpleNamespace(inode_info=lambda *_, **__: reply, close=lambda: None)
+    monkeypatch.setattr(info, "calls_for", lambda *_: client)
     info.info("/film", url="keel://host/vol")
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
     assert lines[-2:] == [["0", "0", "9", "B", "1", "main/1_0"], ["main/1_1"]]
@@ -55,8 +55,8 @@ def test_info_names_the_mount_that_holds_a_directory(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], leased: bytes, words: str
 ) -> None:
     reply = admin_pb2.InodeInfoReply(attr=bytes(ATTR.size), paths=[b"/film"], leased_to="host:/mnt", leased_directory=leased)
-    client = SimpleNamespace(inode_info=lambda *_, **__: reply)
-    monkeypatch.setattr(info, "asked", lambda *_: contextlib.nullcontext(client))
+    client = SimpleNamespace(inode_info=lambda *_, **__: reply, close=lambda: None)
+    monkeypatch.setattr(info, "calls_for", lambda *_: client)
     info.info("/film", url="keel://host/vol")
     assert [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()][-1] == f"exclusive to {words}"
 
@@ -91,7 +91,7 @@ def test_status_tells_about_leases(capsys: pytest.CaptureFixture[str], facts: di
 )
 def test_quota_set_says_when_it_turns_leases_off(monkeypatch: pytest.MonkeyPatch, kind: int, limits: Any, warns: bool) -> None:
     client: Any = SimpleNamespace(set_quota=lambda _: admin_pb2.Quota(kind=kind, limits=limits))
-    monkeypatch.setattr(quota, "asked", lambda *_: contextlib.nullcontext(client))
+    monkeypatch.setattr("keelfs.admin_client.asked", lambda *_: contextlib.nullcontext(client))
     done = CliRunner().invoke(main.make_app(["quota"]), ["quota", "set", "keel://host/vol", "--grace", "1s"])
     assert (done.exit_code, "exclusive leases" in done.stderr) == (0, warns)
 

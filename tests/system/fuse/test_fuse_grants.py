@@ -120,12 +120,13 @@ def test_commands_use_the_credentials_of_the_mount(cluster: Cluster, monkeypatch
     flags = ("--tls-ca", certs / "ca.crt", "--tls-cert", certs / "speech.crt", "--tls-key", certs / "speech.key")
     top = cluster.mount("speech", *flags, url=team.url)
     assert "/speech/old" in said(0, "file", "info", top / "old")
-    assert "only the total" in said(0, "file", "summary", top)
+    assert "old" in said(0, "file", "summary", top)
     said(0, "file", "clone", top / "old", top / "new")
     assert "must cover both" in said(12, "file", "clone", top / "old", cluster.mountpoint / "new")
     job = team.mount("2")
     assert "speech/token" in said(0, "token", "show", team.token)
-    assert "Tokens do not work" in said(12, "quota", "list", job)
+    assert "Tokens do not work" in said(12, "quota", "unset", job)
+    assert "--sessions" in said(11, "quota", "list", job)  # through the mount, which needs a third session
     assert said(11, "file", "clone", job / "old", job / "more").endswith("--sessions (too-many-sessions).\n")
     with monkeypatch.context() as revoked:
         revoked.chdir(top.parent)
