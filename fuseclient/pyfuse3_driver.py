@@ -38,6 +38,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client import operations as o
 from keelfs.client.attr import Attr
+from keelfs.client.blocks.fair_shares import USER
 from keelfs.client.files.permission import keeps_set_id, keeps_setgid
 from keelfs.client.operations import AttrChanges, Caller, Operations
 from keelfs.client.statistics.meter import Call, MeterLane, MountTotals, RequestMeter
@@ -77,6 +78,7 @@ class DriverHandle(NamedTuple):
     ino: int
     fh: int
     is_direct: bool = False
+    user: int = 0  # who has opened the file
 
 
 class _Handles(dict[int, DriverHandle]):
@@ -93,7 +95,7 @@ class _Handles(dict[int, DriverHandle]):
         return self._last
 
     def add_file(self, ino: int, file: o.Opened) -> Any:
-        number: Any = self.add(DriverHandle(ino, file.fh, file.direct_io))
+        number: Any = self.add(DriverHandle(ino, file.fh, file.direct_io, USER.get()))
         return pyfuse3.FileInfo(fh=number, keep_cache=file.keep_cache, direct_io=file.direct_io)
 
 
@@ -127,6 +129,8 @@ class Adapter(pyfuse3.Operations):
     async def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
         """Call one of the Operations."""
         self.requests[name] += 1
+        if isinstance(caller := arguments[-1], Caller):
+            USER.set(caller.uid)
         meter, began_s, waiting, value, code = self._meter, monotonic(), None, None, 0
         try:
             if (renewal := self._operations.check_lease()) is not None:
@@ -308,6 +312,7 @@ class Adapter(pyfuse3.Operations):
 
     async def read(self, fh: int, off: int, size: int) -> bytes:
         handle = self._handles[fh]
+        USER.set(handle.user)
         invalidated, ends = self.notifications.invalidated, self.notifications.ends
         tick = invalidated.tick
         data = b"".join(await self._ask("read", handle.ino, handle.fh, off, size))
@@ -321,6 +326,7 @@ class Adapter(pyfuse3.Operations):
 
     async def write(self, fh: int, off: int, buf: bytes) -> Any:
         handle = self._handles[fh]
+        USER.set(handle.user)
         size = await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct)
         self._totals.written_bytes += size
         self.notifications.changed_here(handle.ino)

@@ -32,6 +32,7 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all, result_of
 from keelfs.base.workers import Workers
+from keelfs.client.blocks.fair_shares import USER
 from keelfs.client.operations import FATTR_SIZE, Caller, Operations
 from keelfs.client.statistics.meter import MeterLane, RequestMeter
 from keelfs.fuseclient.kernel import codec, replies, unseen
@@ -268,6 +269,8 @@ class KernelDriver:
         ino, caller, value, now_s = self._root if nodeid == p.ROOT_ID else nodeid, _caller(uid, gid, pid), None, 0.0
         if ino in self._invalid.inodes and opcode in _FILLS_CACHE:
             del self._invalid.inodes[ino]
+        if USER.get() != caller.uid:  # cheaper than setting it each time
+            USER.set(caller.uid)
         try:
             if (renewal := self._check_lease()) is None:  # after a pause of this process, the caches must expire first
                 value = route.call(self._port, ino, request, caller)

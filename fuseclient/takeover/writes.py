@@ -4,7 +4,7 @@ A file's appends and its other writes are committed separately, each in the orde
 one of the two sorts up to some order (invariant T4). A successor writes the remaining ones again.
 
 The records are bounded: at half of the limit, a volume that is written flushes all its files. At the limit, its writers wait
-for that. They never wait for another volume, whose servers may be away.
+for that, except for users with few records. They never wait for another volume, whose servers may be away.
 
 On an encrypted volume, each worker encrypts the data with a key of its own, which the records hold wrapped by a data key.
 """
@@ -15,11 +15,12 @@ import asyncio
 import errno
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.blocks.fair_shares import USER, HeldByUser
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN, RecordedRequests
 from keelfs.fuseclient.takeover.slots import Section, SlotRecord
@@ -46,6 +47,7 @@ class RecordedWrite(NamedTuple):
     append: bool
     kill_priv: bool
     wrapped_key: bytes = b""
+    user: int = 0
 
 
 @dataclass(slots=True)
@@ -55,6 +57,11 @@ class WriteSpace:
     attached: Sized  # the volumes beside the mounted one
     limit: int = BYTES_MAX
     used: int = 0
+    by_user: HeldByUser = field(default_factory=HeldByUser)
+
+    def add(self, user: int, size: int) -> None:
+        self.used += size
+        self.by_user.add(user, size)
 
 
 class RecordedWrites:
@@ -86,7 +93,7 @@ class RecordedWrites:
         self.inherited[ino].add(
             RecordedWrite(record.order, record.slot, size, offset, unique, mtime_ns, version, append, kill_priv, key)
         )
-        self._space.used += size + _EXTRA_BYTES
+        self._space.add(0, size + _EXTRA_BYTES)
         self._fresh_bytes += size + _EXTRA_BYTES
         if size:
             self._requests.expect(unique)
@@ -122,10 +129,11 @@ class RecordedWrites:
     def grown(self, size: int) -> Awaitable[None] | None:
         """Count a new record. Returns what the writer has to wait for."""
         space = self._space
-        space.used += size + _EXTRA_BYTES
+        space.add(USER.get(), size + _EXTRA_BYTES)
         self._fresh_bytes += size + _EXTRA_BYTES
         if self.storing.is_busy:
-            return _ended([*self.storing]) if size and space.used > space.limit else None
+            is_over = space.used > space.limit and space.by_user.has_much(USER.get(), space.limit)
+            return _ended([*self.storing]) if size and is_over else None
         # Each volume has an equal share.
         if 2 * min(space.used, self._fresh_bytes * (1 + len(space.attached))) > space.limit and self.store is not None:
             self._fresh_bytes = 0
@@ -136,7 +144,7 @@ class RecordedWrites:
         if write.size and write.unique in self._requests.open:
             self._requests.keep(write.unique, WRITTEN, pb.Response(count=write.size).SerializeToString())
         self.slots.drop(write.slot)
-        self._space.used -= write.size + _EXTRA_BYTES
+        self._space.add(write.user, -write.size - _EXTRA_BYTES)
 
 
 class FileWrites:
@@ -158,7 +166,7 @@ class FileWrites:
         order, unique, version = writes.slots.next_order(), CURRENT.get(), writes.version_of(self.ino)
         head = kinds.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, version, append, kill_priv)
         slot = writes.put(order, head, data)
-        self.add(RecordedWrite(order, slot, len(data), offset, unique, mtime_ns, version, append, kill_priv))
+        self.add(RecordedWrite(order, slot, len(data), offset, unique, mtime_ns, version, append, kill_priv, user=USER.get()))
         return writes.grown(len(data))
 
     def dated(self, mtime_ns: int) -> None:

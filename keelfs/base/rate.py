@@ -22,17 +22,13 @@ class Pace:
         self._free_s = 0.0  # when the rate allows further bytes
         self._lock = threading.Lock()
 
-    def reserve(self, count: int) -> float:
-        """The seconds after which `count` bytes may be transferred."""
+    def take(self, count: int) -> None:
+        """Block until `count` bytes may be transferred."""
         if not self._bytes_per_s:
-            return 0.0
+            return
         with self._lock:
             now_s = self._clock()
             wait_s = max(self._free_s - now_s, 0.0)
             self._free_s = now_s + wait_s + count / self._bytes_per_s
-        return wait_s
-
-    def take(self, count: int) -> None:
-        """Block until `count` bytes may be transferred."""
-        if wait_s := self.reserve(count):
+        if wait_s:
             self._sleep(wait_s)

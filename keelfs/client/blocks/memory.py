@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from keelfs.client.blocks.fair_shares import USER, HeldByUser
+
 _START: Final = attrgetter("start")
 
 
@@ -136,7 +138,8 @@ class WriteBudget:
     """Counts the bytes written but not yet uploaded, of all files together.
 
     `take` never fails, because a write's data must be copied before the write can wait. If the budget is `over` then, the
-    writer waits afterwards. So the limit is exceeded by at most one write for each request that the kernel has in flight.
+    writer waits afterwards. So the limit is exceeded by at most one write for each request that the kernel has in flight,
+    and by what users with little data may add (FileBudget).
     """
 
     def __init__(self, limit_bytes: int, memory: BlockMemory) -> None:
@@ -144,6 +147,7 @@ class WriteBudget:
         self._memory = memory
         self.used = 0
         self.uploading = 0  # the part of `used` that is being uploaded
+        self.by_user = HeldByUser()
         self.peak = 0
         self.lent = 0  # what the budgets of attached volumes use
         self._waiters: list[asyncio.Future[None]] = []
@@ -180,6 +184,37 @@ class WriteBudget:
         waiter = asyncio.get_running_loop().create_future()
         self._waiters.append(waiter)
         await waiter
+
+
+class FileBudget:
+    """One file's part of a WriteBudget. It counts for the `user` whose write found the file without data in the buffer."""
+
+    __slots__ = ("_used", "user", "whole")
+
+    def __init__(self, whole: WriteBudget) -> None:
+        self.whole = whole
+        self.user = self._used = 0
+
+    @property
+    def over(self) -> bool:
+        """Whether the file's writers have to wait."""
+        whole = self.whole
+        return whole.over and whole.by_user.has_much(self.user, whole.limit_bytes)
+
+    def take(self, size: int) -> None:
+        if not self._used:
+            self.user = USER.get()
+        self._used += size
+        self.whole.by_user.add(self.user, size)
+        self.whole.take(size)
+
+    def give(self, size: int) -> None:
+        was_over = self.over
+        self._used -= size
+        self.whole.by_user.add(self.user, -size)
+        self.whole.give(size)
+        if was_over and not self.over:
+            self.whole.wake()
 
 
 class BorrowedBudget(WriteBudget):

@@ -19,9 +19,9 @@ from typing import Final, TypeVar
 
 from keelfs.base.clock import Clock, Timer
 from keelfs.base.log import get_logger
-from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.workers import Workers
+from keelfs.client.blocks.fair_shares import FairPace, FairTurns
 from keelfs.objects.object_store import ObjectStoreError, once
 
 T = TypeVar("T")
@@ -79,14 +79,14 @@ class StoreRequests:
     """Sends and retries requests to the store. `workers` should have more than `at_once` threads: a request that has lost a
     race keeps its thread until it ends. With a `timeout_s` of 0, a request gets one attempt, however long that takes."""
 
-    def __init__(self, workers: Workers, clock: Clock, *, at_once: int, timeout_s: float, pace: Pace | None = None) -> None:
+    def __init__(self, workers: Workers, clock: Clock, *, at_once: int, timeout_s: float, pace: FairPace | None = None) -> None:
         self.workers = workers
         self.at_once = at_once
         self._clock = clock
-        self._turns = asyncio.Semaphore(at_once)
+        self._turns = FairTurns(at_once)
         self._policy = RetryPolicy(0.1, 5.0, jitter=0.5, deadline_s=timeout_s)
         self._timeout_s = timeout_s or _FOREVER_S
-        self._pace = pace or Pace(0)
+        self._pace = pace or FairPace(0, clock)
         self._hedging = Hedging()
         self._quiet_until_s = self._answered_s = 0.0
         #: For each failed request: when the store had last answered before it was sent.
@@ -115,13 +115,12 @@ class StoreRequests:
     async def send(self, request: Callable[[], T], size: int) -> T:
         """Make one attempt, which moves about `size` bytes. `request` blocks; it may run twice, and outlive this call."""
         queued_s = self._clock.time()
-        async with self._turns:
+        async with self._turns.turn():
             # The time in the queue counts only as far as the store has answered nobody.
             left_s = self._timeout_s - (self._clock.time() - max(queued_s, self._answered_s))
             if left_s <= 0:
                 raise self._silence()
-            if wait_s := self._pace.reserve(size):
-                await self._clock.sleep(wait_s)
+            await self._pace.take(size)
             began_s, worked_until_s = self._clock.time(), self._answered_s
             try:
                 result = await self._race(request, size, left_s)
@@ -151,7 +150,7 @@ class StoreRequests:
             timer = self._clock.call_later(left_s - late_s, give_up)
             if not outcome.done() and self._hedging.spend():
                 self.hedged += 1
-                self._pace.reserve(size)  # later requests wait for these bytes
+                self._pace.charge(size)  # later requests wait for these bytes
                 start()
                 running[-1].add_done_callback(refund)
 

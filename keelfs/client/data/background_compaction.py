@@ -18,6 +18,7 @@ from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.blocks.fair_shares import COMPACTION, USER
 from keelfs.client.data.compaction import BY_ITSELF
 from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.objects.slices import SliceToCommit
@@ -101,6 +102,7 @@ class BackgroundCompaction:
             self._tasks.start(self._work(), name="compaction")
 
     async def _work(self) -> None:
+        USER.set(COMPACTION)
         if self._compactor is None:
             self._compactor = self._path.compactor(self._pace)
         while self._due:

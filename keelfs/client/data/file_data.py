@@ -20,6 +20,7 @@ from typing import NamedTuple
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, data_bytes_of
+from keelfs.client.blocks.memory import FileBudget
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.committed import CommittedData
 from keelfs.client.data.dirty import DirtyFile
@@ -64,11 +65,12 @@ class StoredFile:
         self._service = service
         self._settings = settings
         self._transfers = transfers
+        self._budget = FileBudget(transfers.budget)
         self._reader: Reader | None = None  # many files are only written
 
     @cached_property
     def _writer(self) -> Writer:
-        hooks, uploader, budget = self._hooks, self._transfers.uploader, self._transfers.budget
+        hooks, uploader, budget = self._hooks, self._transfers.uploader, self._budget
         own = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
         writer = Writer(self.ino, self._settings, self._service, uploader, budget, own, self._log)
         small, self._small = self._small, None
@@ -155,7 +157,7 @@ class StoredFile:
         if not offset:
             self._hooks.dirtied(self)
         small.data += data
-        budget.take(len(data))
+        self._budget.take(len(data))
         small.written_ns = small.mtime_ns = now_ns = self._service.now_ns()
         small.kill_priv |= kill_priv
         return None if self._log is None else self._log.wrote(offset, data, now_ns, append=False, kill_priv=kill_priv)
@@ -232,7 +234,7 @@ class StoredFile:
             return None
         small.data.clear()
         small.kill_priv = False
-        self._transfers.budget.give(size)
+        self._budget.give(size)
         self._committed_now(*done, False)
         if log is not None:
             log.stored(log.mark)

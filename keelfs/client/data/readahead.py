@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
+from keelfs.client.blocks.fair_shares import USER, HeldByUser
 
 _STREAMS_MAX: Final = 256  # of one file
 _TOLERANCE_SHIFT: Final = 21  # a read within 2 MiB of a stream's `next` belongs to it
@@ -41,6 +42,7 @@ class ReadStream:
     window: int = 0  # how far beyond `next` it may fetch
     unit: int = 0  # it fetches aligned pieces of this size
     reserved: int = 0  # how much of the shared memory it holds
+    user: int = 0
 
 
 class Streams:
@@ -83,7 +85,7 @@ class Streams:
 
 
 class ReadAhead:
-    """Divides the memory among the streams of all files. `capacity`: its present size in bytes. `clock`: monotonic seconds."""
+    """Divides the memory among users, and then their streams. `capacity`: its present bytes. `clock`: monotonic seconds."""
 
     def __init__(self, block_bytes: int, window_max: int, capacity: Callable[[], int], clock: Callable[[], float]) -> None:
         self._block_bytes = block_bytes
@@ -91,6 +93,7 @@ class ReadAhead:
         self._capacity = capacity
         self._clock = clock
         self._active_s: OrderedDict[ReadStream, float] = OrderedDict()  # when each has last advanced, oldest first
+        self._streams = HeldByUser()  # the active ones
         self._reserved = 0
 
     def plan(self, stream: ReadStream, offset: int, stop: int, *, waits: bool) -> tuple[int, int]:
@@ -101,13 +104,13 @@ class ReadAhead:
             stream.unit = stream.unit or self._block_bytes
             return stop, stop
         self._renew(stream)
-        capacity = self._capacity()
+        capacity, parts = self._capacity(), len(self._streams) * self._streams[stream.user]
         # An equal part of the memory, as far as the other streams have given it back.
-        share = min(capacity // len(self._active_s), capacity - self._reserved + stream.reserved)
+        share = min(capacity // parts, capacity - self._reserved + stream.reserved)
         # Two units must fit: the one that is being read, and the next.
         unit = min(self._block_bytes, max(_UNIT_MIN, 1 << max(share // 2, 1).bit_length() - 1))
         window = max(2 * stream.window if waits else stream.window, unit)
-        window = min(window, max(share - unit, unit), max(self._window_max // len(self._active_s), 2 * unit))
+        window = min(window, max(share - unit, unit), max(self._window_max // parts, 2 * unit))
         # The stream gives memory back only as it reads on.
         reserved = min(max(window + unit, stream.reserved - (stream.next - stream.planned_at)), stop - offset)
         self._reserved += reserved - stream.reserved
@@ -122,9 +125,13 @@ class ReadAhead:
         for stream in streams:
             if self._active_s.pop(stream, None) is not None:
                 self._reserved -= stream.reserved
+                self._streams.add(stream.user, -1)
                 stream.reserved = 0
 
     def _renew(self, stream: ReadStream) -> None:
+        if stream not in self._active_s:
+            stream.user = USER.get()
+            self._streams.add(stream.user, 1)
         now_s = self._active_s[stream] = self._clock()
         self._active_s.move_to_end(stream)
         while now_s - self._active_s[oldest := next(iter(self._active_s))] > _IDLE_S:

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.clock import Clock
-from keelfs.base.rate import Pace
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.disk_tier import DiskTier
+from keelfs.client.blocks.fair_shares import FairPace
 from keelfs.client.blocks.memory import BlockMemory, BlockRef, BorrowedBudget, WriteBudget
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
@@ -49,16 +49,16 @@ class Transfers:
     ) -> None:
         self._cache, self._group, self._block_bytes = cache, group, settings.block_bytes
         self._requests: list[StoreRequests] = []
-        down, up = Pace(settings.store.download_bytes_per_s, clock.time), Pace(settings.store.upload_bytes_per_s, clock.time)
+        down, up = FairPace(settings.store.download_bytes_per_s, clock), FairPace(settings.store.upload_bytes_per_s, clock)
         memory, dirty_bytes_max = BlockMemory(settings.buffer_bytes), settings.dirty_bytes_max
         if group is not None:  # it serves other members already, within the same limits
             down, memory = group.download, group.memory.whole
             dirty_bytes_max = min(dirty_bytes_max, settings.buffer_bytes - group.memory.limit_bytes)
         if shares is not None:
             memory, down, up = shares.limits
-        self.limits: tuple[BlockMemory, Pace, Pace] = memory, down, up
+        self.limits: tuple[BlockMemory, FairPace, FairPace] = memory, down, up
 
-        def requests(name: str, at_once: int, pace: Pace) -> StoreRequests:
+        def requests(name: str, at_once: int, pace: FairPace) -> StoreRequests:
             threads = workers or Workers(name, at_once + _SPARE_THREADS)
             self._requests.append(StoreRequests(threads, clock, at_once=at_once, timeout_s=settings.store.timeout_s, pace=pace))
             return self._requests[-1]

@@ -17,6 +17,7 @@ from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.blocks.fair_shares import FairTurns
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
@@ -59,7 +60,7 @@ class Uploader:
         self._settings = settings
         self._requests = requests
         self._memory = memory
-        self._encoded_turns = asyncio.Semaphore(requests.at_once)  # see `_upload`
+        self._encoded_turns = FairTurns(requests.at_once)  # see `_upload`
         self._urls = urls
         self._waits = waits or Waits()
         self._stored = stored
@@ -111,7 +112,7 @@ class Uploader:
         async def attempt() -> Encoded:
             nonlocal encoded
             if encoded is None:
-                await held.enter_async_context(self._encoded_turns)
+                await held.enter_async_context(self._encoded_turns.turn())
                 if len(payload) < SEGMENT_BYTES and not self._settings.codec.is_encrypted:  # only a thread may read a new key
                     encoded = self._encode(ref, payload, backing)  # faster than the way to a thread
                 else:

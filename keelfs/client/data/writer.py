@@ -32,7 +32,8 @@ from keelfs.base import eager
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
-from keelfs.client.blocks.memory import WriteBudget
+from keelfs.client.blocks.fair_shares import USER
+from keelfs.client.blocks.memory import FileBudget
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import Carrier, DirtyExtent
 from keelfs.client.session.slice_service import MetaSliceService
@@ -101,7 +102,7 @@ class Writer:
         settings: DataSettings,
         service: MetaSliceService,
         uploader: Uploader,
-        budget: WriteBudget,
+        budget: FileBudget,
         hooks: WriterHooks,
         log: WriteLog | None = None,
     ) -> None:
@@ -214,10 +215,11 @@ class Writer:
         loop = asyncio.get_running_loop()
         for carrier, number in ready:
             if not carrier.gone:
-                self._budget.uploading += carrier.held(number)
+                self._budget.whole.uploading += carrier.held(number)
                 carrier.uploads.append(loop.create_task(self._upload(carrier, number)))
 
     async def _upload(self, carrier: Carrier, number: int) -> None:
+        USER.set(self._budget.user)  # a timer or another user may have begun the flush
         payload = carrier.blocks[number]
         assert payload is not None
         size, backing = carrier.held(number), carrier.backing(number)
@@ -233,10 +235,10 @@ class Writer:
                 self._failed = True
         finally:
             # Failed data leaves the budget too: it must not stop the writers of other files.
-            self._budget.uploading -= size
+            self._budget.whole.uploading -= size
             self._budget.give(size)
             if self._failed:
-                self._budget.wake()
+                self._budget.whole.wake()
 
     async def _number(self, carrier: Carrier) -> None:
         """Give the carrier its slice number."""
@@ -267,9 +269,9 @@ class Writer:
     async def _wait_for_buffer(self) -> None:
         """Wait for buffer space. The write has taken effect, so a failed upload is left for the next write or flush."""
         while self._budget.over and not self._failed:
-            if self._budget.idle_is_much:
+            if self._budget.whole.idle_is_much:
                 self._hooks.pressed()
-            await self._budget.changed()
+            await self._budget.whole.changed()
 
     def _discard(self, extents: Sequence[DirtyExtent]) -> list[asyncio.Task[None]]:
         """Release extents that will never be committed. After their uploads, delete objects that no other extent uses."""

@@ -19,11 +19,12 @@ from typing import Final
 
 from keelfs.base import buffers
 from keelfs.base.buffers import Buffer
+from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError, FsError
-from keelfs.base.rate import Pace
 from keelfs.base.tasks import BackgroundTasks, cancel_all
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.fair_shares import FairPace
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import FilePosition, UrlSource
@@ -73,7 +74,7 @@ class CacheGroup:
         self._objects, self.codec = data.objects, data.codec
         self._loop = asyncio.get_running_loop()
         self.memory = GroupMemory(data.buffer_bytes, is_owner=cache is not None and settings.weight > 0)
-        self.download = Pace(data.store.download_bytes_per_s, self._loop.time)
+        self.download = FairPace(data.store.download_bytes_per_s, LoopClock())
         self._network = Workers("group-network", _NETWORK_THREADS)
         self._verifying = Workers("group-verify", _VERIFYING_THREADS)
         self.peers = Peers(self.membership, settings, self._network)

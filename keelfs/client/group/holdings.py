@@ -21,10 +21,10 @@ from keelfs.base import buffers
 from keelfs.base.buffers import Buffer
 from keelfs.base.clock import LoopClock
 from keelfs.base.log import get_logger
-from keelfs.base.rate import Pace
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.client.blocks.fair_shares import FairPace
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
@@ -78,7 +78,7 @@ class OwnedBlocks:
         membership: GroupMembership,
         peers: Peers,
         memory: GroupMemory,
-        pace: Pace,
+        pace: FairPace,
     ) -> None:
         self._cache = cache
         self.files = HeldFiles(cache, settings)

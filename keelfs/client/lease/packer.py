@@ -7,6 +7,9 @@ uploads the pack as one slice, and rewrites the commits to refer to it. The jour
 fails or takes too long, the commits stay as they are, and the data spills into the metadata. Then the packer pauses: `close`
 waits for the store and reports its errors.
 
+The journal keeps its order, so one user's fsync waits for the packs of all. While several users make changes, packs therefore
+take only a *window* of data, which the store accepts with little delay. Beyond it, writers upload their files themselves.
+
 On an encrypted volume, a commit's data is encrypted before anything records it. So a spill needs no further step, not even
 after a takeover. Only the pack has the plain data, in memory.
 """
@@ -23,6 +26,7 @@ from keelfs.base.clock import Clock, Timer
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
+from keelfs.client.blocks.fair_shares import PACKS, USER
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.uploader import Uploader
 from keelfs.client.session.id_ranges import IdRanges
@@ -41,6 +45,11 @@ UNSTORED_MAX: Final = 12 << 20
 PACK_MAX: Final = 4 << 20
 #: Well below the limit of the journal's changes, so that writers go on while a pack of tiny files is uploaded.
 _COMMITS_MAX: Final = 512
+#: How long the window applies after changes by two users.
+SHARED_S: Final = 600.0
+WINDOW_MIN: Final = 64 << 10
+#: The window shrinks if an upload takes longer than twice the fastest one plus this.
+_DELAY_S: Final = 0.05
 
 _log = get_logger(__name__)
 
@@ -75,7 +84,10 @@ class Packer:
         self._uploading: set[FilePack] = set()
         self._next_slice: int | None = None
         self._pauses = Backoff(PAUSES)
-        self._paused_until_s = -math.inf
+        self._paused_until_s = self._shared_until_s = -math.inf
+        self._last_user: int | None = None
+        self._window_bytes = WINDOW_MIN
+        self._fastest_s = math.inf
 
     @property
     def is_paused(self) -> bool:
@@ -86,8 +98,18 @@ class Packer:
         """Whether writers should wait for an upload."""
         return 3 * self.unstored_bytes > 2 * self._unstored_max
 
+    def note_user(self) -> None:
+        """Record that the current user makes a change."""
+        if (user := USER.get()) != self._last_user:
+            if self._last_user is not None:
+                self._shared_until_s = self._clock.time() + SHARED_S
+            self._last_user = user
+
     def admit(self, commit: pb.CommitSlices) -> list[bytes] | None:
         """Make a commit fit to spill, and return its plain data for `add`. None: no pack takes it now, so discard it."""
+        if self.unstored_bytes >= self._window_bytes and self._clock.time() < self._shared_until_s:
+            self.close_pack()
+            return None
         parts = [piece.data for piece in commit.slices]
         size = sum(map(len, parts))
         if self._next_slice is not None and self._next_slice < self._slice_ids.floor:  # from before a new data key or store
@@ -163,11 +185,14 @@ class Packer:
         pack.timers.append(self._clock.call_later(seconds, partial(self._spill, pack, f"no answer within {seconds:g} s")))
 
     async def _upload(self, pack: FilePack, payload: bytes) -> None:
+        USER.set(PACKS)
+        began_s, unstored_bytes = self._clock.time(), self.unstored_bytes
         try:
             digest = await self._uploader.put(pack.slice, 0, payload, lambda: pack.ready)
         except FsError as error:
             self._spill(pack, str(error))
             return
+        self._resize_window(unstored_bytes, self._clock.time() - began_s)
         if pack.ready:  # too late
             await self._uploader.discard(pack.slice, pack.size)
             return
@@ -175,6 +200,12 @@ class Packer:
         pack.commits[0].slices[0].digests = digest
         self._finish(pack)
         self.on_ready()
+
+    def _resize_window(self, unstored_bytes: int, took_s: float) -> None:
+        """Scale the amount that was under way to what the store takes in the time allowed, but at most double it."""
+        self._fastest_s = min(self._fastest_s, took_s)
+        allowed_s = 2 * self._fastest_s + _DELAY_S
+        self._window_bytes = max(int(unstored_bytes * allowed_s / max(took_s, allowed_s / 2)), WINDOW_MIN)
 
     def _spill(self, pack: FilePack, why: str) -> None:
         if pack.ready:

@@ -193,6 +193,8 @@ class Router:
         kind = request.WhichOneof("op") or ""
         if kind not in footprint.FIELDS or kind in footprint.NEUTRAL:
             return self._pass_through(request, kind)
+        if self.journal.packer is not None:
+            self.journal.packer.note_user()
         message, state = getattr(request, kind), self.state
         named, subdirectories = footprint.reach(state.store, kind, message)
         if not state.inodes.issuperset(named):

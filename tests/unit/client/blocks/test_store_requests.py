@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from keelfs.base.clock import LoopClock
-from keelfs.base.rate import Pace
 from keelfs.base.workers import Workers
+from keelfs.client.blocks.fair_shares import FairPace
 from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
 from tests.unit.client.virtual_time import simulate
@@ -26,7 +26,7 @@ class Store(Workers):
     def __init__(self, *, timeout_s: float = 600.0, bytes_per_s: int = 0) -> None:
         super().__init__("simulated", 0)
         self.clock, self.calls = LoopClock(), 0
-        pace = Pace(bytes_per_s, self.clock.time)
+        pace = FairPace(bytes_per_s, self.clock)
         self.requests = StoreRequests(self, self.clock, at_once=4, timeout_s=timeout_s, pace=pace)
 
     def run(self, call: Callable[..., Any], *arguments: Any) -> asyncio.Future[Any]:

@@ -325,7 +325,7 @@ async def test_a_member_and_its_data_path_share_their_limits(scene: Scene, monke
     owner.memory.loading.take(150 << 20)
     assert transfers.stats()["memory_bytes"] == 150 << 20
     owner.memory.loading.give(150 << 20)
-    monkeypatch.setattr(owner.download, "reserve", lambda size: paced.append(size))
+    monkeypatch.setattr(owner.download, "charge", lambda size: paced.append(size))
     assert await scene.reads(reader, scene.stored())
     assert paced == [BLOCK]
     await transfers.close()

@@ -14,6 +14,7 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import times_of
+from keelfs.client.blocks import fair_shares
 from keelfs.client.lease import batcher, packer
 from keelfs.client.operations import FATTR_MTIME, AttrChanges
 from keelfs.client.session.slice_service import MetaSliceService
@@ -46,6 +47,27 @@ async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
     assert both.store.puts == 3
     for n in range(0, 1000, 37):
         assert await both.two.read(f"d/{n}") == DATA[n:]
+
+
+async def test_beside_another_user_the_journal_waits_for_little_data(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every user's fsync waited for up to 12 MiB of one user's packs."""
+    monkeypatch.setattr(packer, "_DELAY_S", -3600)  # every upload is too slow
+    packs, before = both.one.fs.cache.meta.router.journal.packer, fair_shares.USER.set(4001)
+    for n in range(30):
+        await both.one.write(f"d/{n}", DATA[n:])
+        assert packs.unstored_bytes < packer.WINDOW_MIN + len(DATA)
+    fair_shares.USER.reset(before)
+    for n in range(30):
+        assert await both.two.read(f"d/{n}") == DATA[n:]
+
+
+async def test_the_window_of_packs_grows_while_the_store_keeps_up(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(packer, "_DELAY_S", 3600)
+    before = fair_shares.USER.set(4001)
+    for n in range(200):
+        await both.one.write(f"d/{n}", DATA)
+    fair_shares.USER.reset(before)
+    assert both.store.puts <= 12
 
 
 async def test_a_second_file_of_a_pack_brings_the_others(both: Scene) -> None:

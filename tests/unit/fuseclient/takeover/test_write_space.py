@@ -6,6 +6,7 @@ import asyncio
 from unittest.mock import Mock
 
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.blocks.fair_shares import USER
 from keelfs.fuseclient.takeover.writes import RecordedWrites, WriteSpace
 
 
@@ -24,3 +25,13 @@ async def test_a_writer_waits_for_the_running_flush_and_not_for_later_ones() -> 
         first.set()
         await asyncio.wait_for(writer, 10)
         assert writes.storing.is_busy
+
+
+async def test_a_user_with_few_records_does_not_wait_for_the_flush_of_another() -> None:
+    writes = RecordedWrites(Mock(), Mock(), WriteSpace((), limit=10_000))
+    writes.store = asyncio.Event().wait
+    async with writes.storing:
+        writes.grown(20_000)
+        before = USER.set(4001)
+        assert writes.grown(100) is None
+        USER.reset(before)
