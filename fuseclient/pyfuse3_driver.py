@@ -292,7 +292,7 @@ class Adapter(pyfuse3.Operations):
         await self._ask("removexattr", self.nodes.ino(inode), name, _caller(ctx))
 
     async def statfs(self, ctx: Any) -> Any:
-        s = await self._ask("statfs", self._operations.root)
+        s = await self._ask("statfs", self._operations.root, _caller(ctx))
         made = pyfuse3.StatvfsData()
         made.f_bsize = made.f_frsize = s.block_bytes
         made.f_blocks, made.f_bfree, made.f_bavail = s.blocks, s.blocks_free, s.blocks_free

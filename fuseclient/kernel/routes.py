@@ -338,7 +338,7 @@ def _removexattr(port: RouteContext, ino: int, r: codec.Named, caller: Caller) -
 
 
 def _statfs(port: RouteContext, ino: int, r: codec.Empty, caller: Caller) -> Any:
-    return port.operations.attributes.statfs(ino)
+    return port.operations.attributes.statfs(ino, caller)
 
 
 # --- calls: files and directories

@@ -258,7 +258,7 @@ class AsyncVolume:
         with OsErrors(path):
             paths = await self._paths()
             size, blocks, free, files, files_free, name_max = await paths.at(
-                path, lambda attr: result_of(paths.files.attributes.statfs(attr.ino))
+                path, lambda attr: result_of(paths.files.attributes.statfs(attr.ino, paths.caller))
             )
             flags = os.ST_RDONLY if paths.client.is_read_only else 0
             return os.statvfs_result((size, size, blocks, free, free, files, files_free, files_free, flags, name_max))

@@ -30,6 +30,7 @@ from keelfs.core.model import NAME_MAX, Inode
 from keelfs.core.operations import REQUESTS
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.core.tree import directory, inode_creation
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.access.subtree import Subtree
@@ -117,6 +118,15 @@ class Guard:
         accepts. With a list of users, the two know different groups."""
         grant = self.grant
         return grant.mode is Mode.READ_WRITE and (grant.squash or not grant.users) and self.subtree.owns(inode)
+
+    def writes_as(self, uid: int, gid: int) -> tuple[int, int]:
+        """The user and group whose quotas a caller's new files count against; DEFAULT_ID if the caller cannot write."""
+        grant = self.grant
+        if grant.mode is Mode.READ_ONLY or (grant.users and not grant.squash and uid not in grant.users):
+            return DEFAULT_ID, DEFAULT_ID
+        if grant.squash:
+            return grant.users[0], grant.groups[0]
+        return uid, grant.groups[0] if grant.users and gid not in grant.groups else gid
 
     def proof(self, m: pb.CompactChunk) -> bytes:
         """What the session gets when the leader has found that this compaction keeps the bytes (data/copy_check.py)."""

@@ -307,7 +307,8 @@ def _statfs(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Re
     if query.txn.is_read_only(inode.ino):  # it has no limits of its own
         top = reads.volume(query.txn, inode.volume).root if stream.guard is None else stream.guard.subtree.top
         inode = reads.getattr(query.txn, top)
-    size, inodes = quotas.gauges(query.txn, inode)
+    caller = r.statfs.uid, r.statfs.gid
+    size, inodes = quotas.gauges(query.txn, inode, *(caller if stream.guard is None else stream.guard.writes_as(*caller)))
     made = stream.frame.responses.add(id=r.id).statfs
     made.SetInParent()
     made.bytes_total, made.bytes_used = size

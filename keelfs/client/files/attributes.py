@@ -45,6 +45,7 @@ from keelfs.client.operations import (
 from keelfs.core.inode.acl import NAMES as ACL_NAMES
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
 from keelfs.core.inode.permission import without_suid
+from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
 
@@ -89,7 +90,9 @@ class Attributes:
         self._io = io
         self._clock = clock
         self._acl = acl
-        self._statfs: Recent[int, tuple[float, StatFs]] = Recent(_STATFS_MAX)  # inode -> time of the answer, answer
+        #: By inode, user and group: the time of the answer, and the answer.
+        self._statfs: Recent[tuple[int, int, int], tuple[float, StatFs]] = Recent(_STATFS_MAX)
+        self._first_statfs: StatFs | None = None  # of the root, without any user's limits
 
     # attributes
 
@@ -104,7 +107,7 @@ class Attributes:
     async def learn_root(self) -> None:
         """Fetch the root's attributes and statfs, to answer from them while the service is unreachable."""
         await self.ask_server(self._cache.root)
-        await self._ask_statfs(self._cache.root)
+        self._first_statfs = await self._ask_statfs(self._cache.root, DEFAULT_ID, DEFAULT_ID)
 
     async def _unless_cut_off(self, asked: Coroutine[object, object, T], remembered: Callable[[], T | None]) -> T:
         """Wait for the answer, but return the remembered one if the service is unreachable."""
@@ -376,30 +379,33 @@ class Attributes:
 
     # the volume
 
-    def statfs(self, ino: int) -> StatFs | Awaitable[StatFs]:
-        """Space and inodes under the tightest limit that applies to the inode."""
-        known = self._statfs.get(ino)
+    def statfs(self, ino: int, caller: Caller) -> StatFs | Awaitable[StatFs]:
+        """Space and inodes under the tightest limit that applies to the caller at the inode."""
+        uid, gid = caller.uid, caller.gid
+        known = self._statfs.get((ino, uid, gid))
         if known is not None and self._clock() - known[0] < _STATFS_S:
             return known[1]
-        return self._unless_cut_off(self._ask_statfs(ino), lambda: self._remembered_statfs(ino))
+        return self._unless_cut_off(self._ask_statfs(ino, uid, gid), lambda: self._remembered_statfs(ino, uid, gid))
 
-    def _remembered_statfs(self, ino: int) -> StatFs | None:
-        known = self._statfs.get(ino) or self._statfs.get(self._cache.root)
-        return None if known is None else known[1]
+    def _remembered_statfs(self, ino: int, uid: int, gid: int) -> StatFs | None:
+        known = self._statfs.get((ino, uid, gid)) or self._statfs.get((self._cache.root, uid, gid))
+        return self._first_statfs if known is None else known[1]
 
-    async def _ask_statfs(self, ino: int) -> StatFs:
+    async def _ask_statfs(self, ino: int, uid: int, gid: int) -> StatFs:
         try:
-            response = await self._meta.read(pb.Request(statfs=pb.StatFs(ino=ino)))
+            response = await self._meta.read(pb.Request(statfs=pb.StatFs(ino=ino, uid=uid, gid=gid)))
         except FsError as error:
             if error.errno not in (errno.ENOENT, errno.ESTALE) or ino == self._cache.root:
                 raise
-            return await self._ask_statfs(self._cache.root)  # a removed working directory still belongs to this volume
+            return await self._ask_statfs(
+                self._cache.root, uid, gid
+            )  # a removed working directory still belongs to this volume
         found = response.statfs
         used = -(-found.bytes_used // BLOCK_BYTES)
         blocks = found.bytes_total // BLOCK_BYTES if found.bytes_total else max(_UNLIMITED_BLOCKS, 2 * used)
         files = found.inodes_total or found.inodes_used + _UNLIMITED_FILES
         statfs = StatFs(BLOCK_BYTES, blocks, max(0, blocks - used), files, max(0, files - found.inodes_used), NAME_MAX)
-        self._statfs.put(ino, (self._clock(), statfs))
+        self._statfs.put((ino, uid, gid), (self._clock(), statfs))
         return statfs
 
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import functools
 import operator
+import stat
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
@@ -154,13 +155,16 @@ def headroom_of_volume(txn: ReadTxn, volume: int) -> Headroom:
     )
 
 
-def gauges(txn: ReadTxn, inode: Inode) -> tuple[Gauge, Gauge]:
+def gauges(txn: ReadTxn, inode: Inode, uid: int = DEFAULT_ID, gid: int = DEFAULT_ID) -> tuple[Gauge, Gauge]:
     """The bytes and inodes that df(1) shows for an inode: of the hard limits of the volume, the directory and those above it,
-    the one that leaves least. User and group limits do not count, because df does not ask for a particular user."""
+    the caller, and the group that the caller's new files get there, the one that leaves least. DEFAULT_ID: no caller."""
     (used, inodes), settings = in_use(txn, inode.volume)
     size, count = Gauge(settings.capacity_bytes, used), Gauge(settings.inodes_max, inodes)
-    for number, held in limits_above(txn, _places(txn, inode)):
-        account = with_orphans(txn, number, held)
+    accounts = [with_orphans(txn, number, held) for number, held in limits_above(txn, _places(txn, inode))]
+    if DEFAULT_ID not in (uid, gid):
+        gid = inode.gid if inode.is_dir and inode.mode & stat.S_ISGID else gid
+        accounts += of_owner(txn, inode.volume, keys.USER, uid), of_owner(txn, inode.volume, keys.GROUP, gid)
+    for account in accounts:
         if account.limits is not None:
             size = _tighter(size, Gauge(account.limits.bytes, account.bytes))
             count = _tighter(count, Gauge(account.limits.inodes_max, account.files + account.dirs))

@@ -272,7 +272,7 @@ class ToyFilesystem:
         self.flags[ino] = flags
         return flags
 
-    def statfs(self, ino: int) -> StatFs:
+    def statfs(self, ino: int, caller: Caller) -> StatFs:
         return StatFs(4096, 1000, 400, 50, 20, 255)
 
     # --- files

@@ -7,6 +7,7 @@ import json
 import mmap
 import os
 import re
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -116,6 +117,24 @@ def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluste
     document("quota", "unset", here, "--uid", "4001")
     document("quota", "unset", here, "--default-group")
     assert "no quotas found" in keelfs("quota", "list", here, check=False).stderr
+
+
+def test_df_shows_the_tightest_quota_of_its_caller(document: Callable[..., Any], here: Path) -> None:
+    def df(uid: int, gid: int) -> list[int]:
+        """The total KiB and inodes."""
+        text = subprocess.check_output(["df", "-k", "--output=size,itotal", here], user=uid, group=gid)
+        return list(map(int, text.split()[2:]))
+
+    document("quota", "set", here, "--bytes", "3MiB", "--inodes", "30")
+    document("quota", "set", here, "--uid", "4011", "--bytes", "1MiB", "--inodes", "40")
+    document("quota", "set", here, "--gid", "daemon", "--bytes", "2MiB", "--inodes", "10")
+    assert [df(4011, 4011), df(4011, 1), df(4012, 1), df(4012, 4012)] == [[1024, 30], [1024, 10], [2048, 10], [3072, 30]]
+    os.chown(here, 0, 1)
+    here.chmod(0o2755)
+    assert df(4013, 4013) == [2048, 10]
+    assert "group daemon " in keelfs("quota", "unset", here, "--gid", "1").stdout
+    document("quota", "unset", here, "--uid", "4011")
+    document("quota", "unset", here)
 
 
 def test_a_volume_grows_and_shrinks(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:

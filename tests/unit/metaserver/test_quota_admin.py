@@ -8,8 +8,10 @@ import errno
 import grpc
 import pytest
 
+from keelfs.core.access.grant import Mode
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, meta_pb2
+from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.unit.metaserver.admin_calls import refused
 
@@ -282,3 +284,19 @@ async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, mon
             turns += 1
             await asyncio.sleep(0)
         assert turns > len(chain)
+
+
+async def test_statfs_shows_only_the_quotas_of_users_as_whom_the_grant_can_write(tmp_path):
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        async with site.admin.admin_stub() as stub:
+            for uid in (1, 2):
+                await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(kind=1, number=uid), inodes=10 * uid))
+
+        async def limits(name, **terms):
+            peer = await site.mounted(name, **terms)
+            return [(await peer.read(statfs=meta_pb2.StatFs(ino=peer.root, uid=uid))).statfs.inodes_total for uid in (1, 2)]
+
+        assert await limits("listed", users=(1,), groups=(1,)) == [10, 0]
+        assert await limits("squashed", users=(1,), groups=(1,), squash=True) == [10, 10]
+        assert await limits("reader", mode=Mode.READ_ONLY) == [0, 0]

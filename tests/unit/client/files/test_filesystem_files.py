@@ -521,11 +521,11 @@ async def test_statfs_is_asked_once_a_second(meta: LocalMeta) -> None:
     for name in (b"a", b"b", b"c"):
         meta.populate(ROOT, [name])
         meta.foreign_write(meta.path(name).ino, b"x")
-    first = await answer(fs.attributes.statfs(ROOT))
+    first = await answer(fs.attributes.statfs(ROOT, USER))
     assert first.blocks - first.blocks_free == 3
-    assert at_once(fs.attributes.statfs(ROOT)) is first
+    assert at_once(fs.attributes.statfs(ROOT, USER)) is first
     now[0] += 1
-    await answer(fs.attributes.statfs(ROOT))
+    await answer(fs.attributes.statfs(ROOT, USER))
     assert meta.counts["statfs"] == 2
 
 
@@ -537,5 +537,5 @@ async def test_closing_the_file_system_stores_everything(fs: FileSystem, meta: L
 
 
 async def test_statfs_of_what_is_gone_is_that_of_the_mount(fs: FileSystem, meta: LocalMeta) -> None:
-    assert (await answer(fs.attributes.statfs(99))).blocks
+    assert (await answer(fs.attributes.statfs(99, USER))).blocks
     assert [request.ino for request in meta.asked("statfs")] == [99, ROOT]
