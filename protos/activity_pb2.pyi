@@ -93,6 +93,7 @@ class OverviewReply(_message.Message):
     HOT_FIELD_NUMBER: _builtins.int
     GROWING_FIELD_NUMBER: _builtins.int
     HINTS_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     window_ms: _builtins.int
     sessions: _builtins.int
@@ -120,6 +121,10 @@ class OverviewReply(_message.Message):
         """most important first; at most 20"""
 
     @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserLoad]:
+        """of all mounts together, busiest first; at most 20"""
+
+    @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupActivity]:
         """the leader's own Raft group; none in a cluster with one"""
 
@@ -137,15 +142,49 @@ class OverviewReply(_message.Message):
         hot: _abc.Iterable[Global___Directory] | None = ...,
         growing: _abc.Iterable[Global___Directory] | None = ...,
         hints: _abc.Iterable[Global___Hint] | None = ...,
+        users: _abc.Iterable[Global___UserLoad] | None = ...,
         groups: _abc.Iterable[Global___GroupActivity] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_leader", b"at_leader", "at_mounts", b"at_mounts", "at_store", b"at_store", "groups", b"groups", "growing", b"growing", "hints", b"hints", "hot", b"hot", "read_bytes_per_s", b"read_bytes_per_s", "sessions", b"sessions", "store_errors_per_s", b"store_errors_per_s", "window_ms", b"window_ms", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_leader", b"at_leader", "at_mounts", b"at_mounts", "at_store", b"at_store", "groups", b"groups", "growing", b"growing", "hints", b"hints", "hot", b"hot", "read_bytes_per_s", b"read_bytes_per_s", "sessions", b"sessions", "store_errors_per_s", b"store_errors_per_s", "users", b"users", "window_ms", b"window_ms", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___OverviewReply: _TypeAlias = OverviewReply  # noqa: Y015
+
+@_typing.final
+class UserLoad(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UID_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    OPERATIONS_PER_S_FIELD_NUMBER: _builtins.int
+    READ_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    WRITTEN_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    uid: _builtins.int
+    """2^32 - 1: unknown"""
+    job: _builtins.str
+    """"job NUMBER" of Slurm, "pod UID", or empty"""
+    operations_per_s: _builtins.float
+    read_bytes_per_s: _builtins.float
+    written_bytes_per_s: _builtins.float
+    def __init__(
+        self,
+        *,
+        uid: _builtins.int = ...,
+        job: _builtins.str = ...,
+        operations_per_s: _builtins.float = ...,
+        read_bytes_per_s: _builtins.float = ...,
+        written_bytes_per_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "operations_per_s", b"operations_per_s", "read_bytes_per_s", b"read_bytes_per_s", "uid", b"uid", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserLoad: _TypeAlias = UserLoad  # noqa: Y015
 
 @_typing.final
 class GroupActivity(_message.Message):

@@ -68,6 +68,39 @@ class SetAside(_message.Message):
 Global___SetAside: _TypeAlias = SetAside  # noqa: Y015
 
 @_typing.final
+class UserLoad(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UID_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    OPERATIONS_PER_S_FIELD_NUMBER: _builtins.int
+    READ_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    WRITTEN_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    uid: _builtins.int
+    """2^32 - 1: unknown"""
+    job: _builtins.str
+    """"job NUMBER" of Slurm, "pod UID", or empty"""
+    operations_per_s: _builtins.float
+    read_bytes_per_s: _builtins.float
+    written_bytes_per_s: _builtins.float
+    def __init__(
+        self,
+        *,
+        uid: _builtins.int = ...,
+        job: _builtins.str = ...,
+        operations_per_s: _builtins.float = ...,
+        read_bytes_per_s: _builtins.float = ...,
+        written_bytes_per_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "operations_per_s", b"operations_per_s", "read_bytes_per_s", b"read_bytes_per_s", "uid", b"uid", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserLoad: _TypeAlias = UserLoad  # noqa: Y015
+
+@_typing.final
 class MountReport(_message.Message):
     """Counters run from the start of the mount's process. The leader takes differences."""
 
@@ -203,6 +236,7 @@ class MountReport(_message.Message):
     CACHE_BYTES_FIELD_NUMBER: _builtins.int
     CACHE_DISKS_OUT_FIELD_NUMBER: _builtins.int
     CACHE_DISKS_FULL_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     host: _builtins.str
     mountpoint: _builtins.str
@@ -267,6 +301,10 @@ class MountReport(_message.Message):
     def set_aside(self) -> _containers.RepeatedCompositeFieldContainer[Global___SetAside]:
         """the newest of them"""
 
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserLoad]:
+        """the busiest of the last 15 s, estimated from samples"""
+
     def __init__(
         self,
         *,
@@ -298,10 +336,11 @@ class MountReport(_message.Message):
         cache_bytes: _builtins.int = ...,
         cache_disks_out: _builtins.int = ...,
         cache_disks_full: _builtins.int = ...,
+        users: _abc.Iterable[Global___UserLoad] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_bytes", b"cache_bytes", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "store_hedged", b"store_hedged", "store_retries", b"store_retries", "uptime_ms", b"uptime_ms", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_bytes", b"cache_bytes", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "store_hedged", b"store_hedged", "store_retries", b"store_retries", "uptime_ms", b"uptime_ms", "users", b"users", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,7 @@ from keelfs.metaserver.activity.tally import Tally
 from keelfs.protos import decoding
 from keelfs.protos.latency import BUCKETS, CACHES, MOUNT_OPERATIONS, STORE_OPERATIONS, Durations
 from keelfs.protos.report_pb2 import Latency, MountReport
+from keelfs.protos.user_loads import JOB_CHARS_MAX, REPORTED_MAX, UserLoad, load_of
 
 REPORT_BYTES_MAX: Final = 8 << 10
 TEXT_CHARS_MAX: Final = 255
@@ -133,7 +134,7 @@ def gist(raw: bytes) -> int:
 class MountReports:
     """The reports of one session at one leader. Times are monotonic seconds."""
 
-    __slots__ = ("_began_s", "_marks", "_newest", "_recent", "_skipped", "is_new", "moment", "set_aside")
+    __slots__ = ("_began_s", "_marks", "_newest", "_recent", "_skipped", "_users", "is_new", "moment", "set_aside")
 
     def __init__(self, now_s: float) -> None:
         self._began_s = now_s
@@ -142,6 +143,7 @@ class MountReports:
         self._marks: list[_KeptReport] = []  # about SLOT_S apart; the window begins at the first
         self._recent = _NO_SUMS
         self._skipped: _KeptReport | None = None  # the first report, if it was not read
+        self._users: tuple[UserLoad, ...] = ()
         self.moment = _NO_MOMENT
         self.set_aside: tuple[tuple[str, str], ...] = ()  # paths and places, from the newest report
 
@@ -181,6 +183,7 @@ class MountReports:
         self.set_aside = tuple(
             [(one.path[:TEXT_CHARS_MAX], one.place[:TEXT_CHARS_MAX]) for one in report.set_aside[:SET_ASIDE_MAX]]
         )
+        self._users = tuple(filter(_is_believable, map(load_of, report.users[:REPORTED_MAX])))
         return grown
 
     def _first_mark(self, report: MountReport, raw: bytes, now_s: float) -> _KeptReport:
@@ -197,6 +200,10 @@ class MountReports:
     def recent(self, now_s: float) -> TallySummary:
         """The sums of the window that ends with the newest report; zeros if that report is old."""
         return self._recent if self._newest is not None and now_s - self._newest.at_s < 2 * WINDOW_S else _NO_SUMS
+
+    def recent_users(self, now_s: float) -> tuple[UserLoad, ...]:
+        """The busiest users of the newest report; none if that report is old."""
+        return () if self.recent(now_s) is _NO_SUMS else self._users
 
     def recent_tally(self, now_s: float) -> Tally:
         """The full tally of the window that `recent` sums up. This takes about 0.1 ms."""
@@ -226,6 +233,11 @@ def difference(new: MountReport, old: MountReport, span_s: float) -> Tally:
         if 0 < (more := getattr(new, name) - getattr(old, name)) <= most_per_s * span_s:
             tally.numbers[name, ""] = more
     return tally
+
+
+def _is_believable(load: UserLoad) -> bool:
+    flows = all(0 <= rate <= _BYTES_PER_S for rate in (load.read_bytes_per_s, load.written_bytes_per_s))
+    return flows and 0 <= load.operations_per_s <= _EVENTS_PER_S and len(load.job) <= JOB_CHARS_MAX
 
 
 def _grown(new: Latency, old: Latency, span_s: float) -> Durations | None:

@@ -39,8 +39,10 @@ from keelfs.protos import activity_pb2 as pb
 from keelfs.protos import activity_pb2_grpc
 from keelfs.protos.latency import Durations, quantile_s
 from keelfs.protos.session_limits import MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX
+from keelfs.protos.user_loads import UserLoad, busiest
 
 LISTED_MAX: Final = 20
+_USERS_MAX: Final = 500  # kept while the mounts are added up, so that each step stays short
 _NAMES_MAX: Final = 10_000
 _ENTRIES_MAX: Final = 100_000  # read to find names; a directory far down in a larger one is shown by its number
 
@@ -111,10 +113,14 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             store_errors_per_s=recent.number("store_errors") / span_s,
         )
         await self._add_directories(reply, activity.directories, volume, span_s, shows_names=shows_names)
-        found = []
+        found, users = [], list[UserLoad]()
         async for seen in self._mounts(leader_state, volume):
             reply.sessions += 1
             found += hints.findings(seen)
+            users += seen.session.reports.recent_users(seen.now_s)
+            if len(users) > 2 * _USERS_MAX:
+                users = busiest(users, _USERS_MAX)
+        reply.users.extend(pb.UserLoad(**one._asdict()) for one in busiest(users, LISTED_MAX))
         sessions = leader_state.sessions
         every = [
             *hints.about_leader(hints.Leader(load, len(sessions), sessions.sessions_max, activity.is_on)),

@@ -14,6 +14,7 @@ from keelfs.protocol.volume_lists import joined_volumes
 from keelfs.protos import activity_pb2 as pb
 from keelfs.protos.latency import Durations, quantile_s
 from keelfs.protos.session_limits import MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX
+from keelfs.protos.user_loads import busiest, load_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -94,7 +95,7 @@ def _first_mounts(client: AdminClient, request: pb.MountsRequest, count: int) ->
 def overview_of(replies: Mapping[int, pb.OverviewReply]) -> pb.OverviewReply:
     every = replies.values()
     ranked = [(rank, _in_group(hint, number)) for number, one in replies.items() for rank, hint in enumerate(one.hints)]
-    hot, growing = (chain.from_iterable(getattr(one, name) for one in every) for name in ("hot", "growing"))
+    hot, growing, users = (chain.from_iterable(getattr(one, name) for one in every) for name in ("hot", "growing", "users"))
     return pb.OverviewReply(
         window_ms=max(one.window_ms for one in every),
         sessions=sum(one.sessions for one in every),
@@ -106,6 +107,7 @@ def overview_of(replies: Mapping[int, pb.OverviewReply]) -> pb.OverviewReply:
         store_errors_per_s=sum(one.store_errors_per_s for one in every),
         hot=sorted(hot, key=lambda one: -one.changes_per_s)[:_LISTED_MAX],
         growing=sorted(growing, key=lambda one: (-one.bytes_per_s, -one.inodes_per_s))[:_LISTED_MAX],
+        users=[pb.UserLoad(**one._asdict()) for one in busiest(map(load_of, users), _LISTED_MAX)],
         hints=[hint for _, hint in sorted(ranked, key=lambda pair: pair[0])[: _LISTED_MAX - 1]],
         groups=chain.from_iterable(one.groups for one in every),
     )

@@ -12,7 +12,9 @@ from rich.text import Text
 
 from keelfs.admin.node.cluster_view import Level, judge, summary
 from keelfs.base.console import counted, duration_text, rate_text, size_text
+from keelfs.base.owner_names import USERS
 from keelfs.base.printable import plain
+from keelfs.protos.user_loads import UNKNOWN_UID
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -64,6 +66,11 @@ def _mount(one: pb.Mount) -> str:
     return "! " * bool(one.hints) + _with_claim(one.claim, f"{one.host}:{one.mountpoint}" if one.host else one.client)
 
 
+def _user(one: pb.UserLoad) -> str:
+    name = "unknown" if one.uid == UNKNOWN_UID else USERS.name(one.uid)
+    return f"{name}, {one.job}" if one.job else name
+
+
 _OPERATIONS: Final = (
     _Column("OPERATIONS", lambda it: f"{it[0]:<7}{it[1].operation or 'all'}"),
     _Column("per s", lambda it: _number(it[1].per_s)),
@@ -90,6 +97,12 @@ _GROWING: Final = (
     _Column("bytes/s", lambda it: _size(it.bytes_per_s)),
     _Column("inodes/s", lambda it: _number(it.inodes_per_s), 1),
     _Column("size", lambda it: _size(it.bytes), 2),
+)
+_USERS: Final = (
+    _Column("USERS AND JOBS", _user),
+    _Column("ops/s", lambda it: _number(it.operations_per_s)),
+    _Column("read/s", lambda it: _size(it.read_bytes_per_s), 2),
+    _Column("written/s", lambda it: _size(it.written_bytes_per_s), 1),
 )
 _MOUNTS: Final = (
     _Column("MOUNTS", _mount, sort="host"),
@@ -188,17 +201,18 @@ def lines_of(reading: Reading, volume: str, sort: str, width: int, height: int |
     header, notes = _header(reading, volume), _notes(reading, max(width, 10))
     operations = len(seen.at_mounts) + len(seen.at_leader) + len(seen.at_store)
     groups = sorted(seen.groups, key=lambda one: -one.cpu_ratio)
-    counts = [len(notes), operations, len(mounts), len(seen.growing), len(seen.hot), len(groups)]
+    counts = [len(notes), operations, len(mounts), len(seen.growing), len(seen.hot), len(groups), len(seen.users)]
     tables = sum(map(bool, counts[1:]))
     is_spaced = height is None or height >= 30
     if height is not None:
-        counts = _shares(counts, height - len(header) - 1 - tables * (1 + is_spaced), (2, 3, 3, 1, 1, 2))
+        counts = _shares(counts, height - len(header) - 1 - tables * (1 + is_spaced), (2, 3, 3, 1, 1, 2, 2))
     lines = [*header, *notes[: counts[0]]]
     for columns, rows in (
         (_GROUPS, groups[: counts[5]]),
         (_OPERATIONS, _operations(seen, counts[1])),
         (_GROWING, seen.growing[: counts[3]]),
         (_HOT, seen.hot[: counts[4]]),
+        (_USERS, seen.users[: counts[6]]),
         (_MOUNTS, mounts[: counts[2]]),
     ):
         if rows:

@@ -17,13 +17,15 @@ and calls `begin` and `end` for one that has to wait.
 from __future__ import annotations
 
 import errno
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from keelfs.base.chance import CHANCE
 from keelfs.client.attr import Attr
+from keelfs.client.statistics.jobs import JobLoads, ProcessCounts
 from keelfs.client.statistics.processes import Process, ProcessCache
 from keelfs.objects.durations import Waits, messages
 from keelfs.protos import report_pb2
@@ -78,6 +80,7 @@ class MeterLane:
     count: int = 0  # until then
     counts_before: tuple[int, int] = (0, 0)  # at the start of the previous period, and of this one
     last: RequestSample | None = None
+    last_counts: ProcessCounts = field(default_factory=ProcessCounts)  # of the process that made it
 
 
 class Lanes(NamedTuple):
@@ -119,6 +122,7 @@ class RequestMeter:
         self._root = root
         self._chance = chance
         self._processes = ProcessCache()
+        self._jobs = JobLoads(time.monotonic())
         self._taps: dict[Callable[[RequestSample], None], float] = {}
         self._waiting: dict[object, tuple[Call, float]] = {}  # oldest first, each with the store's busy time at its start
         self._latencies = {group: Durations() for group in MOUNT_OPERATIONS}
@@ -159,9 +163,11 @@ class RequestMeter:
         lane.count += 1
         lane.latency.observe(sample.duration_s)
         self.samples.append(sample)
+        counts = self._jobs.counts_of(sample.uid, sample.process.pid)
+        counts.add(lane.name, sample.size, 1)
         if not is_slow:
             _settle(lane)
-            lane.last = sample
+            lane.last, lane.last_counts = sample, counts
             lane.countdown = lane.gap = 1 + int(self._chance() * min((lane.count - lane.counts_before[0]) >> 2, _GAP_MAX))
 
     def _sample(self, call: Call, now_s: float, value: object, code: int, store_s: float) -> RequestSample:
@@ -212,6 +218,7 @@ class RequestMeter:
         for lane in self._all_lanes():
             lane.counts_before = lane.counts_before[1], _settle(lane)
             lane.countdown = lane.gap = 1
+        self._jobs.next_period(time.monotonic())
 
     def report(self, now_s: float) -> report_pb2.MountReport:
         """The requests' part of a report."""
@@ -225,6 +232,7 @@ class RequestMeter:
             errors=self.totals.errors,
             read_bytes=self.totals.read_bytes,
             written_bytes=self.totals.written_bytes,
+            users=[report_pb2.UserLoad(**one._asdict()) for one in self._jobs.recent],
             requests_waiting=len(self._waiting),
             longest_wait_ms=round(1000 * (now_s - next(began, now_s))),
         )
@@ -240,6 +248,7 @@ def _settle(lane: MeterLane) -> int:
         lane.gap = lane.countdown
         lane.count += skipped
         lane.last.weight += skipped
+        lane.last_counts.add(lane.name, lane.last.size, skipped)
         lane.latency.observe(lane.last.duration_s, skipped)
     return lane.count
 

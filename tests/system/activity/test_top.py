@@ -43,6 +43,7 @@ def busy_reading() -> readings.Reading:
     seen = pb.OverviewReply(
         at_mounts=rates, at_leader=rates, at_store=rates, hot=directories, growing=directories, hints=[hint]
     )
+    seen.users.extend([pb.UserLoad(job=HOSTILE, operations_per_s=5)] * 20)
     mounts = [pb.Mount(host=HOSTILE, volume="v" * 63, all=rates[0], read_bytes_per_s=1e9, hints=[hint])] * 50
     view = cluster_view.look([admin_of("n1")], FakeCluster.of("n1").connect)
     return readings.Reading(0.0, view, seen, pb.MountsReply(mounts=mounts))
@@ -57,6 +58,7 @@ def test_the_view_fits_and_obeys_no_name(width: int, height: int) -> None:
     if width >= 40:
         for part in ("OPERATIONS", "GROWING", "HOT", "MOUNTS", "mounts all", "leader all", "store  all", "/run7", "q quit"):
             assert part in text
+        assert re.search("USERS AND JOBS.*\nroot, ", text)
         assert re.search("MOUNTS.*cache", text), "the column by which the mounts are sorted stays"
 
 

@@ -138,6 +138,18 @@ def test_a_rename_into_the_root_has_its_path(mount: tuple[Path, str], home: Path
     assert json.loads(lines()[-1])["target"] == str(new)
 
 
+def test_top_names_the_user_and_the_job(here: Path) -> None:
+    here.chmod(0o777)
+    script = ["/bin/bash", "-c", 'while read -r line; do echo "$line" > "$0"; done', here / "log"]
+    with subprocess.Popen(script, user=NOBODY, env={"SLURM_JOB_ID": "4711"}, stdin=subprocess.PIPE, bufsize=0) as job:
+
+        def is_named() -> bool:
+            job.stdin.write(b"work\n")
+            return "\nnobody, job 4711 " in keelfs("top", here, "--once").stdout
+
+        wait_for(is_named, "the job in the view", every_s=1)
+
+
 def test_the_filters_and_hostile_names(cluster: Cluster, here: Path, home: Path) -> None:
     here.chmod(0o777)
     with logging(home, cluster.mountpoint, "--operation", "create", "--user", NOBODY, "--count", 1) as lines:

@@ -26,6 +26,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.session import FrameLimits, Session
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.statistics import endpoint, operation_log
+from keelfs.client.statistics.jobs import job_of
 from keelfs.client.statistics.meter import GROUPS, SAMPLES_MAX, SLOW_S, RequestMeter
 from keelfs.client.statistics.operation_log import Filter, LoggedOperation, OperationBatch, OperationLog
 from keelfs.client.statistics.paths import InodePaths
@@ -375,3 +376,36 @@ async def test_a_bad_question_costs_only_its_connection(home: Path, asked: bytes
             assert (isinstance(said, bytes) and bool(said)) == is_answered
             writer.close()
     assert meter.record_from_s == SLOW_S
+
+
+POD = "0a1b2c3d-1111-2222-3333-444455556666"
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "environ", "job"),
+    [
+        ("0::/system.slice/n1_slurmstepd.scope/job_47/step_0/user/task_0", "SLURM_JOB_ID=1\0", "job 47"),
+        ("4:memory:/slurm_n1/uid_1000/job_47/step_batch", "", "job 47"),
+        ("0::/", "A=b\0SLURM_JOB_ID=47\0", "job 47"),
+        (f"0::/kubepods/burstable/pod{POD}/abc", "", f"pod {POD}"),
+        (f"0::/kubepods.slice/kubepods-pod{POD.replace('-', '_')}.slice/cri.scope", "", f"pod {POD}"),
+        ("0::/user.slice/job_3", "MY_SLURM_JOB_ID=1\0SLURM_JOB_ID=secret\0", ""),
+    ],
+)
+def test_the_job_of_a_process(tmp_path: Path, cgroup: str, environ: str, job: str) -> None:
+    assert not job_of(str(tmp_path))  # the process has ended
+    (tmp_path / "cgroup").write_text(cgroup)
+    (tmp_path / "environ").write_text(environ)
+    assert job_of(str(tmp_path)) == job
+
+
+def test_users_are_reported_by_their_share_until_they_are_idle() -> None:
+    meter = make_meter()
+    for number in range(40_000):
+        answer(meter, "getattr", 1e-5, uid=7 if number < 10_000 else 8)
+    meter.next_period()
+    first, second = meter.report(0).users
+    assert (first.uid, first.operations_per_s / second.operations_per_s) == (8, pytest.approx(3, rel=0.1))
+    for _ in range(3):
+        meter.next_period()
+    assert not meter.report(0).users

@@ -30,7 +30,7 @@ def top(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Show what a cluster is doing: health, operations, latencies, mounts and busy directories."""
+    """Show what a cluster is doing: health, operations, latencies, mounts, busy users and directories."""
     if sort not in screen.SORT_KEYS.values():
         raise typer.BadParameter(f"--sort {sort!r} is not an order; choose one of {_ORDERS}")
     interval_s = max(parse_duration(interval), _INTERVAL_MIN_S)

@@ -378,3 +378,13 @@ async def test_the_history_survives_a_restart_damage_and_a_full_disk(tmp_path, m
 
         monkeypatch.setattr(atomic_file, "replace", full)
     assert saved.read_bytes() == damaged
+
+
+async def test_a_job_is_added_up_over_its_mounts_and_lies_are_left_out(tmp_path):
+    job = {"uid": 7, "job": "job 12", "operations_per_s": 1, "written_bytes_per_s": 50}
+    lies = [{"operations_per_s": math.nan}, job | {"read_bytes_per_s": -1}, {"job": "x" * 999}]
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await report(await harness.peer(), users=[{"uid": 8, "operations_per_s": 30}, job])
+        await report(await harness.peer(), users=[job, *lies])
+        users = (await call.ok("Activity.Overview")).users
+    assert [(one.uid, one.job, one.written_bytes_per_s) for one in users] == [(7, "job 12", 100), (8, "", 0)]
