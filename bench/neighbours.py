@@ -115,6 +115,8 @@ def _row(site: Site, load: str, *, is_link: bool) -> str:
         began_s, before = time.monotonic(), _carried_bytes()
         times_s = _times_s(work, ROUNDS, 0.23)
         rate = (_carried_bytes() - before) / (time.monotonic() - began_s)
+    if rate < RATE / 2:
+        raise BenchError(f"the neighbour that {load} has not filled the link; use an idle machine")
     goal_s = 3 * alone_s + BLOCK_S
     cells = " | ".join(f"{one * 1e3:,.0f}" for one in (alone_s, statistics.median(times_s), max(times_s), goal_s))
     verdict = "met" if max(times_s) <= goal_s else "missed"

@@ -10,8 +10,7 @@ import grp
 import pwd
 import threading
 import time
-from collections.abc import Callable
-from typing import Final
+from typing import Final, Literal
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import ClientError
@@ -27,10 +26,10 @@ _ID_MAX: Final = 2**32 - 2
 
 
 class OwnerNames:
-    """Translates the IDs of users, or those of groups. The two functions raise KeyError for an unknown one. Thread-safe."""
+    """Translates the IDs of users, or those of groups. Thread-safe."""
 
-    def __init__(self, kind: str, name_of: Callable[[int], str], id_of: Callable[[str], int], wait_s: float = _WAIT_S) -> None:
-        self._kind, self._name_of, self._id_of, self._wait_s = kind, name_of, id_of, wait_s
+    def __init__(self, kind: Literal["user", "group"], wait_s: float = _WAIT_S) -> None:
+        self._kind, self._wait_s = kind, wait_s
         self._cached: BoundedMap[int, tuple[str, float]] = BoundedMap(_CACHED_MAX)  # name, and when it expires
         self._lock = threading.Lock()
         self._lookup = threading.Thread()
@@ -54,7 +53,7 @@ class OwnerNames:
         if text.isascii() and text.isdigit() and len(text) <= 10 and int(text) <= _ID_MAX:
             return int(text)
         try:
-            return self._id_of(text)
+            return pwd.getpwnam(text).pw_uid if self._kind == "user" else grp.getgrnam(text).gr_gid
         except KeyError:
             why = f"there is no {self._kind} {text!r} on this machine; give its number"
             raise ClientError(why, exit_code=ExitCode.USAGE) from None
@@ -62,9 +61,9 @@ class OwnerNames:
     def _look_up(self, number: int) -> None:
         name = str(number)
         with contextlib.suppress(KeyError):
-            name = plain(self._name_of(number))
+            name = plain(pwd.getpwuid(number).pw_name if self._kind == "user" else grp.getgrgid(number).gr_name)
         self._cached.put(number, (name, time.monotonic() + _CACHED_S))
 
 
-USERS: Final = OwnerNames("user", lambda uid: pwd.getpwuid(uid).pw_name, lambda name: pwd.getpwnam(name).pw_uid)
-GROUPS: Final = OwnerNames("group", lambda gid: grp.getgrgid(gid).gr_name, lambda name: grp.getgrnam(name).gr_gid)
+USERS: Final = OwnerNames("user")
+GROUPS: Final = OwnerNames("group")

@@ -26,7 +26,7 @@ from keelfs.base.clock import Clock, Timer
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.client.blocks.fair_shares import PACKS, USER
+from keelfs.client.blocks.fair_shares import COMPACTION, PACKS, USER
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.uploader import Uploader
 from keelfs.client.session.id_ranges import IdRanges
@@ -100,7 +100,7 @@ class Packer:
 
     def note_user(self) -> None:
         """Record that the current user makes a change."""
-        if (user := USER.get()) != self._last_user:
+        if (user := USER.get()) not in (self._last_user, COMPACTION):
             if self._last_user is not None:
                 self._shared_until_s = self._clock.time() + SHARED_S
             self._last_user = user

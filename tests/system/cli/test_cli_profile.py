@@ -139,8 +139,7 @@ def test_a_rename_into_the_root_has_its_path(mount: tuple[Path, str], home: Path
 
 
 def test_top_names_the_user_and_the_job(here: Path) -> None:
-    here.chmod(0o777)
-    script = ["/bin/bash", "-c", 'while read -r line; do echo "$line" > "$0"; done', here / "log"]
+    script = ["/bin/sh", "-c", 'while read -r line; do test -e "$0/$((n += 1))"; done', here]
     with subprocess.Popen(script, user=NOBODY, env={"SLURM_JOB_ID": "4711"}, stdin=subprocess.PIPE, bufsize=0) as job:
 
         def is_named() -> bool:

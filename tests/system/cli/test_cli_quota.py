@@ -16,7 +16,7 @@ import pytest
 
 from keelfs.base.exit_codes import ExitCode
 from tests.kit.real.cluster import Cluster, keelfs
-from tests.kit.waiting import wait_for
+from tests.kit.waiting import DEADLINE_S, wait_for
 
 MIB = 1 << 20
 QUOTA = {
@@ -202,3 +202,16 @@ def test_wrong_words(here: Path, words: tuple[str, ...], why: str) -> None:
     done = keelfs("quota", *[word.format(here=here) for word in words], check=False)
     assert done.returncode == ExitCode.USAGE
     assert why in done.stderr
+
+
+@pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
+def test_one_user_does_not_use_up_anothers_share_of_the_upload_limit(cluster: Cluster, here: Path, driver: str) -> None:
+    """Each block takes minutes of the limit."""
+    here.chmod(0o777)
+    mount = cluster.mount(f"limited-{driver}", "--driver", driver, "--upload-limit", "16KiB")
+    for uid in (4021, 4022):
+        file = mount / here.relative_to(cluster.mountpoint) / str(uid)
+        subprocess.run(
+            ["dd", "if=/dev/zero", f"of={file}", "bs=4M", "count=1", "conv=fsync"], user=uid, timeout=DEADLINE_S, check=True
+        )
+    cluster.unmount(mount.name)

@@ -1,6 +1,7 @@
 """Names of users and groups, also from a directory service that hangs."""
 
 import threading
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,20 +16,22 @@ def test_names_and_numbers_translate_both_ways() -> None:
         GROUPS.number("no such")
 
 
-def test_a_name_is_looked_up_once_and_cannot_control_the_terminal() -> None:
-    names = OwnerNames("user", {7: "eve\x1b"}.pop, int, wait_s=30)
+def test_a_name_is_looked_up_once_and_cannot_control_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pwd.getpwuid", {7: Mock(pw_name="eve\x1b")}.pop)
+    names = OwnerNames("user", wait_s=30)
     assert [names.name(7), names.name(7)] == ["eve\\x1b"] * 2
 
 
-def test_a_service_that_hangs_costs_one_wait_and_one_thread() -> None:
+def test_a_service_that_hangs_costs_one_wait_and_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     asked, over = list[int](), threading.Event()
 
-    def hang(number: int) -> str:
+    def hang(number: int) -> None:
         asked.append(number)
         over.wait()
-        return "late"
+        raise KeyError(number)
 
-    names = OwnerNames("user", hang, int, wait_s=0.01)
+    monkeypatch.setattr("pwd.getpwuid", hang)
+    names = OwnerNames("user", wait_s=0.01)
     shown = [names.name(number) for number in range(1000)]
     over.set()
     assert shown == [str(number) for number in range(1000)]

@@ -24,7 +24,8 @@ async def hold(turns: FairTurns, user: int) -> float:
     """Hold a turn for a second. Returns when it began."""
     USER.set(user)
     async with turns.turn():
-        return await asyncio.sleep(1, LoopClock().time())
+        await LoopClock().sleep(1)
+        return LoopClock().time() - 1
 
 
 def beginnings(users: list[int]) -> list[float]:
@@ -48,7 +49,7 @@ def test_cancelled_requests_lose_no_turn() -> None:
         turns = FairTurns(1)
         async with turns.turn():
             waiting, granted, last = (asyncio.create_task(hold(turns, 0)) for _ in range(3))
-            await asyncio.sleep(1)
+            await LoopClock().sleep(1)
             waiting.cancel()
         granted.cancel()
         return await last
@@ -59,7 +60,7 @@ def test_cancelled_requests_lose_no_turn() -> None:
 def test_users_get_equal_bytes_of_a_limit_whatever_the_size_of_their_requests() -> None:
     async def take(pace: FairPace, user: int, size: int, late_s: float) -> float:
         USER.set(user)
-        await asyncio.sleep(late_s)
+        await LoopClock().sleep(late_s)
         await pace.take(size)
         return LoopClock().time()
 
