@@ -397,9 +397,7 @@ class Attributes:
         except FsError as error:
             if error.errno not in (errno.ENOENT, errno.ESTALE) or ino == self._cache.root:
                 raise
-            return await self._ask_statfs(
-                self._cache.root, uid, gid
-            )  # a removed working directory still belongs to this volume
+            return await self._ask_statfs(self._cache.root, uid, gid)  # a removed working directory is still in this volume
         found = response.statfs
         used = -(-found.bytes_used // BLOCK_BYTES)
         blocks = found.bytes_total // BLOCK_BYTES if found.bytes_total else max(_UNLIMITED_BLOCKS, 2 * used)
