@@ -34,5 +34,5 @@ jobs:
       - uses: astral-sh/setup-uv@v6
       - name: Install as an ordinary user, and run the demo
         run: |
-          uv tool install --python ${{ matrix.python }} .
+          uv tool install --compile-bytecode --python ${{ matrix.python }} .
           keelfs demo

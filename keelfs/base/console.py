@@ -6,7 +6,7 @@ NO_COLOR).
 Names of files, clients and volumes, and error texts, come from other machines, and a terminal would obey control characters in
 them. So all text for people passes through `plain`; JSON has its own escapes and keeps every byte.
 
-Functions import terminal.py when they first print: a mount and a command with `--json` start sooner without rich.
+Functions import terminal.py when they first need it: a mount and many commands start sooner without rich.
 """
 
 from __future__ import annotations
@@ -31,17 +31,12 @@ _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 
 def fail(message: str) -> None:
-    """Print an error message."""
-    _tell(f"keelfs: {message}", "red")
-
-
-def _tell(message: str, style: str | None = None) -> None:
-    """Print to stderr. A write error (for example a log on a full disk) does not affect the command."""
+    """Print an error message. A write error (for example a log on a full disk) does not affect the command."""
     with contextlib.suppress(OSError):
         from keelfs.base.terminal import err
 
         with err.capture() as text:  # rich keeps what it cannot write, and would write it again with each later message
-            err.print(plain(message, keep="\n"), style=style, markup=False)
+            err.print(plain(f"keelfs: {message}", keep="\n"), style="red", markup=False)
         err.file.write(text.get())
         err.file.flush()
 
@@ -62,8 +57,11 @@ def command(*words: object) -> str:
 
 
 def say(message: str) -> None:
-    """Print a status message for people."""
-    _tell(message)
+    """Print a status message for people. Like `fail`, it ignores a write error."""
+    if sys.stderr is not None:  # the caller may have closed it
+        with contextlib.suppress(OSError):
+            sys.stderr.write(plain(message, keep="\n") + "\n")
+            sys.stderr.flush()
 
 
 def show(message: str) -> None:

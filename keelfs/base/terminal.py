@@ -6,25 +6,18 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import zip_longest
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from rich.cells import cell_len
 from rich.console import Console
-from rich.progress import (
-    BarColumn,
-    DownloadColumn,
-    MofNCompleteColumn,
-    Progress,
-    ProgressColumn,
-    TextColumn,
-    TimeRemainingColumn,
-    TransferSpeedColumn,
-)
 from rich.segment import Segment, Segments
 from rich.table import Table
 from rich.text import Text
 
 from keelfs.base.printable import plain
+
+if TYPE_CHECKING:  # slow to import, and most commands show no bar
+    from rich.progress import ProgressColumn
 
 #: How wide a table may be that goes into a file or a pipe: nothing is wrapped there.
 TABLE_COLUMNS: Final = 10_000
@@ -81,6 +74,8 @@ def progress(
 ) -> Iterator[Callable[..., None]]:
     """Show a bar on stderr, if that is a terminal. `total` is None if it is unknown. Yields a function for any thread, which
     takes `completed` or `advance`, and `total`."""
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+
     label = TextColumn(plain(description).replace("{", "{{").replace("}", "}}"), markup=False)
     columns = (label, BarColumn(), so_far or MofNCompleteColumn(), TimeRemainingColumn(), *more)
     with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as bar:
@@ -90,6 +85,8 @@ def progress(
 @contextlib.contextmanager
 def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, int], None]]:
     """Show a progress bar for bytes. Yields a function that takes how many more there are, and the expected total."""
+    from rich.progress import DownloadColumn
+
     with progress(description, total, DownloadColumn(binary_units=True)) as update:
         yield lambda count, size: update(advance=count, total=size)
 
@@ -104,5 +101,7 @@ def count_progress(description: str) -> Iterator[Callable[[int, int], None]]:
 @contextlib.contextmanager
 def rate_progress(description: str, total: int | None) -> Iterator[Callable[[int], None]]:
     """Show a progress bar with bytes and their rate. `total` is None if it is unknown. Any thread may call the function."""
+    from rich.progress import DownloadColumn, TransferSpeedColumn
+
     with progress(description, total, DownloadColumn(binary_units=True), TransferSpeedColumn()) as update:
         yield lambda count: update(advance=count)

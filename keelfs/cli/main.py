@@ -45,6 +45,8 @@ def make_app(words: Sequence[str] = ()) -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     root.callback()(_options)  # without it a command that is alone would have no name
+    if "--version" in words[:1]:
+        return root
     asked: list[str] = []
     for word in words:
         if " ".join((*asked, word)) not in COMMANDS:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, AttrFields
-from keelfs.core.snapshots.namespace import is_live, split
+from keelfs.core.snapshots.numbering import is_live, split
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:

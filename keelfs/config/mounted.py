@@ -15,11 +15,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from keelfs.client.session.node_note import NodeNote
 from keelfs.config.runtime_dir import runtime_dir
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.cache_settings import CacheSettings
+    from keelfs.client.session.node_note import NodeNote
     from keelfs.client.session.tls import ConnectionSecurity
     from keelfs.client.volume_url import VolumeUrl
 
@@ -45,6 +45,8 @@ def socket_path(mountpoint: Path) -> Path:
 
 def node_note(mountpoint: Path, url: VolumeUrl) -> NodeNote:
     """The mount's note of its cluster's nodes. Unlike the other files, it must outlive a reboot."""
+    from keelfs.client.session.node_note import NodeNote  # slow to import
+
     state = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
     return NodeNote(state / "keelfs/nodes" / f"{_name(mountpoint)}.json", url)
 

@@ -46,6 +46,9 @@ from keelfs.core.declaration import (
 )
 from keelfs.core.declaration import Op as Op
 from keelfs.core.loaded import LoadedNode, LoadedOwner, LoadOrigin
+from keelfs.core.model import RENAME_EXCHANGE as RENAME_EXCHANGE
+from keelfs.core.model import RENAME_NOREPLACE as RENAME_NOREPLACE
+from keelfs.core.model import RENAME_WHITEOUT as RENAME_WHITEOUT
 from keelfs.core.model import ClonePiece, CopiedRange, Correction, Ino, KeyChange, Limits, Mode
 from keelfs.core.result import Arrivals as Arrivals
 from keelfs.core.result import Granted as Granted
@@ -67,9 +70,6 @@ class SetAttrValid(enum.IntFlag):
     KILL_SUIDGID = 1 << 11
 
 
-RENAME_NOREPLACE: Final = 1
-RENAME_EXCHANGE: Final = 2
-RENAME_WHITEOUT: Final = 4
 XATTR_CREATE: Final = 1
 XATTR_REPLACE: Final = 2
 INODE_IDS: Final = 1

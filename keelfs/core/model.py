@@ -68,6 +68,11 @@ DIRECTORY_TYPE: Final = stat.S_IFDIR >> 12
 _REGULAR: Final = stat.S_IFREG >> 12
 SYMLINK_TYPE: Final = stat.S_IFLNK >> 12
 
+#: The flags of renameat2.
+RENAME_NOREPLACE: Final = 1
+RENAME_EXCHANGE: Final = 2
+RENAME_WHITEOUT: Final = 4
+
 
 class Inode(NamedTuple):
     """An inode of any type. Some fields are used only for certain types, as the comments say."""

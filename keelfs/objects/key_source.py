@@ -6,7 +6,6 @@ All three give the same text: one key on each line, as 64 hex digits or in base6
 from __future__ import annotations
 
 import base64
-import ctypes
 import errno
 import hmac
 import os
@@ -44,6 +43,8 @@ def key_id(key: bytes) -> str:
 
 def forbid_core_dumps() -> None:
     """Disable core dumps, which would hold keys and data. The limit alone does not stop a program in kernel.core_pattern."""
+    import ctypes  # here: every command imports this module, and few have a key
+
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 

@@ -23,7 +23,7 @@ from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
 from keelfs.config.target import inode_at, located
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.inode.junctions import TARGET
-from keelfs.core.snapshots.namespace import is_live
+from keelfs.core.snapshots.numbering import is_live
 from keelfs.mount_client import mount_for
 from keelfs.protos import meta_pb2 as pb
 

@@ -16,9 +16,8 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import NS, Attr
 from keelfs.client.session.terms import own_cred
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.core.entry import RENAME_NOREPLACE
-from keelfs.core.model import NAME_MAX
-from keelfs.core.tree import trash
+from keelfs.core.model import NAME_MAX, RENAME_NOREPLACE
+from keelfs.core.tree import trash_names
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 
@@ -66,7 +65,7 @@ class SessionTrash:
             page = self._read(pb.Request(list_removed=pb.ListRemoved(after=page.first, cred=self._cred)))
             for one in page.removed_entries:
                 f = Attr(one.attr).fields
-                hour, is_dir = trash.hour_name(f.ctime_s * NS).decode(), f.mode >> 12 == _DIR
+                hour, is_dir = trash_names.hour_name(f.ctime_s * NS).decode(), f.mode >> 12 == _DIR
                 yield Removed(hour, f.uid, f.parent, one.entry, f.ino, one.parent, one.name, f.size, is_dir)
 
     def directory_path(self, ino: int) -> bytes | None:
@@ -122,6 +121,6 @@ class SessionTrash:
             return admin_pb2.Moved(errno=error.errno, detail=error.detail)
         if len(move.entry) == NAME_MAX:
             with contextlib.suppress(FsError):  # the name fitted exactly, or the grant cannot see the attribute
-                unneeded = pb.RemoveXattr(ino=Attr(moved.attr).ino, name=trash.FULL_NAME)
+                unneeded = pb.RemoveXattr(ino=Attr(moved.attr).ino, name=trash_names.FULL_NAME)
                 await self._client.change(pb.Request(removexattr=unneeded))
         return admin_pb2.Moved()

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from keelfs.admin.volume import cloning
 from keelfs.base.console import counted, emit_json, say
 from keelfs.base.terminal import progress
 
-if TYPE_CHECKING:
-    from keelfs.admin.volume.cloning import Cloned
 
-
-def describe(source: str, target: str, made: Cloned, seconds: float) -> dict[str, Any]:
+def describe(source: str, target: str, made: cloning.Cloned, seconds: float) -> dict[str, Any]:
     """A clone as JSON (schema in docs/reference/json.md)."""
     return {"source": source, "target": target, "ino": made.ino, "inodes": made.inodes, "seconds": round(seconds, 3)}
 
@@ -26,8 +24,6 @@ def clone(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Copy a file or a tree without copying its data. The copy is the source at one moment."""
-    from keelfs.admin.volume import cloning
-
     origin, place = cloning.existing(source), cloning.to_be(target)
     cloning.require_one_volume(origin, place)
     started = time.monotonic()

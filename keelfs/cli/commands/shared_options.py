@@ -11,7 +11,6 @@ import typer
 from keelfs.base import extras
 from keelfs.base.log import configure_logs
 from keelfs.config.settings import settings
-from keelfs.objects.volume_settings import DataAccess, Durability
 
 
 def _require_dashboard(wanted: bool) -> bool:
@@ -26,12 +25,6 @@ ServerArgument = Annotated[
     typer.Argument(help="A node: keel:// URL, host:port, or a path on a mount. Default: the configured server."),
 ]
 AdminOption = Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")]
-DataAccessOption = Annotated[
-    DataAccess | None, typer.Option(help="How mounts reach a bucket: with their own keys, or with URLs from the server.")
-]
-DurabilityOption = Annotated[
-    Durability | None, typer.Option(help="Impose this mount option on all mounts; async = each mount chooses.")
-]
 MetricsOption = Annotated[
     str, typer.Option(metavar="HOST:PORT", help="Serve Prometheus metrics at this address, without TLS.", show_default="off")
 ]

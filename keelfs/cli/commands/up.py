@@ -13,7 +13,8 @@ from keelfs.admin.node import local_plan
 from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import command, say, show
 from keelfs.base.errors import ClientError
-from keelfs.cli.commands.shared_options import DashboardOption, DataAccessOption, DurabilityOption, GroupsOption, MetricsOption
+from keelfs.cli.commands.shared_options import DashboardOption, GroupsOption, MetricsOption
+from keelfs.cli.commands.volume_options import DataAccessOption, DurabilityOption
 from keelfs.client.volume_url import parse_address
 
 

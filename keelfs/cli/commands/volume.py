@@ -30,11 +30,10 @@ from keelfs.base.quantity import parse_count, parse_duration, parse_size
 from keelfs.cli.commands.junction import warn_if_attached
 from keelfs.cli.commands.shared_options import (
     AdminOption,
-    DataAccessOption,
-    DurabilityOption,
     JsonOption,
     ServerArgument,
 )
+from keelfs.cli.commands.volume_options import DataAccessOption, DurabilityOption
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses, volume_of

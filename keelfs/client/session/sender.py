@@ -15,6 +15,7 @@ from typing import Final
 
 from keelfs.base.clock import Alarm, Clock
 from keelfs.base.errors import FsError
+from keelfs.client.session import terms_check
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.cache_lease import lease_time
 from keelfs.client.session.session import NEVER, Session
@@ -94,7 +95,7 @@ class RequestSender:
         if terms is not None and error is None and not request.at_ns:  # the server must learn of every change under a lease
             if terms.squash:
                 terms.map_user(request, change=change)
-            error = terms.refusal(request, change=change)
+            error = terms_check.refusal(terms, request, change=change)
         if error is not None:
             refused: asyncio.Future[pb.Response] = answer or self._loop.create_future()
             refused.set_exception(type(error)(error.errno, error.detail))

@@ -14,24 +14,14 @@ from typing import Final
 
 from keelfs.base.errors import ClientError, Refusal
 from keelfs.client.operations import (
-    FATTR_ATIME,
-    FATTR_ATIME_NOW,
     FATTR_CTIME,
     FATTR_KILL_SUIDGID,
     FATTR_MTIME,
     FATTR_MTIME_NOW,
     FATTR_SIZE,
 )
-from keelfs.core.model import Mode
-from keelfs.core.operations import requests_with
 from keelfs.protos import meta_pb2 as pb
 
-#: Requests that need a read-write grant.
-REWRITING: Final = requests_with(Mode.READ_WRITE)
-#: Requests that need at least an append-only grant.
-ADDING: Final = requests_with(Mode.APPEND_ONLY)
-_NOW: Final = FATTR_ATIME_NOW | FATTR_MTIME_NOW
-_TOUCHES: Final = (_NOW, _NOW | FATTR_ATIME | FATTR_MTIME)
 _TRUNCATIONS: Final = (FATTR_SIZE, FATTR_SIZE | FATTR_MTIME | FATTR_MTIME_NOW)
 
 
@@ -89,18 +79,6 @@ class Terms:
         if self.read_write or flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY:
             return True
         return self.append_only and (not size or flags & (os.O_APPEND | os.O_TRUNC) == os.O_APPEND)
-
-    def refusal(self, request: pb.Request, *, change: bool) -> Refusal | None:
-        """The server's answer, if the terms alone decide it."""
-        kind = request.WhichOneof("op") or ""
-        rewrites = kind in REWRITING or (kind == "setattr" and request.setattr.valid not in _TOUCHES)
-        rewrites = rewrites or (kind == "compact_chunk" and not request.compact_chunk.proof)
-        if (rewrites and not self.read_write) or (self.read_only and kind in ADDING):
-            return self.wrong_mode()
-        cred = getattr(getattr(request, kind), "cred", None)
-        if change and cred is not None and self.users and not self.squash and cred.uid not in self.users:
-            return Refusal(errno.EACCES, f"the grant does not allow changes as uid {cred.uid}")
-        return None
 
     def map_user(self, request: pb.Request, *, change: bool) -> None:
         """Write the grant's user and groups into the request for `squash`, as the server does for changes."""

@@ -14,15 +14,17 @@ import errno
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import fingerprint
 from keelfs.base.log import get_logger
-from keelfs.client.session.node_note import NodeNote
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import Address
+
+if TYPE_CHECKING:
+    from keelfs.client.session.node_note import NodeNote
 
 log = get_logger(__name__)
 

@@ -7,14 +7,16 @@ with CAP_DAC_OVERRIDE, it may execute a file only if some execute bit is set, an
 from __future__ import annotations
 
 import errno
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from keelfs.core.entry import Cred, OwnerCheck
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, usage
 from keelfs.core.inode.inode_flags import APPEND, require_mutable, require_no_junction, require_unprotected
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
+
+if TYPE_CHECKING:
+    from keelfs.core.entry import Cred, OwnerCheck
 
 READ: Final = 4
 WRITE: Final = 2

@@ -12,16 +12,18 @@ charged (usage.py). ACLs count in both, but are stored separately (acl_change.py
 from __future__ import annotations
 
 import errno
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from keelfs.core import keys
-from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl
 from keelfs.core.inode.inode_flags import require_unprotected
 from keelfs.core.inode.permission import READ, S_ISVTX, WRITE, is_owner, require, require_root
 from keelfs.core.model import XATTR_LIST_MAX, XATTR_NAME_MAX, XATTRS_BYTES_MAX, XATTRS_MAX, Inode
 from keelfs.core.txn import ReadTxn
+
+if TYPE_CHECKING:
+    from keelfs.core.entry import Cred
 
 USER: Final = b"user."
 TRUSTED: Final = b"trusted."

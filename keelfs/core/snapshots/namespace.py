@@ -14,18 +14,19 @@ from collections.abc import Iterator
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.entry import Arrivals
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.model import DIRECTORY_SIZE, DIRECTORY_TYPE, FIRST_COOKIE, Ino, Inode
+from keelfs.core.result import Arrivals
 from keelfs.core.snapshots import catalog, history
 from keelfs.core.snapshots.catalog import SLOTS, Scope, Snapshot
+from keelfs.core.snapshots.numbering import INO_BITS as INO_BITS
+from keelfs.core.snapshots.numbering import is_live as is_live
+from keelfs.core.snapshots.numbering import split as split
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
 
 NAME: Final = b".snapshots"
-#: Live inodes have lower numbers than 2 to this power.
-INO_BITS: Final = 48
 #: The slot of the directories `.snapshots`. The rest of such a number is the directory that has the snapshots.
 _LIST: Final = SLOTS.stop
 _LIVE: Final = bytes(2)
@@ -46,19 +47,9 @@ def root_of(snapshot: Snapshot) -> Ino:
     return number_in(snapshot.slot, snapshot.directory)
 
 
-def is_live(ino: int) -> bool:
-    """Whether an inode is in the live tree, unlike `.snapshots` and everything below it."""
-    return not ino >> INO_BITS
-
-
 def is_list(ino: int) -> bool:
     """Whether this is the number of a `.snapshots`."""
     return ino >> INO_BITS == _LIST
-
-
-def split(ino: int) -> tuple[int, int]:
-    """The slot of a number, and the number that the inode has or had in the live state."""
-    return divmod(ino, 1 << INO_BITS)
 
 
 def spelled_out(name: bytes) -> tuple[bytes, ...]:

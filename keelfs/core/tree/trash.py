@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator
-from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -34,11 +33,11 @@ from keelfs.core.space import budgets
 from keelfs.core.space.budgets import Stage
 from keelfs.core.tree import directory, inode_creation, orphan_mark, tree_removal
 from keelfs.core.tree.open_run import OpenDirectory, OpenRun
+from keelfs.core.tree.trash_names import FULL_NAME as FULL_NAME
+from keelfs.core.tree.trash_names import hour_name as hour_name
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 NAME: Final = b".trash"
-#: Holds the old name of an inode if it is too long for a name in the trash.
-FULL_NAME: Final = b"trusted.keelfs.name"
 #: Set in the number of a directory that was missing from the dump that the trash was loaded from. No inode has such a number.
 GONE: Final = 1 << 63
 
@@ -48,8 +47,6 @@ _CHARACTER_DEVICE: Final = 0o020000
 _NS: Final = 1_000_000_000
 _HOUR_S: Final = 3600
 _DAY_S: Final = 86400
-_DAYS_BEFORE_1970: Final = 719468  # since the first of March of the year 0
-_DAYS_IN_400_YEARS: Final = 146097
 
 
 class Lost(NamedTuple):
@@ -298,21 +295,3 @@ def _end(txn: WriteTxn, ctx: Context, own: Inode) -> Inode:
     directory.store(txn, directory.lose_directory(txn, ctx, own))
     txn.delete(keys.trash(own.volume))
     return root
-
-
-def hour_name(now_ns: int) -> bytes:
-    """The hour of a time as YYYY-MM-DD-HH in UTC. These names sort in order of time."""
-    return _name_of_hour(now_ns // (_HOUR_S * _NS))
-
-
-@lru_cache(16)  # every removal asks
-def _name_of_hour(hours: int) -> bytes:
-    days, hour = divmod(hours, 24)
-    # Years begin in March here, so that a leap day is the last one of its year, and every 400 years are the same.
-    era, day = divmod(days + _DAYS_BEFORE_1970, _DAYS_IN_400_YEARS)
-    year = (day - day // 1460 + day // 36524 - day // 146096) // 365
-    day -= 365 * year + year // 4 - year // 100
-    month = (5 * day + 2) // 153
-    day -= (153 * month + 2) // 5
-    month = month + 3 if month < 10 else month - 9
-    return b"%04d-%02d-%02d-%02d" % (400 * era + year + (month <= 2), month, day + 1, hour)

@@ -1,0 +1,16 @@
+"""Options for a volume's settings. They are not in shared_options.py, because their types import the code for objects."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from keelfs.objects.volume_settings import DataAccess, Durability
+
+DataAccessOption = Annotated[
+    DataAccess | None, typer.Option(help="How mounts reach a bucket: with their own keys, or with URLs from the server.")
+]
+DurabilityOption = Annotated[
+    Durability | None, typer.Option(help="Impose this mount option on all mounts; async = each mount chooses.")
+]

@@ -1,0 +1,18 @@
+"""How to read the inode numbers that namespace.py gives out. Commands start sooner without the rest of it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+#: Live inodes have lower numbers than 2 to this power.
+INO_BITS: Final = 48
+
+
+def is_live(ino: int) -> bool:
+    """Whether an inode is in the live tree, unlike `.snapshots` and everything below it."""
+    return not ino >> INO_BITS
+
+
+def split(ino: int) -> tuple[int, int]:
+    """The slot of a number, and the number that the inode has or had in the live state."""
+    return divmod(ino, 1 << INO_BITS)
