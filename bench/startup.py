@@ -14,6 +14,7 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 from bench.programs import BenchError
@@ -43,7 +44,8 @@ COMMANDS: Final = (
 )
 FILL: Final = "mkdir set && echo data >set/f && echo data >gone && sync set/f gone && rm gone && sync ."
 _KEELFS: Final = str(Path(sys.executable).with_name("keelfs"))
-_PYTHON: Final = "python -c pass"
+_PYTHON: Final = (sys.executable, "-c", "pass")
+_HEAD: Final = "| command | CPU, ms | `python -c pass`, ms | ratio |\n|---|---|---|---|"
 
 
 def _cpu_s(command: Sequence[str], at: Path, user: int) -> float:
@@ -60,41 +62,44 @@ def _cpu_s(command: Sequence[str], at: Path, user: int) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def _round(at: Path, user: int) -> dict[str, float]:
-    """Run each command in a new directory. Returns their CPU times."""
+def _round(at: Path, user: int) -> dict[str, tuple[float, float]]:
+    """Run each command in a new directory. Returns its CPU time, and Python's right after it: a machine's speed drifts."""
     at.mkdir()
     os.chown(at, user, user)
     _cpu_s(["sh", "-c", FILL], at, user)
-    python_s = _cpu_s([sys.executable, "-c", "pass"], at, user)
-    return {_PYTHON: python_s} | {f"keelfs {line}": _cpu_s([_KEELFS, *line.split()], at, user) for line in COMMANDS}
+    return {line: (_cpu_s([_KEELFS, *line.split()], at, user), _cpu_s(_PYTHON, at, user)) for line in COMMANDS}
 
 
-def measure(rounds: int) -> dict[str, float]:
-    """Return the least CPU time of each command. Raises BenchError."""
+def measure(rounds: int) -> list[dict[str, tuple[float, float]]]:
+    """Mount a new volume, and run the rounds on it. Raises BenchError."""
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keelfs-startup-")))
         home.chmod(0o755)
         _cpu_s([_KEELFS, "up", "-d", "keel", "mnt"], home, 0)
         stack.callback(_cpu_s, [_KEELFS, "down", "keel"], home, 0)
         _round(home / "mnt/root", 0)  # writes the libraries' bytecode, which `make setup-dev` leaves out
-        found = [_round(home / f"mnt/{number}", USER) for number in range(rounds)]
-    return {name: min(one[name] for one in found) for name in found[0]}
+        return [_round(home / f"mnt/{number}", USER) for number in range(rounds)]
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.startup", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5, help="runs of each command; the best one counts")
+    parser.add_argument("--rounds", type=int, default=5, help="runs of each command")
     parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
     options = parser.parse_args(argv)
     try:
-        best = measure(options.rounds)
+        rounds = measure(options.rounds)
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
-    rows = [f"| `{name}` | {cpu_s * 1e3:.0f} | {cpu_s / best[_PYTHON]:.1f} |" for name, cpu_s in best.items()]
-    verdict = "met" if max(best.values()) <= GOAL * best[_PYTHON] else "missed"
-    note = f"The best of {options.rounds} runs. The goal, a ratio of at most {GOAL}, is {verdict}."
-    print(table := "\n".join(["| command | CPU, ms | ratio |", "|---|---|---|", *rows, "", note]))
+    rows, ratios = [], []
+    for line in COMMANDS:
+        pairs = [one[line] for one in rounds]
+        command_s, python_s = map(median, zip(*pairs, strict=True))
+        ratios.append(median(command / python for command, python in pairs))
+        rows.append(f"| `keelfs {line}` | {command_s * 1e3:.0f} | {python_s * 1e3:.0f} | {ratios[-1]:.1f} |")
+    verdict = "met" if max(ratios) <= GOAL else "missed"
+    note = f"The medians of {options.rounds} rounds. The goal, a ratio of at most {GOAL}, is {verdict}."
+    print(table := "\n".join([_HEAD, *rows, "", note]))
     if options.record:
         record("startup", table)
     return 0
