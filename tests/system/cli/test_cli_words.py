@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli import main
-from keelfs.cli.commands import info, quota, status
+from keelfs.cli.commands import info, status
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import footprint
