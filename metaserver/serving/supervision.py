@@ -49,16 +49,15 @@ class Supervision:
 
     @property
     def handlers(self) -> Handlers:
-        return {**dict.fromkeys((AddGrant, RevokeGrant), self._on_grant_changed), RevokeToken: self._on_token_revoked}
-
-    def _on_token_revoked(self, item: Item, _: Result) -> None:
-        assert isinstance(item.op, RevokeToken)
-        for session in self._tables.all_sessions():
-            if session.permit is not None and session.permit.caller.token_id == item.op.token:
-                self.review(session)
+        return dict.fromkeys((AddGrant, RevokeGrant, RevokeToken), self._on_grant_changed)
 
     def _on_grant_changed(self, item: Item, _: Result) -> None:
-        """Apply a new or revoked grant before the administrator gets the answer."""
+        """Apply a new or revoked grant, or a revoked token, before the caller gets the answer."""
+        if isinstance(item.op, RevokeToken):
+            for session in self._tables.all_sessions():
+                if session.permit is not None and session.permit.caller.token_id == item.op.token:
+                    self.review(session)
+            return
         assert isinstance(item.op, AddGrant | RevokeGrant)
         name = item.op.name if isinstance(item.op, RevokeGrant) else grants.decode(item.op.grant_json).name
         if isinstance(item.op, AddGrant):

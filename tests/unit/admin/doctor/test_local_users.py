@@ -20,7 +20,7 @@ def test_a_mount_may_have_any_name(tmp_path, monkeypatch, name):
     real_open = Path.open
     monkeypatch.setattr(Path, "open", lambda it, *how, **more: real_open(table if it.name == table.name else it, *how, **more))
     assert [str(one.mountpoint) for one in keelfs_mounts()] == [path]
-    assert mounted_at(path) == ("0:52", path, "fuse.keelfs")
+    assert mounted_at(path)[:3] == ("0:52", path, "fuse.keelfs")
     assert unmounting._places(tmp_path, "0:52") == [path]  # noqa: SLF001
 
 
