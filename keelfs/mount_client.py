@@ -60,7 +60,7 @@ _EXIT: Final = {
 def mount_for(target: str, admin_at: str = "", *, takes_token: bool = False) -> MountTableEntry | None:
     """The mount that a command asks about its target; below a junction, as if the attached volume were mounted there. None if
     the command asks the servers itself: for a URL, with --admin, or with credentials of its own. Raises ClientError."""
-    if admin_at or target.startswith(SCHEME) or not targets.is_path(target):
+    if admin_at or target.startswith(SCHEME):
         return None
     mount = targets.mount_of(path := targets.located(target))
     if mount is None or targets.has_credentials(mount, takes_token=takes_token):
@@ -69,11 +69,12 @@ def mount_for(target: str, admin_at: str = "", *, takes_token: bool = False) -> 
 
 
 def calls_for(target: str, admin_at: str = "") -> FileCalls:
-    """A client for questions about a command's target, which the caller must close. Raises ClientError."""
+    """A client for questions about a path or a URL, which the caller must close. Raises ClientError."""
     if (mount := mount_for(target, admin_at)) is not None:
         return MountCalls(mount)
     from keelfs.admin_client import client_for  # slow to import
 
+    target = target if target.startswith(SCHEME) else os.path.join(os.curdir, target)  # or a missing file would be a host
     return client_for(targets.server_admin_addresses(target, admin_at), target=target)
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import re
 import shlex
 import shutil
 import socket
@@ -27,13 +28,16 @@ from keelfs.fuseclient.kernel.negotiation import MAX_READ_BYTES, PAGE_BYTES
 log = get_logger(__name__)
 
 DEVICE: Final = "/dev/fuse"
+_DEVICE_NUMBER: Final = os.makedev(10, 229)
 #: The most pages in a request. Linux 6.13 has made it a setting.
 PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")
 _PAGES_LIMIT_DEFAULT: Final = 256
 _FUSERMOUNT: Final = "fusermount3"
+#: The options of SELinux, which only the kernel reads.
+LABELS: Final = ("context=", "fscontext=", "defcontext=", "rootcontext=")
 
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_NOATIME = 1, 2, 4, 8, 1024
-_MS_SYNCHRONOUS, _MS_DIRSYNC = 16, 128
+_MS_SYNCHRONOUS, _MS_REMOUNT, _MS_DIRSYNC, _MS_NOSYMFOLLOW, _MS_NODIRATIME = 16, 32, 128, 256, 2048
 _MS_STRICTATIME = 1 << 24
 _MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8
 
@@ -54,6 +58,9 @@ class MountOptions:
     nosuid: bool = True
     nodev: bool = True
     noexec: bool = False
+    nosymfollow: bool = False
+    nodiratime: bool = False
+    labels: tuple[str, ...] = ()
     atime: str = "relatime"  # or noatime, strictatime: for display only, because the file system itself maintains access times
     sync: bool = False  # shown by findmnt, like `dirsync`; the file system itself does what they say
     dirsync: bool = False
@@ -123,6 +130,17 @@ def mount_over(path: str, options: MountOptions) -> KernelMount:
     return KernelMount(path, fd, at.device if at else None)
 
 
+def passed_descriptor(mountpoint: Path) -> int | None:
+    """N for the mountpoint /dev/fd/N, which by libfuse's convention is mounted already. Raises MountError."""
+    found = re.fullmatch(r"/dev/fd/([0-9]{1,9})", str(mountpoint))
+    if found is None:
+        return None
+    if not mountpoint.is_char_device() or mountpoint.stat().st_rdev != _DEVICE_NUMBER:
+        raise MountError(f"{mountpoint} is not an open descriptor of {DEVICE}; pass one, or name a directory")
+    os.set_inheritable(fd := int(found[1]), False)
+    return fd
+
+
 def check_mountpoint(mountpoint: str | os.PathLike[str], options: MountOptions) -> str:
     """Check that the mountpoint can be used, and return its absolute path. Raises MountError."""
     path = os.path.realpath(mountpoint)
@@ -189,13 +207,33 @@ def _mount_as_root(path: str, options: MountOptions) -> int:
 def _mount_call(path: str, fd: int, options: MountOptions) -> None:
     words = [f"fd={fd}", f"rootmode={stat.S_IFDIR:o}", f"user_id={os.geteuid()}", f"group_id={os.getegid()}"]
     words += _common_words(options)
-    flags = sum(
+    flags = _flags(options)
+    libc = ctypes.CDLL(None, use_errno=True)
+    fstype = f"fuse.{options.subtype}".encode()
+    if libc.mount(os.fsencode(options.fsname), os.fsencode(path), fstype, ctypes.c_ulong(flags), ",".join(words).encode()):
+        raise _refused(path, ctypes.get_errno())
+
+
+def remount(path: str, options: MountOptions) -> None:
+    """Change the kernel's flags of a mount, as root. Raises MountError."""
+    if ctypes.CDLL(None, use_errno=True).mount(
+        None, os.fsencode(path), None, ctypes.c_ulong(_MS_REMOUNT | _flags(options)), None
+    ):
+        code = ctypes.get_errno()
+        busy = f"files are open for writing; end their programs (fuser -vm {shlex.quote(path)})"
+        raise MountError(f"cannot remount {path}: {busy if code == errno.EBUSY else os.strerror(code)}")
+
+
+def _flags(options: MountOptions) -> int:
+    return sum(
         bit
         for wanted, bit in (
             (options.read_only, _MS_RDONLY),
             (options.nosuid, _MS_NOSUID),
             (options.nodev, _MS_NODEV),
             (options.noexec, _MS_NOEXEC),
+            (options.nosymfollow, _MS_NOSYMFOLLOW),
+            (options.nodiratime, _MS_NODIRATIME),
             (options.sync, _MS_SYNCHRONOUS),
             (options.dirsync, _MS_DIRSYNC),
             (options.atime == "noatime", _MS_NOATIME),
@@ -203,10 +241,6 @@ def _mount_call(path: str, fd: int, options: MountOptions) -> None:
         )
         if wanted
     )
-    libc = ctypes.CDLL(None, use_errno=True)
-    fstype = f"fuse.{options.subtype}".encode()
-    if libc.mount(os.fsencode(options.fsname), os.fsencode(path), fstype, ctypes.c_ulong(flags), ",".join(words).encode()):
-        raise _refused(path, ctypes.get_errno())
 
 
 def _refused(path: str, code: int) -> MountError:
@@ -221,7 +255,7 @@ def _refused(path: str, code: int) -> MountError:
 
 
 def _common_words(options: MountOptions) -> list[str]:
-    words = [f"max_read={options.max_read}"]
+    words = [f"max_read={options.max_read}", *options.labels]
     if options.default_permissions:
         words.append("default_permissions")
     if options.allow_other:
@@ -272,7 +306,8 @@ def _helper_words(options: MountOptions) -> list[str]:
         (options.atime == "noatime", "noatime", "atime"),
     )
     words = [on if wanted else off for wanted, on, off in switches]
-    words += [word for wanted, word in ((options.sync, "sync"), (options.dirsync, "dirsync")) if wanted]
+    others = (options.sync, "sync"), (options.dirsync, "dirsync"), (options.nosymfollow, "nosymfollow")
+    words += [word for wanted, word in others if wanted]
     return [*words, options.fsname_option, f"subtype={options.subtype}", *_common_words(options)]
 
 

@@ -22,6 +22,7 @@ from keelfs.base.errors import ignoring
 from keelfs.client.attr import Attr
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.filesystem import FileSystem
+from keelfs.client.one_user import OneUserCalls
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
     FATTR_SIZE,
@@ -43,12 +44,18 @@ class Squash(NamedTuple):
     who: str = "none"
     anon_uid: int = NOBODY
     anon_gid: int = NOBODY
+    inside: tuple[int, int] | None = None  # anon's uid and gid in its own user namespace, if the mount is there (one_user.py)
+
+    @property
+    def maps_all(self) -> bool:
+        return self.who == "all" or self.inside is not None
 
     def maps(self, caller: Caller) -> bool:
-        return self.who == "all" or (self.who == "root" and caller.uid == 0)
+        return self.maps_all or (self.who == "root" and caller.uid == 0)
 
     def wrap(self, files: FileSystem) -> Operations:
-        return files if self.who == "none" else SquashedCalls(files, self)
+        calls: Operations = files if self.who == "none" else SquashedCalls(files, self)
+        return calls if self.inside is None else OneUserCalls(calls, files, (self.anon_uid, self.anon_gid), self.inside)
 
     @property
     def anon(self) -> Caller:
@@ -134,7 +141,7 @@ class SquashedCalls(OperationsWrapper):
         return self._require(ino, mask & (os.R_OK | os.W_OK | os.X_OK)) if self._maps(caller) else None
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
-        is_virtual = any(name.startswith(one.prefix) for one in self._files.attributes.virtual)
+        is_virtual = self._files.attributes.virtual_of(name) is not None
         return self._files.attributes.getxattr(ino, name, caller if is_virtual else self._map(caller))
 
     async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr:

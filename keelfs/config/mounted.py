@@ -15,6 +15,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from keelfs.base.user_namespace import outer_user
 from keelfs.config.runtime_dir import runtime_dir
 
 if TYPE_CHECKING:
@@ -25,7 +26,9 @@ if TYPE_CHECKING:
 
 
 def _digest(mountpoint: Path) -> str:
-    return hashlib.blake2b(os.fsencode(mountpoint), digest_size=8).hexdigest()
+    """A short name. Two jobs of one user may mount on the same path, each in its own namespace."""
+    namespace = b"" if outer_user() is None else os.readlink(b"/proc/self/ns/user")
+    return hashlib.blake2b(namespace + os.fsencode(mountpoint), digest_size=8).hexdigest()
 
 
 def _name(mountpoint: Path) -> str:
@@ -77,7 +80,13 @@ class MountRecord:
         self._mountpoint = mountpoint
 
     def write(
-        self, url: str, access: ConnectionSecurity, cache: CacheSettings | None = None, state_dir: Path | None = None
+        self,
+        url: str,
+        access: ConnectionSecurity,
+        cache: CacheSettings | None = None,
+        state_dir: Path | None = None,
+        *,
+        writes: bool = False,
     ) -> None:
         """Record that this process serves the mountpoint."""
         files = {f"tls_{name}": path for name, path in asdict(access.tls.files).items()} if access.tls is not None else {}
@@ -90,7 +99,11 @@ class MountRecord:
                 record |= {"cache_dirs": [*map(os.path.abspath, cache.directories)], "cache_free": cache.free_share}
             if state_dir is not None:
                 record["state_dir"] = os.path.abspath(state_dir)
-            self._path.write_text(json.dumps(record | {"credentials": credentials}))
+            self._path.write_text(json.dumps(record | {"credentials": credentials, "writes": writes}))
+
+    def writes(self) -> bool:
+        """Whether the mount's process was started for writing."""
+        return bool(self._read().get("writes"))
 
     def cache_dirs(self) -> dict[Path, float]:
         """The directories of the mount's block cache, which need not exist, each with the share of its disk that stays free."""

@@ -35,7 +35,7 @@ _SETTINGS: Final = {
     "log_level": ("debug|info|warning|error", "debug, info, warning or error"),
     "log_format": ("console|json", "console or json"),
 }
-_SWITCHES: Final = ("no_prefetch", "no_group_encryption")
+_SWITCHES: Final = ("no_prefetch", "no_group_encryption", "no_user_commands")
 _COUNT_MAX: Final = 64
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import sys
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 import typer
 
 from keelfs import __version__
+from keelfs.admin.mounting import working_directory
 from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError, failing_as
@@ -35,8 +37,14 @@ if TYPE_CHECKING:
     from keelfs.client.statistics.reports import Statistics
     from keelfs.fuseclient.mount import Exporter, MountConfig
 
-#: Options of mount(8) and fstab that `-o` accepts besides the kernel's (ro, rw, noexec, ...).
-FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "comment"}
+#: Options that concern only mount(8) and fstab, or have no effect on a FUSE mount.
+_IGNORED: Final = frozenset(
+    (
+        *("defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "owner", "group", "comment"),
+        *("lazytime", "nolazytime", "iversion", "noiversion", "mand", "nomand", "silent", "loud"),
+        *("norelatime", "nostrictatime"),
+    )
+)
 #: Options of `keelfs mount` with a value, in fstab's spelling.
 SETTINGS: Final = frozenset(
     (
@@ -47,9 +55,10 @@ SETTINGS: Final = frozenset(
         *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
     )
 )
-SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch", "no_group_encryption"))
+SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch", "no_group_encryption", "no_user_commands"))
 #: The program that mount(8) runs for file systems of type keelfs.
 _HELPER = "mount.keelfs"
+_UPDATEDB: Final = Path("/etc/updatedb.conf")
 
 BackgroundOption = Annotated[
     bool, typer.Option("-d", "--background", help="Run in the background. Return when the volume is mounted.")
@@ -86,12 +95,15 @@ class ReadOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class SquashOptions:
-    heading: ClassVar[str] = "Squashed users"
+class UserOptions:
+    heading: ClassVar[str] = "Users"
 
     squash: Annotated[str, typer.Option(help="Users to squash: none, root or all.", show_default="none")] = ""
     anon_uid: Annotated[int, typer.Option(help="User ID of squashed users.", min=0, max=2**32 - 2)] = 65534
     anon_gid: Annotated[int, typer.Option(help="Group ID of squashed users.", min=0, max=2**32 - 2)] = 65534
+    no_user_commands: Annotated[
+        bool, typer.Option("--no-user-commands", help="Do not run commands for users who have no credentials.")
+    ] = False
 
     def parsed(self) -> Squash:
         """Validate the options, and return the squash that they mean. Raises ClientError."""
@@ -136,9 +148,14 @@ def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) ->
     say(f"{url} is mounted on {mountpoint} (process {pid}, log {log})")
 
 
+def effective_options(text: str) -> list[str]:
+    """Split mount options at the commas outside quotes, and drop those that KeelFS ignores."""
+    options: list[str] = re.findall(r'(?:"[^"]*"|[^,])+', text)
+    return [one for one in options if one.partition("=")[0] not in _IGNORED and not one.startswith(("x-", "X-"))]
+
+
 def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
-    options = [part for text in texts for part in text.split(",") if part and part not in FSTAB_NOISE]
-    options = [part for part in options if not part.startswith("x-")]
+    options = effective_options(",".join(texts))
     for option in options:
         name, is_set, value = option.partition("=")
         if name.replace("-", "_") in SETTINGS | SWITCHES:
@@ -151,14 +168,15 @@ def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
 
 def mount(
     url: Annotated[str, typer.Argument(metavar="URL", help="keel://host[:port]/volume[/subdir]")],
-    mountpoint: Annotated[Path, mountpoint_argument("Empty directory.")],
+    mountpoint: Annotated[Path, mountpoint_argument("Empty directory, or /dev/fd/N for a mounted FUSE descriptor.")],
     *,
     background: BackgroundOption = False,
+    _foreground: Annotated[bool, typer.Option("-f", help="Ignored. Apptainer adds it to ask for the foreground.")] = False,
     options: KernelOptions = [],  # noqa: B006
     read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only, as -o ro does.")] = False,
     cache: Group[CacheOptions],
     reads: Group[ReadOptions],
-    users: Group[SquashOptions],
+    users: Group[UserOptions],
     driver: Annotated[str, typer.Option(help="FUSE driver: kernel (built in) or pyfuse3.", show_default="kernel")] = "",
     takeover: Group[TakeoverOptions],
     metrics: MetricsOption = "",
@@ -169,21 +187,28 @@ def mount(
 ) -> None:
     """Mount a volume. Ctrl-C or `keelfs umount` ends it."""
     parsed, mountpoint = VolumeUrl.parse(url), Path(os.path.abspath(mountpoint))
+    if mountpoint.parent == Path("/dev/fd") and (background or options or read_only or driver or takeover != TakeoverOptions()):
+        why = f"another program has mounted {mountpoint}; leave out -d, -o, --read-only, --driver and the takeover options"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
     if background:
         # The child does not inherit the descriptor of a token. It finds the token in its environment.
         mount_in_background(url, mountpoint, [*sys.argv[1:], *(["--token-fd=-1"] if token_environment() else [])])
         return
-    signals.ignore_warnings()
+    signals.prepare()
     defaults = settings()
     logs.configure()
 
+    from keelfs.fuseclient.kernel.mount import passed_descriptor
     from keelfs.fuseclient.mount import MountConfig
 
     with reporting(ReadyPipe(ready_fd)) as ready:
+        if (passed_fd := passed_descriptor(mountpoint)) is not None:  # its record and sockets need a name of their own
+            mountpoint, driver = Path(f"/proc/{os.getpid()}/fd/{passed_fd}"), "kernel"
         config = MountConfig(
             url=parsed,
             source=url,
             mountpoint=mountpoint,
+            passed_fd=passed_fd,
             options=_mount_options(options, read_only),
             cache=cache.cache(),
             group=cache.group(),
@@ -196,6 +221,7 @@ def mount(
             consistency=reads.consistency or defaults.consistency,
             node=reads.prefer_node or defaults.prefer_node,
             squash=users.parsed(),
+            takes_commands=not users.no_user_commands,
             driver=driver or defaults.driver,
             access=replace(defaults.access(parsed.addresses), note=node_note(mountpoint, parsed)),
             keys=defaults.key_source(),
@@ -205,7 +231,7 @@ def mount(
             statistics_socket=statistics_socket_path(mountpoint),
             exporters=_exporters(metrics, trace_slow),
         )
-        state = takeover.directory(config)
+        state = takeover.directory(config) if passed_fd is None else None
         raise typer.Exit(_run_recorded(config, ready, state, attach=takeover.attach, fuse_fd=fuse_fd))
 
 
@@ -222,9 +248,13 @@ def reporting(ready: ReadyPipe) -> Iterator[ReadyPipe]:
 def _run_recorded(config: MountConfig, ready: ReadyPipe, state: Path | None, *, attach: bool, fuse_fd: int) -> int:
     """Serve the mount, with a holder if it has a `state` directory. Returns the exit code."""
     record = MountRecord(config.mountpoint)
+    started_in = working_directory.leave(config.mountpoint)
+    if config.keys is not None:
+        config = replace(config, keys=replace(config.keys, directory=started_in))
 
     def on_ready() -> None:
-        record.write(config.source, config.access, config.cache if config.cache.limit_bytes else None, state)
+        cache = config.cache if config.cache.limit_bytes else None
+        record.write(config.source, config.access, cache, state, writes=not config.mount_options().read_only)
         ready.tell()
 
     if state is None:
@@ -232,7 +262,7 @@ def _run_recorded(config: MountConfig, ready: ReadyPipe, state: Path | None, *, 
     else:
         from keelfs.admin.mounting.holding import HeldMount
 
-        code = HeldMount(config, _run, ready, on_ready).hold(state, attach=attach, fuse_fd=fuse_fd)
+        code = HeldMount(config, _run, ready, on_ready, started_in).hold(state, attach=attach, fuse_fd=fuse_fd)
     if not code:  # otherwise the record tells `keelfs umount` that not everything was stored
         record.remove()
         node_note(config.mountpoint, config.url).remove_if_needless()
@@ -289,7 +319,6 @@ def install_mount_helper(
     from keelfs.admin.mounting import installation
 
     program = Path(sys.executable).parent / _HELPER
-    link = directory / _HELPER
     if not program.exists():
         raise ClientError(f"{program} is missing: install KeelFS again, with pip")
     with failing_as("cannot check who may change this installation"):
@@ -297,15 +326,19 @@ def install_mount_helper(
     if weak is not None:
         raise ClientError(
             f"the mount helper was not installed: root would run it, and another user can change {weak}. Install KeelFS "
-            "as root, for example in /opt/keelfs, and repeat this command from there. If you trust that user, add --force"
+            "as root, for example in /opt/keelfs/.venv, and repeat this command from there. If you trust that user, add --force"
         )
-    with failing_as(f"cannot create {link}"):
-        if link.exists() and not link.is_symlink():
-            raise ClientError(f"{link} exists and is not a symbolic link; remove it first")
-        draft = directory / f".{_HELPER}.{os.getpid()}"
-        draft.symlink_to(program)
-        draft.replace(link)
+    for link in (directory / "mount.fuse.keelfs", directory / _HELPER):  # a remount uses the type that the kernel shows
+        with failing_as(f"cannot create {link}"):
+            if link.exists() and not link.is_symlink():
+                raise ClientError(f"{link} exists and is not a symbolic link; remove it first")
+            draft = directory / f".{_HELPER}.{os.getpid()}"
+            draft.symlink_to(program)
+            draft.replace(link)
     say(f"{link} points to {program}; 'mount -t keelfs' and /etc/fstab work now")
+    with failing_as(f"cannot add fuse.keelfs to PRUNEFS in {_UPDATEDB}"):
+        if directory.resolve() == Path("/sbin").resolve() and installation.hide_from_updatedb(_UPDATEDB):
+            say(f"added fuse.keelfs to PRUNEFS in {_UPDATEDB}, so that updatedb skips KeelFS mounts")
 
 
 def upgrade(mountpoint: Annotated[Path, mountpoint_argument("Where the volume is mounted, with --takeover.")]) -> None:

@@ -21,8 +21,9 @@ from keelfs.base.printable import plain
 from keelfs.changes import Change, Changes, Position, target_url
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption
-from keelfs.config.target import names_volume
+from keelfs.config.target import names_volume, server_admin_addresses
 from keelfs.mount_client import MountCalls, calls_for
+from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import changelog_pb2
 
 _ATTACHED_MAX = 32  # each is a stream of its own
@@ -79,6 +80,14 @@ def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
     )
 
 
+def _client(target: str, admin_at: str) -> FileCalls:
+    if names_volume(target):
+        return calls_for(target, admin_at)
+    from keelfs.admin_client import client_for  # slow to import
+
+    return client_for(server_admin_addresses(target, admin_at))
+
+
 def _has_groups(server: str, admin_at: str) -> bool:
     from keelfs.admin_client import asked  # slow to import
 
@@ -114,7 +123,7 @@ def watch(
         raise ClientError(why, exit_code=ExitCode.USAGE)
     begin = Position.parse(after) if after else None
     if only_range or (history and begin is None):
-        with contextlib.closing(calls_for(target, admin_at)) as client:
+        with contextlib.closing(_client(target, admin_at)) as client:
             recorded = client.changelog_stat(target_url(target).volume if names_volume(target) else "")
         if only_range:
             _show_range(recorded, as_json)
@@ -124,7 +133,7 @@ def watch(
     if names_volume(target):
         url = target_url(target)
         volume, path = url.volume, url.subdir
-    reader = calls_for(target, admin_at)
+    reader = _client(target, admin_at)
     if isinstance(reader, MountCalls) and os.geteuid():
         say("this leaves out changes in subdirectories that belong to other users")
     if not volume and _has_groups(target, admin_at):

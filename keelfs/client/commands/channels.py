@@ -176,10 +176,12 @@ class CommandChannels:
 
     def _user_of(self, caller: Caller) -> pb.Cred:
         """The user as whom a process acts in the volume. Raises FsError if it could get more that way than by system calls."""
-        if self._squash.who != "all" and not permission.is_identified(caller):
+        if not self._squash.maps_all and not permission.is_identified(caller):
             raise FsError(attributes.UNKNOWN_CALLER)
         if self._squash.maps(caller):
-            return permission.enforced_cred(self._squash.anon)
+            # A user's own namespace hides its groups, so those of the grant apply, as they do to its system calls.
+            groups = () if self._squash.inside is None else self._mount.terms.groups
+            return permission.enforced_cred(self._squash.anon._replace(groups=groups))
         if caller.uid == 0 and not permission.overrides_permissions(caller):
             raise FsError(attributes.LIMITED_ROOT)
         return permission.enforced_cred(caller)

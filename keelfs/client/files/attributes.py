@@ -303,10 +303,16 @@ class Attributes:
 
     # extended attributes
 
-    def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
+    def virtual_of(self, name: bytes) -> VirtualXattrs | None:
+        """What computes this extended attribute; None for a stored one."""
         for virtual in self.virtual:
             if name.startswith(virtual.prefix):
-                return virtual.answer(ino, name, caller)
+                return virtual
+        return None
+
+    def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
+        if (virtual := self.virtual_of(name)) is not None:
+            return virtual.answer(ino, name, caller)
         if name == INODE:
             return b"%d" % ino
         if name in ACL_NAMES and not self._acl:
@@ -353,10 +359,9 @@ class Attributes:
         return b"".join(name + b"\0" for name in names)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False) -> None:
-        for virtual in self.virtual:
-            if name.startswith(virtual.prefix):
-                virtual.set(ino, name)
-                return
+        if (virtual := self.virtual_of(name)) is not None:
+            virtual.set(ino, name)
+            return
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
         if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file

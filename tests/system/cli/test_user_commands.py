@@ -291,6 +291,11 @@ def test_a_user_gets_no_more_than_the_mounts_token(cluster: Cluster, here: Path,
     cluster.unmount("pod")
 
 
+def test_an_administrator_turns_commands_off(cluster: Cluster) -> None:
+    assert "takes no commands" in run(ALICE, "file summary @", cluster.mount("closed", "--no-user-commands"))[1]
+    cluster.unmount("closed")
+
+
 def test_commands_cross_a_junction(cluster: Cluster, alice: Path) -> None:
     cluster.keelfs("format", cluster.url_of("inner"), "--store", f"{cluster.store}.inner")
     cluster.keelfs("volume", "attach", "inner", alice / "data")

@@ -40,6 +40,7 @@ from keelfs.cli.main import main
 from keelfs.config import target
 
 target.mount_lines = lambda: ["1 1 0:1 / " + os.getcwd() + " rw - fuse.keelfs keel://127.0.0.1:1/main rw"]
+os.getxattr = lambda path, name, real=os.getxattr: b"1" if name == target.junctions.INODE else real(path, name)
 for line in {COMMANDS}:
     sys.argv[1:] = line.split()
     with contextlib.suppress(SystemExit):
