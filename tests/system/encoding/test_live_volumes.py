@@ -122,6 +122,7 @@ def test_an_encrypted_volume_leaves_no_plaintext(server: Cluster, bucket: str) -
 def test_the_same_search_finds_the_data_of_a_plain_volume(home: Path, bucket: str) -> None:
     with Cluster(home, env=CREDENTIALS) as own:
         own.server.start()
+        own.keelfs("backup", "setup", own.address, "--store", f"file://{home}/backups")
         assert places_with_marker(own, "open", bucket, ()) == {"store", "cache", "metadata", "dumps", "records", "core"}
 
 
