@@ -205,7 +205,7 @@ class Files(RuleBasedStateMachine):
             assert (inode.size, inode.allocated) == (file.size * UNIT, len(file.units) * UNIT)
             charged += usage.charged(inode.allocated)
             assert units_of(txn, file.ino) == file.units
-            shown = reads.read_slices(txn, file.ino, 0, 20).chunks
+            shown = reads.read_slices(txn, file.ino, 0, file.size // PER_CHUNK + 20).chunks  # also beyond the end
             assert sum(one.length for row in shown.values() for one in row) // UNIT == len(
                 [unit for unit in file.units if unit < -(-file.size // PER_CHUNK) * PER_CHUNK]
             )
