@@ -113,13 +113,13 @@ class Permits:
         return self.policy.verified(partial(tokens.verify, volume=attach.volume), attach.token, connected.address)
 
     def outer_grants(self, caller: RemoteCaller, volume: str, path: bytes) -> list[Grant]:
-        """The grants with users that a token or a delegation narrows, the widest first. Their users must be able to reach the
-        narrower directory: otherwise it would lead past a directory that they may not search. Raises Denied."""
+        """The grants with users or a path that a token or a delegation narrows, the widest first. They must reach the narrower
+        directory: otherwise it would lead past a closed directory, or to an earlier tenant's snapshot. Raises Denied."""
         mount, path = caller.as_mount(path)
         wider = [replace(mount, limit=None)] if mount.limit is not None else []
         if caller.delegation is not None:
             wider.append(mount)
-        return [grant for one in wider if (grant := self.policy.mount_grant(one, volume, path)).users]
+        return [grant for one in wider if (grant := self.policy.mount_grant(one, volume, path)).users or grant.path]
 
     def subtree(self, grant: Grant, top: Inode) -> Subtree:
         """A subtree that stays valid while this node leads."""

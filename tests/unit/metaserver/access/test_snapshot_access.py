@@ -24,6 +24,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.samples import ROOT, SECRET, Sample, mkdir, requests_about, sample
 from tests.kit.servers.stream_peer import Peer, ino_of
+from tests.unit.metaserver.access.token_site import LIMIT, delegation, signed
 from tests.unit.metaserver.admin_calls import Failure, line
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -210,6 +211,19 @@ async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, a
     await ann.send(pb.ClientFrame(detach=True))
     await ann.ending()
     assert not await delete(admin, number)
+
+
+@pytest.mark.parametrize("way", ["token", "delegation"])
+async def test_a_tenant_cannot_narrow_its_grant_to_a_snapshot_of_its_predecessor(site: Site, admin: Peer, way: str) -> None:
+    name, path = way.encode(), f"{way}/.snapshots/v1"
+    before = await mkdir(admin, name)
+    root = number_in(catalog.slot_of(await snap(admin, before, path=b"/" + name)), before)
+    ino_of(await send(admin, pb.RmDir(parent=admin.root, name=name)))
+    await mkdir(admin, name)
+    await site.mounted("team", path=name)
+    narrowed = {"token": signed(site.certs, limit=LIMIT | {"path": path}), "delegation": delegation(root, path, name)}
+    with pytest.raises(Disconnected, match="directory"):
+        await site.client("team").peer(subdir=path.encode(), **{way: narrowed[way]})
 
 
 async def test_a_grant_for_one_snapshot_outlives_its_directory_but_does_not_follow_it(site: Site, admin: Peer) -> None:

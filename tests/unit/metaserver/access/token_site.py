@@ -14,6 +14,7 @@ import jwt
 import pytest
 
 from keelfs.metaserver.session import budgets, sessions
+from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.samples import mkdir
 from tests.kit.servers.stream_peer import Peer
@@ -61,3 +62,7 @@ async def claim(site: Site, path: str, label: str = "node", **attach: object) ->
     return await client.peer(
         subdir=path.encode(), token=signed(site.certs, label=label, limit=LIMIT | {"path": path}), **attach
     )
+
+
+def delegation(top: int, path: str = "", mounted: bytes = b"", **limit: object) -> pb.Delegation:
+    return pb.Delegation(mounted=mounted, top=top, limit_json=json.dumps(LIMIT | {"path": path} | limit))
