@@ -10,8 +10,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from keelfs.base.mount_table import mount_lines
-from keelfs.client.files.permission import ids_of, shares_user_namespace
+from keelfs.client.files.permission import id_mapped_mounts, ids_of, shares_user_namespace
 from keelfs.client.operations import UNKNOWN_ID, Caller, IdMap
 from keelfs.fuseclient.kernel.protocol import Opcode
 
@@ -46,7 +45,6 @@ def _container_map(pid: int) -> IdMap:
         uids, gids = ([*map(int, Path(f"/proc/{pid}/{name}").read_bytes().split())] for name in ("uid_map", "gid_map"))
         if len(uids) != 3 or len(gids) != 3 or uids[0] or gids[0] or (size := min(uids[2], gids[2])) == 1:
             return _SAME_IDS
-        ours = [line.split(" ")[5] for line in mount_lines(Path(f"/proc/{pid}/mountinfo")) if " - fuse.keelfs " in line]
     except OSError:
         return _NO_IDS
-    return IdMap(uids[1], gids[1], size) if ours and all("idmapped" in options for options in ours) else _SAME_IDS
+    return IdMap(uids[1], gids[1], size) if id_mapped_mounts(pid) == {True} else _SAME_IDS

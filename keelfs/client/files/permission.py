@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import FsError
+from keelfs.base.mount_table import mount_lines
 from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, FATTR_GID, FATTR_MODE, FATTR_UID, IMMUTABLE_FL, AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
@@ -199,8 +200,20 @@ def is_lent_root(caller: Caller) -> bool:
     return caller.uid == 0 and _Process(caller).is_borrowing()
 
 
+def id_mapped_mounts(pid: int) -> set[bool]:
+    """Whether each KeelFS mount of a process is ID-mapped. Empty if /proc shows none."""
+    try:
+        lines = mount_lines(Path(f"/proc/{pid}/mountinfo"))
+    except OSError:
+        return set()
+    return {"idmapped" in line.split(" ")[5] for line in lines if " - fuse.keelfs " in line}
+
+
 def is_identified(caller: Caller) -> bool:
-    """Whether /proc shows the caller, with the IDs of its request. Only then are its groups and capabilities known."""
+    """Whether /proc shows the caller, with the IDs of its request. Only then are its groups and capabilities known. With the
+    option `idmap`, those IDs are a guess, which is certain only if the process has no ID-mapped mount."""
+    if caller.id_map is not None and id_mapped_mounts(caller.pid) != {False}:
+        return False
     status = _status_of(caller.pid)
     return [status.get(name, "").split()[3:] for name in ("Uid", "Gid")] == [[str(caller.uid)], [str(caller.gid)]]
 

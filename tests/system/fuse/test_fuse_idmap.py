@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from keelfs.client.commands.attributes import ChannelCall
 from keelfs.client.files.permission import is_lent_root
 from keelfs.client.operations import UNKNOWN_ID, Caller
 from keelfs.fuseclient.kernel.idmap import identify
@@ -55,8 +56,9 @@ def pod() -> Iterator[int]:
         yield process.pid
 
 
-def contained(pod: int, root: Path, user: User, act: Callable[[], Any]) -> Any:
-    """The outcome of `act` for a user of the pod, whose root directory is an ID-mapped mount of `root`."""
+def contained(pod: int, root: Path, user: User, act: Callable[[], Any], *, joins: bool = True) -> Any:
+    """The outcome of `act` for a user of the pod, whose root directory is an ID-mapped mount of `root`. Unless it `joins`
+    the user namespace of the pod, it has only that mount."""
 
     def inside() -> Any:
         users = os.open(f"/proc/{pod}/ns/user", os.O_RDONLY)
@@ -65,7 +67,7 @@ def contained(pod: int, root: Path, user: User, act: Callable[[], Any]) -> Any:
         tree, wanted = _libc.syscall(_OPEN_TREE, _AT_FDCWD, bytes(root), _CLONE), struct.pack("4Q", _IDMAP, 0, 0, users)
         assert not _libc.syscall(_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(len(wanted)))
         assert not _libc.syscall(_MOVE_MOUNT, tree, b"", _AT_FDCWD, b"/mnt", _FROM_FD)
-        assert not _libc.setns(users, NEW_USER)
+        assert not (joins and _libc.setns(users, NEW_USER))
         os.chroot("/mnt")
         os.chdir("/")
         become(ROOT)  # only a change from root drops the capabilities
@@ -142,3 +144,10 @@ def test_the_csi_driver_publishes_a_volume_that_can_be_mapped(cluster: Cluster, 
 def test_squashing_is_refused(cluster: Cluster, tmp_path: Path) -> None:
     done = cluster.keelfs("mount", cluster.url, tmp_path, "-o", "idmap", "--squash", "root", check=False)
     assert "idmap does not work with" in done.stderr
+
+
+def test_commands_do_not_get_past_an_id_map(pod: int, there: Path) -> None:
+    name = ChannelCall("0" * 32, "open").encode()
+    for joins in (True, False):
+        assert contained(pod, there, ALICE, lambda: os.getxattr("/", name).decode(), joins=joins) == "ESRCH"
+    assert as_user(ALICE, lambda: os.getxattr(there, name).decode()) == ""
