@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from keelfs.base.paced import paced
+from keelfs.base.shares import leaves_reserve, reserve_of
 from keelfs.core import machine, reads
 from keelfs.core.cluster import mirror, moves
 from keelfs.metaserver.access.policy import Denied
@@ -26,6 +27,7 @@ from keelfs.metaserver.changelog.paths import PastPaths
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.limits.owners import owner_of
 from keelfs.metaserver.mirror.chained_feed import ChainedFeed
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protocol import wire
@@ -38,6 +40,9 @@ HEARTBEAT_S: Final = 1.0
 GATHER_S: Final = 0.02
 _CHANGES_MAX: Final = 500
 
+#: A tenant's name and the place of its token; None for a mirror or an administrator.
+_Reader = tuple[str, bytes] | None
+
 
 class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     """Implements protos/changelog.proto. `changelog`: None if it is disabled."""
@@ -45,7 +50,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     def __init__(self, resources: ServerResources, leadership: Leadership, changelog: Changelog | None) -> None:
         super().__init__(resources, leadership)
         self._changelog = changelog
-        self._readers = 0
+        self._readers: list[_Reader] = []
         self._closed = False
 
     def close(self) -> None:
@@ -66,7 +71,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             keep_ms=int(log.keep_s * 1000),
             first_ns=self._resources.time.shown_ns(log.first_ns),
             now_ns=machine.last_time(self._txn),
-            readers=self._readers,
+            readers=len(self._readers),
         )
 
     @streaming
@@ -117,7 +122,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         until = min(request.until or log.last.index, log.last.index) if request.once else None
         if until is not None and after >= until:
             return
-        async for piece in self._pieces(after, digest, 0 if call.tenant is None else READERS_RESERVED):
+        reader = None if call.tenant is None else (call.caller.name, owner_of(call.caller).place)
+        async for piece in self._pieces(after, digest, reader):
             if piece is None:
                 yield self._changes([], after, digest)
                 continue
@@ -170,12 +176,13 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         below = reads.at_path(self._txn, volume.root, path).ino if path else 0
         return ChangeFilter(volume.id, below, request.done)
 
-    async def _pieces(self, after: int, digest: bytes, reserved: int = 0) -> AsyncGenerator[RecordBatch | None, None]:
+    async def _pieces(self, after: int, digest: bytes, reader: _Reader = None) -> AsyncGenerator[RecordBatch | None, None]:
         """The records after `after`, without end; None at intervals when there are no new ones. Raises AdminError."""
         log = self._log()
-        if self._readers >= READERS_MAX - reserved:
-            raise AdminError(errno.EAGAIN, "too-many-readers", f"{self._readers} readers follow this node; ask another one")
-        self._readers += 1
+        most, count = READERS_MAX - (READERS_RESERVED if reader else 0), len(self._readers)
+        if count >= most or (reader and not leaves_reserve(self._readers.count(reader), most - count, reserve_of(most))):
+            raise AdminError(errno.EAGAIN, "too-many-readers", f"{count} readers follow this node; ask another one")
+        self._readers.append(reader)
         try:
             while not self._closed:
                 piece = await _read(log, after, digest)
@@ -190,7 +197,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                 after, digest = piece.last
             raise AdminError(errno.EAGAIN, "stopping", "the server is stopping; continue at another node")
         finally:
-            self._readers -= 1
+            self._readers.remove(reader)
 
 
 def _wanted_by(tenant: Tenant, request: changelog_pb2.WatchRequest) -> ChangeFilter:

@@ -25,10 +25,15 @@ class TokenOwner(NamedTuple):
 
 
 CERTIFICATE: Final = TokenOwner()
+#: The users' commands on a certificate's mounts count like tokens for this place, so that their penalties spare the mounts. A
+#: token is not divided further: its bearer could invent users.
+COMMANDS: Final = b"commands"
 
 
 def owner_of(caller: RemoteCaller) -> TokenOwner:
     label, limit = caller.identity.partition("/")[2], (caller.token or caller).limit
+    if limit is None and caller.delegation is not None:
+        return TokenOwner(COMMANDS, str(min(caller.delegation.limit.users, default=0)))
     if limit is None or not label:
         return CERTIFICATE
     return TokenOwner(limit.volume.encode() + b"/" + limit.path, label)

@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.permit import Permit
-from keelfs.metaserver.session.streams import Stream
+from keelfs.metaserver.session.streams import Stream, StreamBudget
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 
-#: Calls under way at this node: of one name, and of one user of its mounts.
+#: Calls under way at this node: of one name, and of one user of a certificate or a token.
 NAME_CALLS_MAX: Final = 64
 USER_CALLS_MAX: Final = 8
 REQUEST_BYTES_MAX: Final = 2 * wire.PATH_BYTES_MAX
@@ -61,12 +61,17 @@ class AdminCalls:
             raise FsError(errno.EINVAL, f"a session makes only short calls of these: {', '.join(self.methods)}")
         if stream in self._calls:
             raise FsError(errno.EBUSY, "the session's last call has not ended")
-        users = [one.permit.grant.users for one in self._calls.values() if one.permit.caller.name == permit.caller.name]
-        if len(users) >= NAME_CALLS_MAX or users.count(permit.grant.users) >= USER_CALLS_MAX:
+        same_user = self._count(stream.budget, permit.grant.users)
+        if same_user >= USER_CALLS_MAX or not stream.budget.has_capacity(self._count, NAME_CALLS_MAX):
             raise FsError(errno.EAGAIN, "too many commands are running; end a `keelfs watch`, or try again later")
         queue = asyncio.Queue[int](1)
         task = self._tasks.start(self._run(stream, queue, self.methods[asked.method](permit, asked.request)))
         self._calls[stream] = _RunningCall(permit, queue, task)
+
+    def _count(self, budget: StreamBudget, users: tuple[int, ...] | None = None) -> int:
+        """The calls that count in a budget: all, or those of these users."""
+        calls = self._calls.items()
+        return sum(budget in stream.budget.levels and users in (None, call.permit.grant.users) for stream, call in calls)
 
     async def _run(self, stream: Stream, asked: asyncio.Queue[int], replies: Replies) -> None:
         response = pb.Response()

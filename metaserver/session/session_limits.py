@@ -10,7 +10,7 @@ from keelfs.core.access.grant import ALL_VOLUMES
 from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Policy, covering_grant
-from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of, reserves
+from keelfs.metaserver.limits.owners import CERTIFICATE, COMMANDS, owner_of, reserves
 
 #: One name leaves half of the server's sessions to others, but at most this many.
 RESERVE_MAX: Final = 4096
@@ -78,4 +78,6 @@ def _parts(permit: Permit, most: int) -> tuple[SessionShare, ...]:
     def has_place(one: Occupant) -> bool:
         return one.permit is not None and owner_of(one.permit.caller).place == owner.place
 
-    return SessionShare(of_token, has_token, "this token"), SessionShare(of_place, has_place, "the directory of this token")
+    is_user = owner.place == COMMANDS
+    token, place = ("this user", "the pool for users' commands") if is_user else ("this token", "the directory of this token")
+    return SessionShare(of_token, has_token, token), SessionShare(of_place, has_place, place)

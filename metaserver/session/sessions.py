@@ -528,7 +528,7 @@ class _Places:
             for part in parts:
                 own = [session for session, occupant in counted if part.counts(occupant)] if free <= part.reserve else []
                 if part.reserve and not leaves_reserve(len(own), free, part.reserve):
-                    why = f"{part.whose} has {len(own)} of the {most} sessions of {whose}, whose other tokens need the rest"
+                    why = f"{part.whose} has {len(own)} of the {most} sessions of {whose}, whose other clients need the rest"
                     return self._replaceable(own, why, replaces)
             if free <= 0:
                 own = [session for session, _ in counted]

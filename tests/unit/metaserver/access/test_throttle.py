@@ -32,7 +32,7 @@ from tests.kit.servers.granted import Site
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.state_in_memory import MemoryStore
 from tests.kit.waiting import let_pass, until
-from tests.unit.metaserver.access.token_site import claim, live, site, survey
+from tests.unit.metaserver.access.token_site import claim, delegation, live, site, survey
 
 __all__ = ["site"]
 
@@ -180,6 +180,25 @@ async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Sit
     assert "team/node with a token for 'vol/a'" in warning.text
     monkeypatch.setattr(stalls, "REFUSED_S", 0)
     await claim(site, "a")
+
+
+async def test_a_users_stalling_commands_do_not_shut_out_the_mount(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_endless(monkeypatch)
+    mount = await (host := site.client("team")).peer()
+    commands = [await host.peer(delegation=delegation(mount.root, users=[7], groups=[7])) for _ in range(2)]
+    with WATCHDOG.watching():
+        for one in commands:
+            await one.send_requests(pb.Request(readlink=pb.ReadLink(ino=one.root)))
+            assert (await one.ending())[1] == "stalled"
+    assert not (await mount.create(b"f")).errno
+
+
+async def test_a_users_commands_leave_sessions_for_mounts(site: Site) -> None:
+    await site.grant("team", sessions=8)
+    mount = await (host := site.client("team")).peer()
+    with pytest.raises(Disconnected):
+        _ = [await host.peer(delegation=delegation(mount.root, users=[7], groups=[7])) for _ in range(8)]
+    await host.peer()
 
 
 async def test_a_change_that_stalls_the_nodes_takes_effect_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

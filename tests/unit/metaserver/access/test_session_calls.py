@@ -1,0 +1,26 @@
+"""The admin port's calls, made by the sessions of hostile clients."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from keelfs.metaserver.admin import changelog_service
+from keelfs.protos import changelog_pb2
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.granted import Site
+from tests.unit.metaserver.access.token_site import claim, site
+
+__all__ = ["site"]
+
+
+async def test_one_token_cannot_take_all_readers_of_the_changelog(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def watch(path: str) -> int:
+        peer, asked = await claim(site, path), changelog_pb2.WatchRequest(path=path.encode(), now=True)
+        await peer.read(admin_call=pb.AdminCall(method="Changelog.Watch", request=asked.SerializeToString()))
+        return (await peer.read(admin_call=pb.AdminCall())).errno
+
+    monkeypatch.setattr(changelog_service, "READERS_MAX", changelog_service.READERS_RESERVED + 4)
+    monkeypatch.setattr(changelog_service, "HEARTBEAT_S", 0.01)
+    assert [await watch(path) for path in "aaaab"] == [0, 0, 0, errno.EAGAIN, 0]
