@@ -24,7 +24,7 @@ from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, RENAME_NOREPLACE, SetAttr
 from keelfs.core.errors import FsError
 from keelfs.core.inode.ancestors import REACH
 from keelfs.core.inode.inode_flags import APPEND, require_unprotected
-from keelfs.core.inode.permission import EXEC, READ, WRITE
+from keelfs.core.inode.permission import EXEC, READ, WRITE, without_suid
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import NAME_MAX, Inode
 from keelfs.core.operations import REQUESTS
@@ -218,7 +218,10 @@ def _link(guard: Guard, m: pb.Link) -> None:
         return
     if inode.nlink and not guard.subtree.contains(inode):
         raise Forbidden(errno.ENOENT, f"inode {m.ino} has no name any more")
-    if not guard.subtree.permits(inode, READ | WRITE):  # as protected_hardlinks in proc_sys_fs(5)
+    # As protected_hardlinks in proc_sys_fs(5).
+    if not (guard.subtree.owns(inode) or (inode.is_reg and without_suid(inode.mode) == inode.mode)):
+        raise Forbidden(errno.EPERM, f"inode {m.ino} is set-id or not a regular file, so only its owner may link it")
+    if not guard.subtree.permits(inode, READ | WRITE):
         raise Forbidden(errno.EPERM, f"the grant's users neither own inode {m.ino} nor may they write it")
 
 

@@ -267,6 +267,8 @@ class Attachments:
             session = await self._resume(attach, permit)
         else:
             root = await self._root(volume, attach.subdir, subtree, caller)
+            if attach.HasField("delegation") and not self._txn.may_be_live(root.ino):  # it would prevent the deletion
+                raise Denied("the directory is inside a snapshot; name one of the live files")
             limits = session_limits.of_permit(self._permits.policy, permit, sessions_max)
             if (earlier := self._sessions.with_secret(attach.new_secret)) is not None:
                 earlier.require_current(attach)  # or it would open a second session

@@ -130,14 +130,18 @@ def restore(
         view = _view(stack, url, target, admin_at)
         into = view.source.directory(_place(url, to)) if to else 0
         wanted: dict[int, Removed] = {}
+        has_tree = False
         for one in what:
             path = b"/".join(part for part in (*base.split(b"/"), *os.fsencode(one).split(b"/")) if part not in (b"", b"."))
             found = view.newest(view.below(path))
             if not found:
                 advice = f"give a path relative to {target}, or list the files with: keelfs trash list {target}"
                 raise ClientError(f"the trash has no {os.fsdecode(path)!r}; {advice}", exit_code=ExitCode.FAILURE)
+            has_tree |= any(item.is_dir or view.path(item) != path for item in found)
             wanted |= {item.ino: item for item in found}
         outcomes = view.restore(list(wanted.values()), into)
+    if os.geteuid() and not isinstance(view.source, WholeTrash) and has_tree:
+        say("this leaves out files of other users, and those of directories that you cannot list; root can restore them")
     _tell(outcomes, as_json)
 
 

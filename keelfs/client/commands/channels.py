@@ -68,11 +68,17 @@ class _Channel:
         try:
             self._idle.set(IDLE_S)
             await self.ended.wait()
+            await self._opening.acquire()  # a cancelled attach would leave its session open at the servers
         finally:
             self._idle.close()
             await self._tasks.close()
             if self._session is not None:
                 await self._session.close()
+
+    def abort(self) -> None:
+        """End the channel without waiting for an attach."""
+        self.ended.set()
+        self._tasks.cancel()
 
     def put(self, call: ChannelCall) -> None:
         """Take a piece of a request. Raises FsError."""
@@ -136,7 +142,7 @@ class CommandChannels:
 
     async def close(self) -> None:
         for channel in self._channels.values():
-            channel.ended.set()
+            channel.abort()
         await self._tasks.wait()
 
     def answer(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:

@@ -3,7 +3,8 @@
 The servers confine the session to the user and to one directory, as they confine a tenant. This module adds the two rules that
 they do not apply to tenants (invariant A7):
  - Only the requests that commands need pass, and always with the user's own IDs.
- - An inode number counts only if the user could know a path to it. A directory of mode 711 protects files by their names alone.
+ - The number of an inode or a snapshot counts only if the user could know a path to it. A directory of mode 711 protects files
+   by their names alone.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final
 
@@ -18,6 +20,7 @@ from keelfs.base.bounded import Recent
 from keelfs.base.errors import ClientError, FsError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
+from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_UID
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import SUBDIR_MAX
 from keelfs.core.access import grant as grants
@@ -53,7 +56,25 @@ _FIELDS: Final = {
 }
 #: The other extended attributes need capabilities that root lacks in a container.
 _XATTRS: Final = (b"user.", b"system.")
-_KNOWN_MAX: Final = 16_384
+_SETTABLE: Final = FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_MTIME
+_BITMAPS_MAX: Final = 16_384
+_BITMAP_BITS: Final = 512
+
+
+class _RecentNumbers:
+    """A bounded set, as bitmaps. A tree's inode numbers are mostly close together, so millions of them fit."""
+
+    def __init__(self) -> None:
+        self._bitmaps: Recent[int, int] = Recent(_BITMAPS_MAX)
+
+    def __contains__(self, number: int) -> bool:
+        index, bit = divmod(number, _BITMAP_BITS)
+        return bool((self._bitmaps.get(index) or 0) >> bit & 1)
+
+    def update(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            index, bit = divmod(number, _BITMAP_BITS)
+            self._bitmaps.put(index, (self._bitmaps.get(index) or 0) | 1 << bit)
 
 
 class UserSession:
@@ -62,7 +83,8 @@ class UserSession:
     def __init__(self, meta: MetaClient, user: pb.Cred) -> None:
         self._meta = meta
         self._user = user
-        self._known: Recent[int, bool] = Recent(_KNOWN_MAX)  # inodes to which the user knows a path
+        self._known = _RecentNumbers()  # inodes to which the user knows a path
+        self._snapshots = _RecentNumbers()  # that it has listed
         self._last_change = pb.Request()
 
     @classmethod
@@ -95,6 +117,8 @@ class UserSession:
         kind, request = self._rebuilt(asked)
         for use in REQUESTS[kind].uses:
             await self._require_known(getattr(getattr(request, kind), use.field))
+        if kind == "delete_snapshot" and request.delete_snapshot.number not in self._snapshots:
+            raise FsError(errno.ENOENT, "there is no such snapshot")
         if kind in CHANGES:
             self._last_change = request
         response = await (self._meta.change(request) if kind in CHANGES else self._meta.read(request))
@@ -105,7 +129,7 @@ class UserSession:
 
     def _rebuilt(self, asked: pb.Request) -> tuple[str, pb.Request]:
         """The kind of a request, and a copy that has only the permitted fields. Raises FsError."""
-        if (kind := asked.WhichOneof("op") or "") not in _FIELDS:
+        if (kind := asked.WhichOneof("op") or "") not in _FIELDS or asked.setattr.valid & ~_SETTABLE:
             raise FsError(errno.EPERM, "a mount does not do this for its users; ask an administrator")
         fields: dict[str, Any] = {name: getattr(getattr(asked, kind), name) for name in _FIELDS[kind].split()}
         if kind.endswith("xattr") and "name" in fields and not fields["name"].startswith(_XATTRS):
@@ -123,17 +147,16 @@ class UserSession:
         shown += [one.ino for one in response.entries if one.attr and not Attr(one.attr).fields.parent]  # it has several
         shown += [one.root for one in response.snapshots]
         shown += [Attr(one.attr).fields.parent for one in response.removed_entries]
-        for ino in shown:
-            self._known.put(ino, True)
+        self._known.update(shown)
+        self._snapshots.update(one.number for one in response.snapshots)
 
     async def _require_known(self, wanted: int) -> None:
         """Raise ENOENT unless the user could find the inode by listing directories, from one that it knows."""
         ino, way = wanted, list[int]()
         with ignoring(errno.ENOENT, errno.EACCES):
             while ino and len(way) <= DEPTH_MAX:
-                if ino == self._meta.root or self._known.get(ino):
-                    for one in way:
-                        self._known.put(one, True)
+                if ino == self._meta.root or ino in self._known:
+                    self._known.update(way)
                     return
                 way.append(ino)
                 ino = Attr((await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr).fields.parent

@@ -20,7 +20,9 @@ from keelfs.cli import metavars
 from keelfs.cli.main import make_app
 from keelfs.client.commands import attributes, channels
 from keelfs.client.commands.attributes import ChannelCall
+from keelfs.client.operations import FATTR_SIZE
 from keelfs.config.target import MountTableEntry, require_mount
+from keelfs.metaserver.session import admin_calls
 from keelfs.mount_client import MountChannel
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -274,6 +276,55 @@ def test_one_user_cannot_take_all_channels(alice: Path) -> None:
     found = as_user(User(4198, 4198), lambda: [outcome(opening(alice)) for _ in range(channels.CHANNELS_MAX)])
     assert found.count("") == channels.USER_CHANNELS_MAX
     ok(ALICE, "quota get @", alice)
+
+
+def test_a_user_cannot_keep_a_snapshot_from_being_deleted(cluster: Cluster, here: Path) -> None:
+    cluster.keelfs("snapshot", "create", here, "v0")
+    mount = require_mount(here, "")
+    assert "inside a snapshot" in answers(ALICE, mount, path=mount.in_volume(here / ".snapshots/v0"))
+
+
+def test_a_guessed_snapshot_number_does_not_replace_a_secret_name(here: Path, alice: Path) -> None:
+    ok(ALICE, "snapshot create @ v0", alice)
+    mount = require_mount(here, "")
+    with contextlib.closing(MountChannel(mount, mount.in_volume(alice))) as channel:
+        (one,) = channel.ask(pb.Request(list_snapshots=pb.ListSnapshots(ino=channel.root))).snapshots
+    delete = pb.Request(delete_snapshot=pb.DeleteSnapshot(number=one.number))
+    assert answers(BOB, mount, delete) == answers(ALICE, mount, delete) == [errno.ENOENT]
+
+
+def test_a_program_does_not_get_past_the_kernels_own_checks(here: Path, alice: Path) -> None:
+    """These are protected_hardlinks, and ETXTBSY for the truncation of a running program."""
+    (alice / "link").symlink_to("/etc/shadow")
+    for name, mode in (("setuid", 0o4777), ("plain", 0o777)):
+        (alice / name).touch()
+        (alice / name).chmod(mode)
+    mount, inodes = require_mount(here, ""), [(alice / name).lstat().st_ino for name in ("link", "setuid", "plain")]
+    links = [pb.Request(link=pb.Link(ino=ino, parent=alice.stat().st_ino, name=b"%d" % ino)) for ino in inodes]
+    truncate = pb.Request(setattr=pb.SetAttr(ino=inodes[-1], valid=FATTR_SIZE))
+    assert answers(ALICE, mount, truncate, *links, path=mount.in_volume(alice)) == [errno.EPERM] * 3 + [0]
+
+
+def test_a_restore_from_the_trash_says_what_it_leaves_out(alice: Path) -> None:
+    (alice / "set/roots").touch()
+    ok(ALICE, "file remove @/set", alice)
+    assert "leaves out" in ok(ALICE, "trash restore @ set", alice)
+    assert os.listdir(alice / "set") == ["secret"]
+
+
+def test_one_token_cannot_take_all_calls_of_its_name(cluster: Cluster, here: Path) -> None:
+    def mount_with_token(name: str) -> MountTableEntry:
+        (here / name).mkdir()
+        url, token = f"{cluster.url}/{here.name}/{name}", cluster.home / f"{name}.token"
+        cluster.keelfs("token", "create", url, "--out", token)
+        return require_mount(cluster.mount(name, "--token-file", token, url=url), "")
+
+    greedy, other = map(mount_with_token, ("greedy", "other"))
+    unfinished = pb.Request(admin_call=pb.AdminCall(method="Changelog.Stat"))
+    with contextlib.ExitStack() as stack:
+        for _ in range(admin_calls.USER_CALLS_MAX):
+            stack.enter_context(contextlib.closing(MountChannel(greedy, greedy.top))).ask(unfinished)
+        assert [answers(ROOT, one, unfinished) for one in (greedy, other)] == [[errno.EAGAIN], [0]]
 
 
 # --- other kinds of mounts ----------------------------------------------------------------------------------------------

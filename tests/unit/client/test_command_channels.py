@@ -1,0 +1,55 @@
+"""A mount's side of its users' commands, with a stand-in for the servers."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from keelfs.base.errors import FsError, ignoring
+from keelfs.base.tasks import result_of
+from keelfs.client.commands import attributes
+from keelfs.client.commands.attributes import ChannelCall
+from keelfs.client.commands.channels import CommandChannels
+from keelfs.client.commands.user_session import UserSession
+from keelfs.client.operations import Caller
+from keelfs.client.squash import Squash
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import ATTR_BYTES
+from tests.kit.waiting import until
+
+
+@pytest.mark.parametrize("servers_answer", [True, False])
+async def test_a_channel_that_ends_during_the_attach_leaves_no_session(
+    monkeypatch: pytest.MonkeyPatch, servers_answer: bool
+) -> None:
+    attached, session = asyncio.Future[AsyncMock](), AsyncMock(described=Mock())
+    monkeypatch.setattr(UserSession, "open", lambda *_: attached)
+    channels = CommandChannels(Mock(), Squash("all"))
+    for name, verbs in (("0", "open put get close"), ("1", "open put get")):
+        for verb in verbs.split():
+            with ignoring(attributes.NOT_YET):
+                await result_of(channels.answer(1, ChannelCall(name * 32, verb, 1).encode(), Caller(1, 1, 0)))
+    if servers_answer:
+        attached.set_result(session)
+        await until(lambda: session.close.called, "the end of the first session")
+    await channels.close()
+    assert session.close.call_count == 2 * servers_answer
+
+
+async def test_a_session_remembers_a_large_listing_of_hard_links() -> None:
+    listing = pb.Response()
+    for ino in range(2, 60_000, 2):
+        listing.entries.add(ino=ino, attr=bytes(ATTR_BYTES))
+
+    async def read(request: pb.Request) -> pb.Response:
+        return listing if request.HasField("readdir") else pb.Response(attr=bytes(ATTR_BYTES))
+
+    session = UserSession(Mock(root=1, read=read), pb.Cred(uid=1))
+    await session.relay(pb.Request(readdir=pb.ReadDir(ino=1)))
+    await session.relay(pb.Request(getattr=pb.GetAttr(ino=2)))
+    with pytest.raises(FsError) as refused:
+        await session.relay(pb.Request(getattr=pb.GetAttr(ino=3)))
+    assert refused.value.errno == errno.ENOENT
