@@ -130,6 +130,7 @@ def other_requests(there: Sample) -> dict[str, Any]:
     """The operations that name no inode, or skip those that they cannot use."""
     return {
         "confirm": pb.Confirm(),
+        "admin_call": pb.AdminCall(),
         "await": pb.AwaitAcknowledged(seq=1),
         "ask for a lock": pb.LockWait(seq=1),
         "cancel a lock": pb.CancelLock(seq=1),
