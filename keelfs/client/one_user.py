@@ -38,8 +38,7 @@ class OneUserCalls(OperationsWrapper):
             setattr(self, name, self._translating(member(inner, name)))
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
-        virtual = self._files.attributes.virtual
-        is_virtual = virtual is not None and name.startswith(virtual.prefix)
+        is_virtual = self._files.attributes.virtual_of(name) is not None
         return self._inner.attributes.getxattr(ino, name, caller if is_virtual else self._sent(caller))
 
     def _translating(self, method: Callable[..., Any]) -> Callable[..., Any]:

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from keelfs.base.user_namespace import outer_user
-from keelfs.client.session.node_note import NodeNote
 from keelfs.config.runtime_dir import runtime_dir
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.cache_settings import CacheSettings
+    from keelfs.client.session.node_note import NodeNote
     from keelfs.client.session.tls import ConnectionSecurity
     from keelfs.client.volume_url import VolumeUrl
 
@@ -48,6 +48,8 @@ def socket_path(mountpoint: Path) -> Path:
 
 def node_note(mountpoint: Path, url: VolumeUrl) -> NodeNote:
     """The mount's note of its cluster's nodes. Unlike the other files, it must outlive a reboot."""
+    from keelfs.client.session.node_note import NodeNote  # slow to import
+
     state = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
     return NodeNote(state / "keelfs/nodes" / f"{_name(mountpoint)}.json", url)
 

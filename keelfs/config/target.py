@@ -14,6 +14,7 @@ import errno
 import os
 import re
 import stat
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,9 +22,10 @@ from typing import Any, NamedTuple
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import mount_lines, unescape
+from keelfs.client.commands import attributes
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.mounted import MountRecord, node_note
-from keelfs.config.settings import Settings, settings
+from keelfs.config.settings import Settings, config_file, settings
 from keelfs.core.inode import junctions
 
 FS_TYPE = "fuse.keelfs"
@@ -44,20 +46,34 @@ class MountTableEntry(NamedTuple):
     user: int = 0  # who has mounted it
     read_only: bool = False
 
+    @property
+    def top(self) -> bytes:
+        """The mountpoint as a path below the volume's root."""
+        return self.in_volume(self.mountpoint)
+
+    def attached(self, volume: str, junction: Path) -> MountTableEntry:
+        """An attached volume, as if it were mounted at its junction."""
+        url = replace(VolumeUrl.parse(self.source), volume=volume, subdir=b"")
+        return self._replace(mountpoint=junction, source=str(url), root=Path("/"))
+
     def in_volume(self, path: Path) -> bytes:
         """An absolute path on this mount as a path below the volume's root."""
         below = os.fsencode(self.root.relative_to("/") / path.relative_to(self.mountpoint))
         return b"/".join(part for part in (VolumeUrl.parse(self.source).subdir, b"" if below == b"." else below) if part)
 
 
-def keelfs_mounts() -> list[MountTableEntry]:
-    """Every KeelFS mount that this process sees, later ones last."""
+def keelfs_mounts(near: Path | None = None) -> list[MountTableEntry]:
+    """Every KeelFS mount that this process sees, later ones last. If another program has made the mount, as Apptainer does,
+    the table does not name it. Such a mount is asked, but only if it holds the absolute path `near`."""
     found = []
     for line in mount_lines():
         before, _, after = line.partition(" - ")
         kind, source = after.split(" ")[:2]
+        root, mountpoint, options = before.split(" ")[3:6]
+        if kind == "fuse" and near is not None and near.is_relative_to(unescape(mountpoint)):
+            with contextlib.suppress(OSError):
+                kind, source = FS_TYPE, os.fsdecode(os.getxattr(unescape(mountpoint), attributes.URL))
         if kind == FS_TYPE:
-            root, mountpoint, options = before.split(" ")[3:6]
             user = _USER.search(after.rpartition(" ")[2])
             place = Path(unescape(mountpoint)), unescape(source), Path(unescape(root))
             found.append(MountTableEntry(*place, int(user[1]) if user else 0, options.startswith("ro")))
@@ -67,8 +83,8 @@ def keelfs_mounts() -> list[MountTableEntry]:
 def mount_of(path: Path) -> MountTableEntry | None:
     """The KeelFS mount that holds `path`, which need not exist itself."""
     absolute = Path(os.path.abspath(path))
-    holding = [m for m in keelfs_mounts() if absolute == m.mountpoint or m.mountpoint in absolute.parents]
-    return max(holding, key=lambda m: len(m.mountpoint.parts), default=None)
+    holding = [m for m in keelfs_mounts(absolute) if absolute == m.mountpoint or m.mountpoint in absolute.parents]
+    return max(reversed(holding), key=lambda m: len(m.mountpoint.parts), default=None)
 
 
 def is_path(target: str) -> bool:
@@ -84,12 +100,19 @@ def names_volume(target: str) -> bool:
 
 
 def settings_for(target: str) -> Settings:
-    """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount."""
+    """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount.
+    Raises ClientError for a plain user without any, on the mount of another."""
+    if target.startswith(SCHEME) or not is_path(target) or (mount := mount_of(located(target))) is None:
+        return settings()
+    if os.geteuid() not in (0, mount.user) and not has_credentials(mount, takes_token=True):
+        why = "the mount does not run this command for its users, and you have no certificate of your own"
+        raise ClientError(f"{why}; ask an administrator, or give --tls-cert and --tls-key", exit_code=ExitCode.DENIED)
+    return _settings_at(mount)
+
+
+def _settings_at(mount: MountTableEntry) -> Settings:
     site = settings()
-    if target.startswith(SCHEME) or not is_path(target):
-        return site
-    mount = mount_of(located(target))
-    if mount is None or ((own := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and own.cert):
+    if (own := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None and own.cert:
         return site
     try:
         files = MountRecord(mount.mountpoint).credentials()
@@ -98,6 +121,29 @@ def settings_for(target: str) -> Settings:
     names = ("tls_ca",) if site.has_token() else ("tls_ca", "tls_cert", "tls_key", "token_file")
     paths: dict[str, Any] = {name: getattr(site, name) or files.get(name, "") for name in names}
     return replace(site, **paths)
+
+
+def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
+    """Whether this process can ask a mount's servers by itself. In a user namespace it cannot: its IDs mean nothing to them."""
+    if Path("/proc/self/uid_map").read_text().split()[:2] != ["0", "0"] or _is_closed(config_file() or ""):
+        return False
+    site = _settings_at(mount)
+    if takes_token and site.has_token():
+        return not _is_closed(site.token_file)
+    if (files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None:
+        return files.key is not None and not _is_closed(files.key)
+    with contextlib.suppress(ClientError):  # a user without a runtime directory has no mounts
+        return MountRecord(mount.mountpoint).pid() is not None  # its own mount needs none, so the servers run without TLS
+    return False
+
+
+def _is_closed(path: str | Path) -> bool:
+    """Whether a file is closed to this user, like the machine's key that /etc/keelfs/keelfs.toml names."""
+    try:
+        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+    except OSError as error:  # whoever uses the file reports other errors
+        return isinstance(error, PermissionError)
+    return False
 
 
 def require_mount(path: str | Path, instead: str, target: object = "") -> MountTableEntry:
@@ -110,8 +156,8 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
 
 
 def located(text: str) -> Path:
-    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no mount."""
-    mountpoints = {one.mountpoint for one in keelfs_mounts()}
+    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no named mount."""
+    mountpoints = {one.mountpoint for one in keelfs_mounts(Path(os.path.abspath(text)))}
     path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
     while names:
         path = path.parent if (name := names.pop()) == os.pardir else path / name
@@ -122,13 +168,20 @@ def located(text: str) -> Path:
 
 def lstat_on(mount: MountTableEntry, path: Path) -> os.stat_result:
     """Call lstat on a located path. Raises OSError, and ClientError for a symbolic link on the way."""
+    with _opened_on(mount, path) as fd:
+        return os.fstat(fd)
+
+
+@contextlib.contextmanager
+def _opened_on(mount: MountTableEntry, path: Path) -> Iterator[int]:
+    """Open a located path with O_PATH, without following symbolic links."""
     at, fd = mount.mountpoint, os.open(mount.mountpoint, os.O_PATH)
     try:
         for name in path.relative_to(at).parts:
             refuse_link(at, os.fstat(fd))
             at, above, fd = at / name, fd, os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=fd)
             os.close(above)
-        return os.fstat(fd)
+        yield fd
     finally:
         os.close(fd)
 
@@ -149,8 +202,7 @@ def entered(mount: MountTableEntry, path: Path) -> MountTableEntry:
                 at, fd = at / name, os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=fd)
                 opened.callback(os.close, fd)
             if (name or is_bound) and (volume := _attribute(fd, junctions.TARGET).decode()):
-                url = replace(VolumeUrl.parse(mount.source), volume=volume, subdir=b"")
-                mount = mount._replace(mountpoint=at, source=str(url), root=Path("/"))
+                mount = mount.attached(volume, at)
             elif not name and is_bound and _attribute(fd, junctions.ROOT):
                 raise ClientError(f"{at} is a bind mount of a directory below a junction; name a keel:// URL instead")
     return mount
@@ -174,9 +226,9 @@ def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[Vol
     try:
         path = located(text)
         mount = require_mount(path, instead, text)
-        found, inner = lstat_on(mount, path), entered(mount, path)
-        is_junction = inner is not mount and inner.mountpoint == path  # programs see its number, not that of the root
-        ino = int(os.getxattr(path, junctions.ROOT, follow_symlinks=False)) if is_junction else found.st_ino
+        with _opened_on(mount, path) as fd:
+            found, ino = os.fstat(fd), int(os.getxattr(f"/proc/self/fd/{fd}", junctions.INODE))
+        inner = entered(mount, path)
     except OSError as error:
         raise ClientError(f"{text}: {error.strerror}", errno=error.errno or 0) from error
     if not may_be_link:

@@ -10,7 +10,7 @@ from keelfs.core.access.grant import ALL_VOLUMES
 from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Policy, covering_grant
-from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of, reserves
+from keelfs.metaserver.limits.owners import CERTIFICATE, COMMANDS, owner_of, reserves
 
 #: One name leaves half of the server's sessions to others, but at most this many.
 RESERVE_MAX: Final = 4096
@@ -49,12 +49,12 @@ def of_name(policy: Policy, name: str, sessions_max: int) -> int:
 
 def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimit]:
     """The limits for one more session, the narrowest first. `name_max` 0: the name has none."""
-    caller = permit.caller
-    grant = policy.mount_grant(replace(caller, limit=None, mirror=None), permit.volume, permit.path)
+    caller, path = permit.caller.as_mount(permit.path)
+    grant = policy.mount_grant(replace(caller, limit=None, mirror=None), permit.volume, path)
     grants = policy.grants(caller)
 
     def applies(other: Permit) -> bool:
-        return covering_grant(grants, other.volume, other.path) == grant
+        return covering_grant(grants, other.volume, other.caller.as_mount(other.path)[1]) == grant
 
     def has_name(one: Occupant) -> bool:
         return name_of(one.identity) == caller.name
@@ -78,4 +78,6 @@ def _parts(permit: Permit, most: int) -> tuple[SessionShare, ...]:
     def has_place(one: Occupant) -> bool:
         return one.permit is not None and owner_of(one.permit.caller).place == owner.place
 
-    return SessionShare(of_token, has_token, "this token"), SessionShare(of_place, has_place, "the directory of this token")
+    is_user = owner.place == COMMANDS
+    token, place = ("this user", "the pool for users' commands") if is_user else ("this token", "the directory of this token")
+    return SessionShare(of_token, has_token, token), SessionShare(of_place, has_place, place)

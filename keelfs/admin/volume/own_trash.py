@@ -5,52 +5,48 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
-import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from keelfs.admin.volume.command_session import attach_nearest
 from keelfs.admin.volume.trash_view import Removed
-from keelfs.base.errors import ClientError, FsError
+from keelfs.base.errors import ClientError, FsError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import NS, Attr
-from keelfs.client.session.meta_client import MetaClient, own_cred
-from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import ConnectionSecurity
-from keelfs.client.volume_url import VolumeUrl
-from keelfs.core.entry import RENAME_NOREPLACE
-from keelfs.core.model import NAME_MAX
-from keelfs.core.tree import trash
+from keelfs.client.session.terms import own_cred
+from keelfs.config.target import volume_path
+from keelfs.core.model import NAME_MAX, RENAME_NOREPLACE
+from keelfs.core.tree import trash_names
+from keelfs.mount_client import mount_for
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from keelfs.client.session.meta_api import PlainSession
 
 _DIR: Final = 0o4
 
 
 @contextlib.contextmanager
-def opened(url: VolumeUrl, access: ConnectionSecurity) -> Iterator[SessionTrash]:
-    """What was removed below the directory of the URL. Raises ClientError."""
+def opened(target: str) -> Iterator[SessionTrash]:
+    """What was removed below a URL, or on the mount of a path. Raises ClientError."""
+    url, path = volume_path(target)
+    if (mount := mount_for(target, takes_token=True)) is not None:
+        url = replace(url, subdir=mount.top)
     with asyncio.Runner() as runner:
-        client, top = runner.run(attach_nearest(url, access, "trash"))
+        client, top = runner.run(attach_nearest(target, url, "trash"))
         try:
-            yield SessionTrash(runner, client, top)
+            source = SessionTrash(runner, client, top)
+            with ignoring(errno.ENOENT, errno.ENOTDIR):
+                source.directory(path)  # the user may be unable to list the directories above it
+            yield source
         except FsError as error:
-            raise ClientError(f"cannot read the trash of {url}: {error}", errno=error.errno) from error
+            raise ClientError(f"cannot read the trash of {target}: {error}", errno=error.errno) from error
         finally:
             runner.run(client.close())
-
-
-async def attach_nearest(url: VolumeUrl, access: ConnectionSecurity, command: str) -> tuple[MetaClient, bytes]:
-    """Attach at the deepest directory of the URL that still exists. Returns its path too."""
-    name = f"{socket.gethostname()}: keelfs {command} (process {os.getpid()})"
-    while True:
-        try:
-            return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0)), url.subdir
-        except ClientError as error:
-            if error.exit_code != ExitCode.NO_VOLUME or not url.subdir:
-                raise
-            url = replace(url, subdir=url.subdir.rpartition(b"/")[0])
 
 
 class SessionTrash:
@@ -58,7 +54,7 @@ class SessionTrash:
 
     assembles = False
 
-    def __init__(self, runner: asyncio.Runner, client: MetaClient, top: bytes) -> None:
+    def __init__(self, runner: asyncio.Runner, client: PlainSession, top: bytes) -> None:
         self._run = runner.run
         self._client = client
         self._top = top
@@ -78,7 +74,7 @@ class SessionTrash:
             page = self._read(pb.Request(list_removed=pb.ListRemoved(after=page.first, cred=self._cred)))
             for one in page.removed_entries:
                 f = Attr(one.attr).fields
-                hour, is_dir = trash.hour_name(f.ctime_s * NS).decode(), f.mode >> 12 == _DIR
+                hour, is_dir = trash_names.hour_name(f.ctime_s * NS).decode(), f.mode >> 12 == _DIR
                 yield Removed(hour, f.uid, f.parent, one.entry, f.ino, one.parent, one.name, f.size, is_dir)
 
     def directory_path(self, ino: int) -> bytes | None:
@@ -108,9 +104,10 @@ class SessionTrash:
     def directory(self, path: bytes) -> int:
         if not (path + b"/").startswith(self._paths[self._client.root] or b""):
             raise ClientError(f"{os.fsdecode(path)} is outside {os.fsdecode(self._top)}", exit_code=ExitCode.USAGE)
-        ino = self._client.root
+        ino, way = self._client.root, self._top + b"/" * bool(self._top)
         for name in filter(None, path[len(self._top) :].split(b"/")):
             ino = Attr(self._read(pb.Request(lookup=pb.Lookup(parent=ino, name=name))).attr).fields.ino
+            self._paths[ino] = way = way + name + b"/"
         return ino
 
     def move(self, moves: Sequence[admin_pb2.Move]) -> Sequence[admin_pb2.Moved]:
@@ -134,6 +131,6 @@ class SessionTrash:
             return admin_pb2.Moved(errno=error.errno, detail=error.detail)
         if len(move.entry) == NAME_MAX:
             with contextlib.suppress(FsError):  # the name fitted exactly, or the grant cannot see the attribute
-                unneeded = pb.RemoveXattr(ino=Attr(moved.attr).ino, name=trash.FULL_NAME)
+                unneeded = pb.RemoveXattr(ino=Attr(moved.attr).ino, name=trash_names.FULL_NAME)
                 await self._client.change(pb.Request(removexattr=unneeded))
         return admin_pb2.Moved()

@@ -55,7 +55,7 @@ SETTINGS: Final = frozenset(
         *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
     )
 )
-SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch", "no_group_encryption"))
+SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch", "no_group_encryption", "no_user_commands"))
 #: The program that mount(8) runs for file systems of type keelfs.
 _HELPER = "mount.keelfs"
 _UPDATEDB: Final = Path("/etc/updatedb.conf")
@@ -95,12 +95,15 @@ class ReadOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class SquashOptions:
-    heading: ClassVar[str] = "Squashed users"
+class UserOptions:
+    heading: ClassVar[str] = "Users"
 
     squash: Annotated[str, typer.Option(help="Users to squash: none, root or all.", show_default="none")] = ""
     anon_uid: Annotated[int, typer.Option(help="User ID of squashed users.", min=0, max=2**32 - 2)] = 65534
     anon_gid: Annotated[int, typer.Option(help="Group ID of squashed users.", min=0, max=2**32 - 2)] = 65534
+    no_user_commands: Annotated[
+        bool, typer.Option("--no-user-commands", help="Do not run commands for users who have no credentials.")
+    ] = False
 
     def parsed(self) -> Squash:
         """Validate the options, and return the squash that they mean. Raises ClientError."""
@@ -173,7 +176,7 @@ def mount(
     read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only, as -o ro does.")] = False,
     cache: Group[CacheOptions],
     reads: Group[ReadOptions],
-    users: Group[SquashOptions],
+    users: Group[UserOptions],
     driver: Annotated[str, typer.Option(help="FUSE driver: kernel (built in) or pyfuse3.", show_default="kernel")] = "",
     takeover: Group[TakeoverOptions],
     metrics: MetricsOption = "",
@@ -218,6 +221,7 @@ def mount(
             consistency=reads.consistency or defaults.consistency,
             node=reads.prefer_node or defaults.prefer_node,
             squash=users.parsed(),
+            takes_commands=not users.no_user_commands,
             driver=driver or defaults.driver,
             access=replace(defaults.access(parsed.addresses), note=node_note(mountpoint, parsed)),
             keys=defaults.key_source(),

@@ -44,7 +44,9 @@ from keelfs.client.operations import (
 )
 from keelfs.core.inode.acl import NAMES as ACL_NAMES
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
+from keelfs.core.inode.junctions import INODE
 from keelfs.core.inode.permission import without_suid
+from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
 
@@ -75,11 +77,12 @@ class VirtualXattrs(Protocol):
 
     prefix: bytes
 
-    def answer(self, ino: int, name: bytes, caller: Caller) -> Awaitable[bytes]: ...
+    def answer(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]: ...
+    def set(self, ino: int, name: bytes) -> None: ...
 
 
 class Attributes:
-    virtual: VirtualXattrs | None = None  # with warm-up
+    virtual: tuple[VirtualXattrs, ...] = ()
 
     def __init__(self, cache: MetadataCache, io: FileIo, clock: Callable[[], float], acl: bool) -> None:
         self._cache = cache
@@ -89,7 +92,9 @@ class Attributes:
         self._io = io
         self._clock = clock
         self._acl = acl
-        self._statfs: Recent[int, tuple[float, StatFs]] = Recent(_STATFS_MAX)  # inode -> time of the answer, answer
+        #: By inode, user and group: the time of the answer, and the answer.
+        self._statfs: Recent[tuple[int, int, int], tuple[float, StatFs]] = Recent(_STATFS_MAX)
+        self._first_statfs: StatFs | None = None  # of the root, without any user's limits
 
     # attributes
 
@@ -104,7 +109,7 @@ class Attributes:
     async def learn_root(self) -> None:
         """Fetch the root's attributes and statfs, to answer from them while the service is unreachable."""
         await self.ask_server(self._cache.root)
-        await self._ask_statfs(self._cache.root)
+        self._first_statfs = await self._ask_statfs(self._cache.root, DEFAULT_ID, DEFAULT_ID)
 
     async def _unless_cut_off(self, asked: Coroutine[object, object, T], remembered: Callable[[], T | None]) -> T:
         """Wait for the answer, but return the remembered one if the service is unreachable."""
@@ -175,8 +180,9 @@ class Attributes:
         return await self._change(request, caller)
 
     def _is_rechecked(self, caller: Caller) -> bool:
-        """Whether the caller is a plain user whose right to a change only the kernel has checked, perhaps with an old owner."""
-        return bool(caller.uid) and not caller.enforce and self._cache.kernel is not None
+        """Whether the caller is a plain user whose right to a change only the kernel has checked, perhaps with an old owner.
+        A container's root counts as one."""
+        return (caller.uid != 0 or caller.id_map is not None) and not caller.enforce and self._cache.kernel is not None
 
     async def _may_precede_write(self, ino: int, mode: int) -> bool:
         """Whether a chmod only clears the set-id bits of a file that is open for writing. Without KILLPRIV_V2, the kernel sends
@@ -297,9 +303,18 @@ class Attributes:
 
     # extended attributes
 
+    def virtual_of(self, name: bytes) -> VirtualXattrs | None:
+        """What computes this extended attribute; None for a stored one."""
+        for virtual in self.virtual:
+            if name.startswith(virtual.prefix):
+                return virtual
+        return None
+
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
-        if self.virtual is not None and name.startswith(self.virtual.prefix):
-            return self.virtual.answer(ino, name, caller)
+        if (virtual := self.virtual_of(name)) is not None:
+            return virtual.answer(ino, name, caller)
+        if name == INODE:
+            return b"%d" % ino
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
         if name.startswith(_VIRTUAL):
@@ -344,6 +359,9 @@ class Attributes:
         return b"".join(name + b"\0" for name in names)
 
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False) -> None:
+        if (virtual := self.virtual_of(name)) is not None:
+            virtual.set(ino, name)
+            return
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
         if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file
@@ -376,30 +394,31 @@ class Attributes:
 
     # the volume
 
-    def statfs(self, ino: int) -> StatFs | Awaitable[StatFs]:
-        """Space and inodes under the tightest limit that applies to the inode."""
-        known = self._statfs.get(ino)
+    def statfs(self, ino: int, caller: Caller) -> StatFs | Awaitable[StatFs]:
+        """Space and inodes under the tightest limit that applies to the caller at the inode."""
+        uid, gid = caller.uid, caller.gid
+        known = self._statfs.get((ino, uid, gid))
         if known is not None and self._clock() - known[0] < _STATFS_S:
             return known[1]
-        return self._unless_cut_off(self._ask_statfs(ino), lambda: self._remembered_statfs(ino))
+        return self._unless_cut_off(self._ask_statfs(ino, uid, gid), lambda: self._remembered_statfs(ino, uid, gid))
 
-    def _remembered_statfs(self, ino: int) -> StatFs | None:
-        known = self._statfs.get(ino) or self._statfs.get(self._cache.root)
-        return None if known is None else known[1]
+    def _remembered_statfs(self, ino: int, uid: int, gid: int) -> StatFs | None:
+        known = self._statfs.get((ino, uid, gid)) or self._statfs.get((self._cache.root, uid, gid))
+        return self._first_statfs if known is None else known[1]
 
-    async def _ask_statfs(self, ino: int) -> StatFs:
+    async def _ask_statfs(self, ino: int, uid: int, gid: int) -> StatFs:
         try:
-            response = await self._meta.read(pb.Request(statfs=pb.StatFs(ino=ino)))
+            response = await self._meta.read(pb.Request(statfs=pb.StatFs(ino=ino, uid=uid, gid=gid)))
         except FsError as error:
             if error.errno not in (errno.ENOENT, errno.ESTALE) or ino == self._cache.root:
                 raise
-            return await self._ask_statfs(self._cache.root)  # a removed working directory still belongs to this volume
+            return await self._ask_statfs(self._cache.root, uid, gid)  # a removed working directory is still in this volume
         found = response.statfs
         used = -(-found.bytes_used // BLOCK_BYTES)
         blocks = found.bytes_total // BLOCK_BYTES if found.bytes_total else max(_UNLIMITED_BLOCKS, 2 * used)
         files = found.inodes_total or found.inodes_used + _UNLIMITED_FILES
         statfs = StatFs(BLOCK_BYTES, blocks, max(0, blocks - used), files, max(0, files - found.inodes_used), NAME_MAX)
-        self._statfs.put(ino, (self._clock(), statfs))
+        self._statfs.put((ino, uid, gid), (self._clock(), statfs))
         return statfs
 
 

@@ -7,6 +7,7 @@ import json
 import mmap
 import os
 import re
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import pytest
 
 from keelfs.base.exit_codes import ExitCode
 from tests.kit.real.cluster import Cluster, keelfs
-from tests.kit.waiting import wait_for
+from tests.kit.waiting import DEADLINE_S, wait_for
 
 MIB = 1 << 20
 QUOTA = {
@@ -118,6 +119,24 @@ def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluste
     assert "no quotas found" in keelfs("quota", "list", here, check=False).stderr
 
 
+def test_df_shows_the_tightest_quota_of_its_caller(document: Callable[..., Any], here: Path) -> None:
+    def df(uid: int, gid: int) -> list[int]:
+        """The total KiB and inodes."""
+        text = subprocess.check_output(["df", "-k", "--output=size,itotal", here], user=uid, group=gid)
+        return list(map(int, text.split()[2:]))
+
+    document("quota", "set", here, "--bytes", "3MiB", "--inodes", "30")
+    document("quota", "set", here, "--uid", "4011", "--bytes", "1MiB", "--inodes", "40")
+    document("quota", "set", here, "--gid", "daemon", "--bytes", "2MiB", "--inodes", "10")
+    assert [df(4011, 4011), df(4011, 1), df(4012, 1), df(4012, 4012)] == [[1024, 30], [1024, 10], [2048, 10], [3072, 30]]
+    os.chown(here, 0, 1)
+    here.chmod(0o2755)
+    assert df(4013, 4013) == [2048, 10]
+    assert "group daemon " in keelfs("quota", "unset", here, "--gid", "1").stdout
+    document("quota", "unset", here, "--uid", "4011")
+    document("quota", "unset", here)
+
+
 def test_a_volume_grows_and_shrinks(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
     used = document("volume", "show", cluster.url)["bytes_used"]
     assert re.search(r"capacity_inodes +270336\n", keelfs("volume", "set", cluster.url, "--capacity", "1GiB").stdout)
@@ -183,3 +202,16 @@ def test_wrong_words(here: Path, words: tuple[str, ...], why: str) -> None:
     done = keelfs("quota", *[word.format(here=here) for word in words], check=False)
     assert done.returncode == ExitCode.USAGE
     assert why in done.stderr
+
+
+@pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
+def test_one_user_does_not_use_up_anothers_share_of_the_upload_limit(cluster: Cluster, here: Path, driver: str) -> None:
+    """Each block takes minutes of the limit."""
+    here.chmod(0o777)
+    mount = cluster.mount(f"limited-{driver}", "--driver", driver, "--upload-limit", "16KiB")
+    for uid in (4021, 4022):
+        file = mount / here.relative_to(cluster.mountpoint) / str(uid)
+        subprocess.run(
+            ["dd", "if=/dev/zero", f"of={file}", "bs=4M", "count=1", "conv=fsync"], user=uid, timeout=DEADLINE_S, check=True
+        )
+    cluster.unmount(mount.name)
