@@ -90,9 +90,7 @@ def test_a_job_checkpoints_at_the_warning_and_resumes_on_the_other_node(site: Si
 
 def test_a_user_at_a_quota_finds_the_cause_and_restores_a_file(site: Site) -> None:
     # Allocated space counts for quotas, and takes none in the store.
-    site["login"].run(
-        "mkdir -p .cache/models paper; fallocate -l 50GiB .cache/models/old; truncate -s -1MiB .cache/models/old", "bob"
-    )
+    site["login"].run("mkdir -p .cache/models paper; fallocate -l 51199MiB .cache/models/old", "bob")
     site["login"].run("seq 9999 >paper/results.csv; echo first >paper/draft.tex", "bob")
     follow_as("bob", site, HANDOUT)
     site["login"].run("srun --nodes=2 sh -ec 'seq 9999 | cmp - paper/results.csv; grep -x first paper/draft.tex'", "bob")
@@ -109,7 +107,7 @@ def test_a_job_mounts_with_a_token_that_ends_with_it(site: Site) -> None:
     node.run(f"cp {token} kept.token; chmod 600 kept.token; mkdir /tmp/again", "carol")
     mount = "keelfs mount -d --token-file kept.token keel://10.0.0.1/scratch/{} /tmp/again && keelfs umount /tmp/again"
     node.run(mount.format("carol"), "carol")
-    assert "is mounted" not in node.output(mount.format("bob"), "carol")
+    assert re.match("keelfs: .*(grant|token)", node.output(mount.format("bob"), "carol"))
 
     node.run(f"kill -USR1 {process}; kill -TERM {process}")  # as a Slurm does that signals all processes of a job
     login.run(f"scontrol update job={job} comment=none; scancel {job}", "carol")
