@@ -16,6 +16,7 @@ import stat
 import struct
 import subprocess
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -24,12 +25,14 @@ import pytest
 from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.kit import acl_text, trees
+from tests.kit.forks import Fork
 from tests.kit.real import bursts
 from tests.kit.real.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
+from tests.kit.real.namespaces import HAS_ID_MAPS, contained, running_pod
 from tests.kit.real.spills import spill
 from tests.kit.real.user_commands import keelfs_as
-from tests.kit.real.users import User, as_user, refusal_to
+from tests.kit.real.users import User, as_user, become, refusal_to
 from tests.kit.waiting import wait_for
 from tests.pairs.place import Place
 
@@ -614,6 +617,50 @@ def store_limits(place: Place) -> Check:
     return check
 
 
+def fair_shares(place: Place) -> Check:
+    """Several users write through the third mount at once, so they share its buffer and its limited link."""
+    folder = place.stage.cached / place.name / "neighbours"
+    folder.mkdir()
+    folder.chmod(0o777)
+    contents = {uid: os.urandom(size) for uid, size in ((1001, 1_200_000), (1002, 20_000), (1003, 20_000))}
+
+    def write(uid: int) -> None:
+        os.chdir(folder)
+        become(User(uid, uid))
+        with open(str(uid), "wb", buffering=0) as file:
+            file.write(contents[uid])
+            os.fsync(file.fileno())
+
+    for writer in [Fork(partial(write, uid)) for uid in contents]:
+        writer.result()
+
+    def check(place: Place) -> None:
+        assert {path.stat().st_uid: path.read_bytes() for path in (place.there / folder.name).iterdir()} == contents
+
+    return check
+
+
+def id_map(place: Place) -> Check:
+    """In a container with an ID-mapped mount, root reads `file`, and a user has a file under its unmapped IDs."""
+    if not HAS_ID_MAPS:
+        return nothing_more
+    user, root = User(1001, 1002), place.stage.for_id_maps / place.name
+    (place.here / "pod").mkdir()
+    os.chown(place.here / "pod", user.uid, user.gid)
+    with running_pod() as pod:
+        assert contained(pod, root / "pod", user, lambda: Path("own").write_text("text")) == 4
+    assert (place.there / "pod" / "own").read_text() == "text"
+
+    def check(place: Place) -> None:
+        about = (place.there / "pod" / "own").stat()
+        assert (about.st_uid, about.st_gid) == (user.uid, user.gid)
+        with running_pod() as pod:
+            assert contained(pod, root / "pod", user, Path("own").read_text) == "text"
+            assert contained(pod, root, ROOT, lambda: Path("file").read_bytes() == place.contents) is True
+
+    return check
+
+
 def python_api(place: Place) -> Check:
     """A program without a mount changes `file` and keeps it open. It sees what the mounts do, and they see what it does."""
     volume, path = place.stage.volume, f"{place.name}/file"
@@ -752,6 +799,8 @@ FEATURES: Final[tuple[Feature, ...]] = (
     store_limits,
     snapshots,
     user_commands,
+    fair_shares,
+    id_map,
     parts,
     mounted_snapshot,
 )

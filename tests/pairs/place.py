@@ -98,6 +98,11 @@ class Stage:
         return self.cluster.mount("libfuse", "--driver", "pyfuse3") / self.directory
 
     @functools.cached_property
+    def for_id_maps(self) -> Path:
+        """The top on a mount that containers can map."""
+        return self.cluster.mount("idmap", "-o", "idmap") / self.directory
+
+    @functools.cached_property
     def lake(self) -> Lake:
         """A bucket for foreign objects."""
         port = start_moto(self._servers.enter_context(Processes(self.cluster.home)))

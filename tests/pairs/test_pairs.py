@@ -1,7 +1,7 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
 `make test` has each feature alone, and every fifth pair in one order. The soak has all others, and those of the gateway,
-of the pyfuse3 driver, of snapshots, of users' commands and of jobs in parts.
+of the pyfuse3 driver, of snapshots, of plain users, of ID maps and of jobs in parts.
 """
 
 from __future__ import annotations
@@ -56,6 +56,8 @@ from tests.pairs.features import (
     Check,
     Feature,
     access_list_through_pyfuse3,
+    fair_shares,
+    id_map,
     mounted_snapshot,
     parts,
     s3_gateway,
@@ -68,7 +70,9 @@ from tests.pairs.features import (
 )
 from tests.pairs.place import Place, Stage
 
-_COSTLY = frozenset({s3_gateway, access_list_through_pyfuse3, snapshots, user_commands, parts, mounted_snapshot})
+_COSTLY = frozenset(
+    {s3_gateway, access_list_through_pyfuse3, snapshots, user_commands, fair_shares, id_map, parts, mounted_snapshot}
+)
 
 
 def pairs() -> Iterator[ParameterSet]:

@@ -19,6 +19,7 @@ from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import InodeLocation, place_of
 from keelfs.core.model import implied_inodes
+from keelfs.core.settings import user_snapshots
 from keelfs.mount_client import calls_for, location_for
 from keelfs.protos import admin_pb2
 
@@ -209,6 +210,11 @@ def _change(request: admin_pb2.SetQuotaRequest, target: str, admin_at: str, as_j
 
     with asked(target, admin_at) as client:
         changed = client.set_quota(request)
+        if changed.kind and not request.unset and (count := user_snapshots(client.volume(changed.volume).settings_json)):
+            say(
+                f"note: this quota does not count snapshots, and each user may create {count}; "
+                "set quotas on directories too, or run `keelfs volume set --user-snapshots 0`"
+            )
     if as_json:
         emit_json(describe(changed))
     else:

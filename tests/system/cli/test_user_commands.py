@@ -187,6 +187,11 @@ def test_the_administrator_limits_and_holds_snapshots(cluster: Cluster, here: Pa
     cluster.keelfs("fsck", here)
 
 
+def test_a_users_quota_says_that_it_does_not_count_snapshots(cluster: Cluster, here: Path) -> None:
+    notes = [cluster.keelfs("quota", "set", here, *whose, "--bytes", "1TiB").stderr for whose in (("--uid", "4197"), ())]
+    assert ["may create 16" in note for note in notes] == [True, False]
+
+
 # --- hostile programs ---------------------------------------------------------------------------------------------------
 
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import stat
-import struct
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,20 +15,14 @@ from keelfs.client.commands.attributes import ChannelCall
 from keelfs.client.files.permission import is_lent_root
 from keelfs.client.operations import UNKNOWN_ID, Caller
 from keelfs.fuseclient.kernel.idmap import identify
-from keelfs.fuseclient.kernel.negotiation import linux_version
 from keelfs.fuseclient.kernel.protocol import Opcode
 from tests.kit.csi.node_scene import capability, staging
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Held, mounted
-from tests.kit.real.users import ALICE, BOB, User, as_user, become, outcome
-from tests.system.fuse.namespaces import NEW_USER, apart, forked
+from tests.kit.real.namespaces import HAS_ID_MAPS, NEW_USER, ROOT, apart, contained, running_pod
+from tests.kit.real.users import ALICE, BOB, User, as_user, outcome
 
-pytestmark = pytest.mark.skipif(linux_version(os.uname().release) < (6, 12), reason="FUSE has ID maps since Linux 6.12")
-
-ROOT = User(0, 0)
-_OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442
-_AT_FDCWD, _AT_EMPTY_PATH, _CLONE, _FROM_FD, _IDMAP, _NEW_MOUNTS, _ALL_PRIVATE = -100, 0x1000, 1, 4, 0x100000, 0x20000, 0x44000
-_libc = ctypes.CDLL(None, use_errno=True)
+pytestmark = pytest.mark.skipif(not HAS_ID_MAPS, reason="FUSE has ID maps since Linux 6.12")
 
 
 @pytest.fixture(scope="module")
@@ -47,34 +39,8 @@ def there(held: Held, here: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def pod() -> Iterator[int]:
-    """A process whose user namespace has the IDs from 300000 on."""
-    with subprocess.Popen(["unshare", "-U", "sh", "-c", "echo; cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        process.stdout.readline()
-        for name in ("uid_map", "gid_map"):
-            Path(f"/proc/{process.pid}/{name}").write_text("0 300000 65536")
-        yield process.pid
-
-
-def contained(pod: int, root: Path, user: User, act: Callable[[], Any], *, joins: bool = True) -> Any:
-    """The outcome of `act` for a user of the pod, whose root directory is an ID-mapped mount of `root`. Unless it `joins`
-    the user namespace of the pod, it has only that mount."""
-
-    def inside() -> Any:
-        users = os.open(f"/proc/{pod}/ns/user", os.O_RDONLY)
-        assert not _libc.unshare(_NEW_MOUNTS)
-        assert not _libc.mount(None, b"/", None, ctypes.c_ulong(_ALL_PRIVATE), None)
-        tree, wanted = _libc.syscall(_OPEN_TREE, _AT_FDCWD, bytes(root), _CLONE), struct.pack("4Q", _IDMAP, 0, 0, users)
-        assert not _libc.syscall(_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(len(wanted)))
-        assert not _libc.syscall(_MOVE_MOUNT, tree, b"", _AT_FDCWD, b"/mnt", _FROM_FD)
-        assert not (joins and _libc.setns(users, NEW_USER))
-        os.chroot("/mnt")
-        os.chdir("/")
-        become(ROOT)  # only a change from root drops the capabilities
-        become(user)
-        return act()
-
-    return forked(inside)
+    with running_pod() as pid:
+        yield pid
 
 
 def access_of(path: Path) -> tuple[int, int, int]:

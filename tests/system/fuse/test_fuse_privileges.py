@@ -20,8 +20,8 @@ import pytest
 
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NODUMP, get_flags, set_flags
+from tests.kit.real.namespaces import NEW_USER, apart, forked
 from tests.kit.real.users import BOB, as_user
-from tests.system.fuse.namespaces import NEW_USER, apart, forked
 
 SETFLAGS: Final = {"64-bit": 0x40086602, "32-bit": 0x40046602}
 NEW_PID: Final = 0x20000000

@@ -17,9 +17,9 @@ import pytest
 
 from keelfs.core.inode import acl
 from tests.kit.real.cluster import Cluster
+from tests.kit.real.namespaces import NEW_USER, apart
 from tests.kit.real.users import User, as_user, refusal_to
 from tests.kit.waiting import wait_for
-from tests.system.fuse.namespaces import NEW_USER, apart
 
 ROUNDS = 30
 SEED = random.randrange(1 << 32)
