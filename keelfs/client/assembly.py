@@ -268,7 +268,7 @@ async def open_store(meta: MetaClient, prefix: str, writer: OwnerId | None) -> V
     urls = UrlSource(meta, time.monotonic)
     if not urls.is_used:
         return await asyncio.to_thread(_open_with_keys, meta.settings, urls, prefix, writer)
-    with store_errors("the volume's object store does not work"):
+    with store_errors("the volume's object store does not work", if_transient=ExitCode.UNAVAILABLE):
         store = await asyncio.to_thread(VolumeStore, meta.settings, urls)
         await asyncio.to_thread(store.probe, await urls.for_probe(writing=writer is not None))
     return store
@@ -276,7 +276,7 @@ async def open_store(meta: MetaClient, prefix: str, writer: OwnerId | None) -> V
 
 def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writer: OwnerId | None) -> VolumeStore:
     """Open the store and check that it works. Without a `writer` it is only read: the access keys may allow no more."""
-    with store_errors("the volume's object store does not work"):
+    with store_errors("the volume's object store does not work", if_transient=ExitCode.UNAVAILABLE):
         try:
             store = VolumeStore(settings, urls)
             store.probe(ownership.record_key(prefix) if writer is None else "")

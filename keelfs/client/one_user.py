@@ -7,13 +7,14 @@ remove a file whose owner or group has no ID there. So every file appears to be 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any
 
 from keelfs.client.attr import Attr, with_owner
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import (
     FATTR_GID,
     FATTR_UID,
+    WITH_ATTRS,
     WITH_CALLER,
     AttrChanges,
     Caller,
@@ -22,8 +23,6 @@ from keelfs.client.operations import (
     OperationsWrapper,
     member,
 )
-
-_TRANSLATED: Final = (WITH_CALLER | {"getattr", "readdir"}) - {"getxattr"}
 
 
 class OneUserCalls(OperationsWrapper):
@@ -34,7 +33,7 @@ class OneUserCalls(OperationsWrapper):
         self._files = files
         self._outside = outside
         self._inside = inside
-        for name in _TRANSLATED:
+        for name in (WITH_CALLER | WITH_ATTRS) - vars(OneUserCalls).keys():
             setattr(self, name, self._translating(member(inner, name)))
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:

@@ -11,6 +11,7 @@ counts, and calls `forget` when one drops to zero. All methods are called on the
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, Self
 
@@ -269,6 +270,9 @@ _PARTS: Final = {
 }
 PART_OF: Final = {name: part for part, protocol in _PARTS.items() for name in vars(protocol) if not name.startswith("_")}
 WITH_CALLER: Final = {name for name, part in PART_OF.items() if "caller" in getattr(_PARTS[part], name).__annotations__}
+WITH_ATTRS: Final = {
+    name for name, part in PART_OF.items() if re.search("Attr|DirItem", getattr(_PARTS[part], name).__annotations__["return"])
+}
 
 
 def member(operations: Operations, name: str) -> Any:

@@ -86,12 +86,14 @@ class ObjectStoreFull(ObjectStoreError):
 
 
 @contextlib.contextmanager
-def store_errors(what: str = "the object store does not work", advice: str = "") -> Iterator[None]:
-    """Turn an ObjectStoreError into a ClientError for the user: what failed, why, and what to do."""
+def store_errors(what: str = "the object store does not work", advice: str = "", *, if_transient: int = 0) -> Iterator[None]:
+    """Turn an ObjectStoreError into a ClientError for the user: what failed, why, and what to do.
+    `if_transient`: another exit code for a failure that may pass."""
     try:
         yield
     except ObjectStoreError as error:
-        raise ClientError(f"{what}: {error}{advice and f'. {advice}'}", exit_code=error.exit_code) from error
+        code = if_transient if if_transient and error.transient else error.exit_code
+        raise ClientError(f"{what}: {error}{advice and f'. {advice}'}", exit_code=code) from error
 
 
 class ObjectInfo(NamedTuple):

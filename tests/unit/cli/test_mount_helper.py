@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import typer
 
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.mount import SETTINGS, SWITCHES
 from keelfs.cli.main import make_app
 from keelfs.cli.mount_helper import read_credentials, run, translate
+from keelfs.client.assembly import open_store
+from keelfs.objects.object_store import ObjectStoreError
 
 
 def test_every_setting_of_the_command_is_an_option() -> None:
@@ -69,3 +73,11 @@ def test_credentials_are_read_from_a_file_that_is_closed_to_others(tmp_path: Pat
 def test_a_rehearsal_mounts_nothing(tmp_path: Path) -> None:
     run(["keel://127.0.0.1:1/volume", str(tmp_path), "-f", "-v", "-n", "-o", "rw"])
     assert not os.path.ismount(tmp_path)
+
+
+async def test_a_store_that_is_not_up_yet_gives_the_exit_code_that_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.client.assembly.UrlSource", lambda *_: Mock(is_used=False))
+    monkeypatch.setattr("keelfs.client.assembly.VolumeStore", Mock(side_effect=ObjectStoreError("refused", transient=True)))
+    with pytest.raises(ClientError) as failed:
+        await open_store(Mock(), "", None)
+    assert failed.value.exit_code == ExitCode.UNAVAILABLE
