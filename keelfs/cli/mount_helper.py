@@ -6,6 +6,8 @@ It mounts in the background and returns when the mount answers, with mount(8)'s 
 an option, `cache_size=50GiB` for example; the rest are options of the kernel, or for fstab and ignored. At boot there is no
 environment, so `credentials=FILE` names a file of variables, as systemd's EnvironmentFile= has them.
 A machine may boot before its servers, so with `_netdev` or `nofail` it keeps trying; `retry=DURATION` limits that.
+
+umount(8) runs the same program as `umount.fuse.keelfs`. It waits until all data is stored, so that a shutdown loses none.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from dotenv import dotenv_values
 
 from keelfs.admin.mounting.bare_mountpoint import immutable
 from keelfs.admin.mounting.remounting import remount
+from keelfs.admin.mounting.unmounting import unmount_and_store
 from keelfs.admin_client import patiently
 from keelfs.base.console import fail, fail_by_bug, say
 from keelfs.base.errors import ClientError
@@ -128,11 +131,25 @@ def run(words: Sequence[str]) -> None:
         )
 
 
+def run_unmount(words: Sequence[str]) -> None:
+    """Unmount as the arguments of umount(8)'s helpers say. Raises ClientError."""
+    parser = _Parser(prog="umount.fuse.keelfs", description="Unmount a KeelFS volume; run by umount(8).", allow_abbrev=False)
+    parser.add_argument("directory")
+    parser.add_argument("-l", dest="lazy", action="store_true", help="detach it now, and do not wait")
+    parser.add_argument("-n", "-v", action="store_true", help="ignored")
+    parser.add_argument("-t", dest="type", help="ignored")
+    given, others = parser.parse_known_args(words)
+    if others:  # such as -f
+        say(f"with {others[0]}, umount does not wait until all written data is stored")
+        os.execvp("umount", ["umount", "--internal-only", "--no-canonicalize", *words])
+    unmount_and_store(Path(os.path.abspath(given.directory)), lazy=given.lazy)
+
+
 def main() -> None:
     """Run the mount helper, and exit the process."""
     code = MountExitCode.OK
     try:
-        run(sys.argv[1:])
+        (run_unmount if Path(sys.argv[0]).name.startswith("umount") else run)(sys.argv[1:])
     except ClientError as error:
         fail(str(error))
         code = MountExitCode.USAGE if error.exit_code == ExitCode.USAGE else MountExitCode.FAILURE

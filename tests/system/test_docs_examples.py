@@ -47,7 +47,7 @@ if [ -e /etc/updatedb.conf ]; then mount --bind updatedb.conf /etc/updatedb.conf
 cp /etc/fstab fstab 2>/dev/null || touch fstab
 mount --bind fstab /etc/fstab
 cp -a "$(realpath /sbin)" sbin  # keelfs client install-mount-helper writes there
-rm -f sbin/mount.keelfs
+rm -f sbin/*mount*.keelfs
 mount --bind sbin "$(realpath /sbin)"
 hostname laptop
 for directory in /home/*/; do  # the checkout or Python may be in one of them

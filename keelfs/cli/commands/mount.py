@@ -328,7 +328,8 @@ def install_mount_helper(
             f"the mount helper was not installed: root would run it, and another user can change {weak}. Install KeelFS "
             "as root, for example in /opt/keelfs/.venv, and repeat this command from there. If you trust that user, add --force"
         )
-    for link in (directory / "mount.fuse.keelfs", directory / _HELPER):  # a remount uses the type that the kernel shows
+    # A remount and an unmount use the type that the kernel shows.
+    for link in (directory / "umount.fuse.keelfs", directory / "mount.fuse.keelfs", directory / _HELPER):
         with failing_as(f"cannot create {link}"):
             if link.exists() and not link.is_symlink():
                 raise ClientError(f"{link} exists and is not a symbolic link; remove it first")

@@ -18,12 +18,14 @@ pytestmark = pytest.mark.skipif(shutil.which("unshare") is None, reason="needs u
 SCRIPT = """
 set -e
 mount --bind "$1/sbin" "$(realpath /sbin)"
-mount --fstab "$1/fstab" --verbose "$1/boot"
+process=$(mount --fstab "$1/fstab" --verbose "$1/boot" 2>&1 | grep -oP '(?<=process )[0-9]+')
 mount --fstab "$1/fstab" --all  # mounts nothing twice: the source is as fstab has it, and not in its canonical form
 echo from fstab > "$1/boot/file"
 mount --fstab "$1/fstab" --options remount,ro "$1/boot"
 touch "$1/boot/file" && exit 98
+mkdir "$1/bound" && mount --bind "$1/boot" "$1/bound" && umount -r "$1/bound" && rmdir "$1/bound"
 umount "$1/boot"
+grep -qs . /proc/$process/cmdline && exit 97  # at a shutdown, it would be killed while it stores the last files
 rmdir "$1/boot" && mkdir "$1/boot"  # it is no longer immutable
 mount --types keelfs --options ro,cache_siez=1 "$2" "$1/boot" && exit 99
 echo "exit code $?"

@@ -106,8 +106,10 @@ fails mount -o remount,rw /mnt/hand
 umount /mnt/hand
 rmdir /mnt/hand
 
-mkdir /mnt/unit/last
-for number in $(seq 100); do echo $number > /mnt/unit/last/$number; done
+for way in unit team; do
+    mkdir /mnt/$way/last-$way
+    for number in $(seq 100); do echo $number > /mnt/$way/last-$way/$number; done
+done
 systemctl stop keelfs-mount@unit mnt-team.mount
 fails systemctl is-failed keelfs-mount@unit
 """
@@ -115,7 +117,7 @@ AGAIN = """
 systemctl start keelfs-meta@n1
 soon systemctl is-active mnt-team.mount
 soon systemctl is-active keelfs-mount@unit
-test "$(cat /mnt/team/last/* | wc -l)" = 100
+test "$(cat /mnt/team/last-*/* | wc -l)" = 200
 systemctl stop keelfs-mount@unit mnt-team.mount
 """
 

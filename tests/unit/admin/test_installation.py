@@ -78,7 +78,7 @@ def test_the_mount_helper_is_not_installed_from_a_users_environment(top: Path, m
         install_mount_helper(top / "unrelated")
     assert not os.listdir(top / "unrelated")
     install_mount_helper(top / "unrelated", force=True)
-    assert sorted(os.listdir(top / "unrelated")) == ["mount.fuse.keelfs", "mount.keelfs"]
+    assert sorted(os.listdir(top / "unrelated")) == ["mount.fuse.keelfs", "mount.keelfs", "umount.fuse.keelfs"]
 
 
 def test_a_link_with_many_names_is_followed_and_an_endless_one_is_refused(top: Path) -> None:
