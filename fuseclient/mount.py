@@ -196,8 +196,7 @@ async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready:
 async def _connect(config: MountConfig, options: kernel_mount.MountOptions) -> MetaClient:
     pid = os.getpid() if config.worker is None else os.getppid()  # the session outlasts a worker
     name = f"{socket.gethostname()}:{config.mountpoint} (process {pid})"
-    leasing = partial(Router, writes_through=signals.JOB_IS_ENDING)
-    router = None if options.sync or options.dirsync else leasing  # with leases, the mount answers before the servers do
+    router = None if options.sync or options.dirsync else Router  # with leases, the mount answers before the servers do
     attach = pb.Attach(consistency=CONSISTENCY[config.consistency])
     if config.worker is not None:
         return await config.worker.connect(

@@ -19,8 +19,6 @@ from keelfs.fuseclient.job import BatchJob, JobProcess, lineage, own_job, runnin
 
 #: Between the processes of one mount. Linux does not use it, and schedulers have no name for it.
 OWN_SIGNAL: Final = signal.SIGSTKFLT
-#: Set by a stopping signal in a job. SIGKILL may follow as soon as the job's script has ended.
-JOB_IS_ENDING: Final = threading.Event()
 #: A user can choose any signal as the warning of a time limit. And a suspended mount would block all its programs.
 _IGNORED: Final = (
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU, signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGIO),
@@ -51,7 +49,6 @@ def _delay(job: BatchJob, numbers: tuple[signal.Signals, ...]) -> None:
     later = None
     while True:
         received, later = later or signal.sigwaitinfo(numbers), None
-        JOB_IS_ENDING.set()
         is_awaited = _awaited(job, received)
         while later is None and (pid := next(filter(is_awaited, map(int, filter(str.isdigit, os.listdir("/proc")))), 0)):
             while later is None and is_awaited(pid):

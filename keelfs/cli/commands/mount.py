@@ -27,7 +27,7 @@ from keelfs.cli.commands.shared_options import LogOptions, MetricsOption
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.mounted import MountRecord, log_path, node_note, socket_path, state_path, statistics_socket_path
 from keelfs.config.settings import settings, token_environment
-from keelfs.fuseclient import signals
+from keelfs.fuseclient import job, signals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -163,6 +163,8 @@ def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
             raise ClientError(
                 f"-o takes only the kernel's options; write {flag} in place of {option}", exit_code=ExitCode.USAGE
             )
+    if job.own_job() is not None and "async" not in options:  # a scheduler kills the mount as soon as the script has ended
+        options.append("dirsync")
     return (*options, *(("ro",) if read_only and "ro" not in options else ()))
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -52,15 +51,7 @@ _log = get_logger(__name__)
 class Router:
     """Implements LeaseRouter (session/meta_client.py). Pass the class to `MetaClient.connect`."""
 
-    def __init__(
-        self,
-        link: SessionLink,
-        clock_ns: Callable[[], int] = time.monotonic_ns,
-        *,
-        writes_through: threading.Event | None = None,
-    ) -> None:
-        """`writes_through`: once it is set, changes wait for the service, as they do without leases."""
-        self._writes_through = (writes_through or threading.Event()).is_set
+    def __init__(self, link: SessionLink, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self.held = HeldDirectories(link, clock_ns)
         self.state = self.held.state
         self.journal = self.held.journal
@@ -83,7 +74,7 @@ class Router:
         return self.journal.reached(self.journal.last)
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
-        return self.drained() if self._writes_through() else self.journal.batcher.closing(ino)
+        return self.journal.batcher.closing(ino)
 
     def released(self, ino: int) -> None:
         self.journal.batcher.released(ino)
@@ -206,8 +197,6 @@ class Router:
             self.journal.packer.note_user()
         message, state = getattr(request, kind), self.state
         named, subdirectories = footprint.reach(state.store, kind, message)
-        if self._writes_through():
-            return self._change_there(request, kind, named)
         if not state.inodes.issuperset(named):
             waiting = self._acquire(footprint.parents(kind, message) + subdirectories, named) if may_acquire else []
             if waiting:
@@ -222,7 +211,7 @@ class Router:
 
     def commit_here(self, request: pb.Request) -> pb.Response | None:
         named = [request.commit_slices.ino]
-        if named[0] not in self.state.inodes or self.journal.overload() or self._writes_through():
+        if named[0] not in self.state.inodes or self.journal.overload():
             return None
         cost_bytes = self._local_cost("commit_slices", request.commit_slices, named, [])
         try:

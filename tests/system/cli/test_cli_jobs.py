@@ -54,7 +54,7 @@ def job(cluster: Cluster, home: Path, script: str) -> Iterator[subprocess.Popen[
 
 
 @pytest.mark.parametrize(
-    ("options", "ending"), [("", signal.SIGTERM), pytest.param("--takeover", signal.SIGQUIT, marks=pytest.mark.soak)], ids=str
+    ("options", "ending"), [("", signal.SIGTERM), pytest.param("--takeover -o async", signal.SIGQUIT, marks=pytest.mark.soak)], ids=str
 )
 def test_a_job_writes_a_new_checkpoint_after_the_last_signal(cluster: Cluster, home: Path, options: str, ending: int) -> None:
     script = f"$MOUNT -d {options}; trap '' TERM QUIT; : > ready; read; echo last > m/draft && mv m/draft m/{home.name}"
@@ -74,15 +74,13 @@ def test_a_job_writes_a_new_checkpoint_after_the_last_signal(cluster: Cluster, h
 
 
 @pytest.mark.soak
-def test_files_that_are_closed_after_sigterm_survive_sigkill(cluster: Cluster, home: Path) -> None:
-    with job(cluster, home, "$MOUNT -d; trap '' TERM; : > ready; read"):
+def test_closed_files_survive_the_sigkill_at_the_end_of_a_job(cluster: Cluster, home: Path) -> None:
+    with job(cluster, home, "$MOUNT -d; : > ready; read"):
         wait_for((home / "ready").exists, "the mount")
         pids, leased = members(home), home / "m/killed"
         leased.mkdir()
         for number in range(100):
             (leased / str(number)).write_bytes(b"x" * 9000)
-            if number == 50:
-                send(pids, signal.SIGTERM)
         send(pids, signal.SIGKILL)
     assert [one.read_bytes() for one in (cluster.mountpoint / "killed").iterdir()] == [b"x" * 9000] * 100
 
