@@ -54,7 +54,9 @@ def job(cluster: Cluster, home: Path, script: str) -> Iterator[subprocess.Popen[
 
 
 @pytest.mark.parametrize(
-    ("options", "ending"), [("", signal.SIGTERM), pytest.param("--takeover -o async", signal.SIGQUIT, marks=pytest.mark.soak)], ids=str
+    ("options", "ending"),
+    [("", signal.SIGTERM), pytest.param("--takeover -o async", signal.SIGQUIT, marks=pytest.mark.soak)],
+    ids=str,
 )
 def test_a_job_writes_a_new_checkpoint_after_the_last_signal(cluster: Cluster, home: Path, options: str, ending: int) -> None:
     script = f"$MOUNT -d {options}; trap '' TERM QUIT; : > ready; read; echo last > m/draft && mv m/draft m/{home.name}"
