@@ -7,10 +7,10 @@ of its user namespace. That guess must give nobody a right, so it is used only i
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Final
 
-from keelfs.client.files.permission import id_mapped_mounts, ids_of, shares_user_namespace
+from keelfs.base.user_namespace import id_ranges
+from keelfs.client.files.permission import has_only_mounts, ids_of, shares_user_namespace
 from keelfs.client.operations import UNKNOWN_ID, Caller, IdMap
 from keelfs.fuseclient.kernel.protocol import Opcode
 
@@ -41,10 +41,9 @@ def identify(opcode: int, sent: Caller) -> Caller:
 def _container_map(pid: int) -> IdMap:
     """The map of a process's user namespace, if that is one range from 0 on and the process has only ID-mapped KeelFS mounts.
     A range of one ID does not count: every user can make such a namespace."""
-    try:
-        uids, gids = ([*map(int, Path(f"/proc/{pid}/{name}").read_bytes().split())] for name in ("uid_map", "gid_map"))
-        if len(uids) != 3 or len(gids) != 3 or uids[0] or gids[0] or (size := min(uids[2], gids[2])) == 1:
-            return _SAME_IDS
-    except OSError:
+    uids, gids = id_ranges(pid, "uid_map"), id_ranges(pid, "gid_map")
+    if uids is None or gids is None:
         return _NO_IDS
-    return IdMap(uids[1], gids[1], size) if id_mapped_mounts(pid) == {True} else _SAME_IDS
+    if len(uids) != 1 or len(gids) != 1 or uids[0].inside or gids[0].inside or (size := min(uids[0].size, gids[0].size)) == 1:
+        return _SAME_IDS
+    return IdMap(uids[0].outside, gids[0].outside, size) if has_only_mounts(pid, id_mapped=True) else _SAME_IDS

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+FS_TYPE: Final = "fuse.keelfs"
 _MOUNTINFO: Final = "/proc/self/mountinfo"
 _OCTAL: Final = re.compile(r"\\([0-7]{3})")
 
@@ -18,6 +20,9 @@ class MountedAt(NamedTuple):
     path: str
     fstype: str
     options: tuple[str, ...] = ()  # of the file system, then of this mount
+    source: str = ""
+    root: str = "/"  # the directory of the file system that this mount shows
+    read_only: bool = False  # this mount; the file system has its own flag
 
 
 def mount_lines(table: Path = Path(_MOUNTINFO)) -> list[str]:
@@ -25,19 +30,28 @@ def mount_lines(table: Path = Path(_MOUNTINFO)) -> list[str]:
     return os.fsdecode(table.read_bytes()).split("\n")[:-1]
 
 
+def mounts(table: Path = Path(_MOUNTINFO), *, type_prefix: str = "") -> Iterator[MountedAt]:
+    """The mounts whose type starts with `type_prefix`, later ones last. Raises OSError."""
+    for line in mount_lines(table):
+        of_mount, _, of_file_system = line.partition(" - ")
+        if of_file_system.startswith(type_prefix):
+            device, root, path, own_options = of_mount.split(" ")[2:6]
+            fstype, source, shared_options = of_file_system.split(" ", 2)
+            options, read_only = tuple(f"{shared_options},{own_options}".split(",")), own_options.startswith("ro")
+            yield MountedAt(device, _unescape(path), fstype, options, _unescape(source), _unescape(root), read_only)
+
+
 def mounted_at(path: str) -> MountedAt | None:
     """The mount on exactly this absolute path, the latest if there are several."""
-    found = None
-    for line in mount_lines():
-        fields, _, rest = line.partition(" - ")
-        columns = fields.split(" ")
-        where = unescape(columns[4])
-        if where == path:
-            options = f"{rest.rpartition(' ')[2]},{columns[5]}".split(",")
-            found = MountedAt(columns[2], where, rest.split(" ", 1)[0], tuple(options))
-    return found
+    return {one.path: one for one in mounts()}.get(path)
 
 
-def unescape(text: str) -> str:
+def mount_holding(path: Path) -> MountedAt | None:
+    """The innermost mount at or above an absolute path that has no symbolic links."""
+    by_path = {one.path: one for one in mounts()}
+    return next((by_path[place] for place in map(str, (path, *path.parents)) if place in by_path), None)
+
+
+def _unescape(text: str) -> str:
     """Decode the octal escapes that mountinfo uses for blanks and backslashes."""
-    return _OCTAL.sub(lambda match: chr(int(match[1], 8)), text)
+    return _OCTAL.sub(lambda match: chr(int(match[1], 8)), text) if "\\" in text else text

@@ -1,16 +1,41 @@
-"""Finds the user behind a process in a user namespace of that user's own, as `unshare -Ur` and rootless containers make."""
+"""Reads the ID maps of user namespaces (user_namespaces(7)), and finds the user behind a rootless one."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Literal, NamedTuple
+
+
+class IdRange(NamedTuple):
+    """One line of a uid_map or gid_map."""
+
+    inside: int
+    outside: int
+    size: int
+
+
+def id_ranges(pid: int | Literal["self"], table: str) -> list[IdRange] | None:
+    """A process's "uid_map" or "gid_map". None if the process is not visible, or the kernel has no user namespaces."""
+    try:
+        lines = Path(f"/proc/{pid}/{table}").read_bytes().splitlines()
+    except OSError:
+        return None
+    return [IdRange(*map(int, line.split())) for line in lines]
+
+
+def has_host_ids() -> bool:
+    """Whether uid 0 of this process's user namespace is also uid 0 outside it."""
+    ranges = id_ranges("self", "uid_map")
+    return ranges is None or (bool(ranges) and ranges[0].inside == ranges[0].outside == 0)
 
 
 def outer_user() -> tuple[int, int] | None:
-    """The uid and gid that this process has outside such a namespace. None if it is in none.
+    """The uid and gid that this process has outside its rootless namespace. None if it is in none.
 
-    A namespace that maps a whole range onto this process, such as a pod's, is a machine with users of its own."""
-    uid, gid = _single("uid_map", os.geteuid()), _single("gid_map", os.getegid())
+    A rootless namespace, as `unshare -Ur` makes, maps this process's ID alone to a plain user. One that maps it as part of a
+    range, such as a pod's, counts as a machine with users of its own."""
+    uid, gid = _outer_id("uid_map", os.geteuid()), _outer_id("gid_map", os.getegid())
     return (uid, gid) if uid and gid is not None else None
 
 
@@ -19,10 +44,6 @@ def own_user() -> tuple[int, int]:
     return outer_user() or (os.geteuid(), os.getegid())
 
 
-def _single(table: str, number: int) -> int | None:
-    """The outer ID of one that has a line to itself (user_namespaces(7))."""
-    try:
-        rows = [line.split() for line in Path("/proc/self", table).read_text().splitlines()]
-    except OSError:
-        return None
-    return next((int(outer) for inner, outer, count in rows if (int(inner), int(count)) == (number, 1)), None)
+def _outer_id(table: str, number: int) -> int | None:
+    """What an ID of this process is outside, if it is mapped alone."""
+    return next((one.outside for one in id_ranges("self", table) or () if (one.inside, one.size) == (number, 1)), None)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import ClientError
-from keelfs.base.mount_table import mounted_at
+from keelfs.base.mount_table import mount_holding
 from keelfs.base.user_namespace import own_user
 from keelfs.config.runtime_dir import private_dir
 
@@ -25,7 +25,7 @@ def default_cache_dir(shared: Sequence[str] = ("/var/tmp", "/tmp")) -> Path | No
     for name in filter(None, (*shared, os.environ.get("TMPDIR"))):
         with contextlib.suppress(ClientError, OSError):  # it is read-only, or another user has taken the name
             above = Path(os.path.realpath(name))
-            mount = next(filter(None, (mounted_at(str(one)) for one in (above, *above.parents))), None)
+            mount = mount_holding(above)
             if mount is not None and mount.fstype in _LOCAL_DISKS:
                 return private_dir(above / f"keelfs-cache-{user}")
     return None

@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import re
 import stat
 from collections.abc import Iterator
 from dataclasses import replace
@@ -21,17 +20,16 @@ from typing import Any, NamedTuple
 
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.mount_table import mount_lines, unescape
+from keelfs.base.mount_table import FS_TYPE, mounts
+from keelfs.base.user_namespace import has_host_ids
 from keelfs.client.commands import attributes
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.mounted import MountRecord, node_note
 from keelfs.config.settings import Settings, config_file, settings
 from keelfs.core.inode import junctions
 
-FS_TYPE = "fuse.keelfs"
 IS_LINK = "is a symbolic link, and commands follow none in a volume; if you trust it, name its target"
 _LINKS_MAX = 40
-_USER = re.compile(r"\buser_id=(\d+)")
 
 
 def admin_address(server: Address) -> str:
@@ -63,20 +61,19 @@ class MountTableEntry(NamedTuple):
 
 
 def keelfs_mounts(near: Path | None = None) -> list[MountTableEntry]:
-    """Every KeelFS mount that this process sees, later ones last. If another program has made the mount, as Apptainer does,
-    the table does not name it. Such a mount is asked, but only if it holds the absolute path `near`."""
+    """Every KeelFS mount that this process sees, later ones last.
+
+    A mount that another program has made, as Apptainer does, has the bare type `fuse` and no URL in the kernel's table. It is
+    found only if it holds the absolute path `near`, because it must be asked for its URL, and any FUSE mount may hang."""
     found = []
-    for line in mount_lines():
-        before, _, after = line.partition(" - ")
-        kind, source = after.split(" ")[:2]
-        root, mountpoint, options = before.split(" ")[3:6]
-        if kind == "fuse" and near is not None and near.is_relative_to(unescape(mountpoint)):
+    for one in mounts(type_prefix="fuse"):
+        url = one.source if one.fstype == FS_TYPE else None
+        if one.fstype == "fuse" and near is not None and near.is_relative_to(one.path):
             with contextlib.suppress(OSError):
-                kind, source = FS_TYPE, os.fsdecode(os.getxattr(unescape(mountpoint), attributes.URL))
-        if kind == FS_TYPE:
-            user = _USER.search(after.rpartition(" ")[2])
-            place = Path(unescape(mountpoint)), unescape(source), Path(unescape(root))
-            found.append(MountTableEntry(*place, int(user[1]) if user else 0, options.startswith("ro")))
+                url = os.fsdecode(os.getxattr(one.path, attributes.URL))
+        if url is not None:
+            user = next((int(option.partition("=")[2]) for option in one.options if option.startswith("user_id=")), 0)
+            found.append(MountTableEntry(Path(one.path), url, Path(one.root), user, one.read_only))
     return found
 
 
@@ -125,7 +122,7 @@ def _settings_at(mount: MountTableEntry) -> Settings:
 
 def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
     """Whether this process can ask a mount's servers by itself. In a user namespace it cannot: its IDs mean nothing to them."""
-    if Path("/proc/self/uid_map").read_text().split()[:2] != ["0", "0"] or _is_closed(config_file() or ""):
+    if not has_host_ids() or _is_closed(config_file() or ""):
         return False
     site = _settings_at(mount)
     if takes_token and site.has_token():

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.local_files import drafting
-from keelfs.config.target import FS_TYPE
+from keelfs.base.mount_table import FS_TYPE
 
 _LINKS_MAX: Final = 40  # in one path, as in the kernel
 _UV_LOCK: Final = ".lock"  # uv lets everybody write this file, and nothing reads it

@@ -11,9 +11,8 @@ from keelfs.base.console import say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import open_fd
-from keelfs.base.mount_table import mounted_at
+from keelfs.base.mount_table import FS_TYPE, mounted_at
 from keelfs.config.mounted import MountRecord
-from keelfs.config.target import FS_TYPE
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.mount import OPTIONS
 

@@ -19,10 +19,9 @@ from typing import Final, NamedTuple
 from keelfs.base.console import counted, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.mount_table import mount_lines, mounted_at
+from keelfs.base.mount_table import FS_TYPE, mounted_at, mounts
 from keelfs.base.pidfd import pidfd_open
 from keelfs.config.mounted import MountRecord, log_path, socket_path
-from keelfs.config.target import FS_TYPE
 from keelfs.fuseclient.kernel.mount import unmount
 from keelfs.fuseclient.storing_status import listing_of
 
@@ -62,8 +61,7 @@ def holders(device: str) -> list[str]:
 
 
 def _places(process: Path, device: str) -> list[str]:
-    lines = mount_lines(process / "mountinfo")
-    return [fields[4] for fields in (line.split(" ", 5) for line in lines) if fields[2] == device]
+    return [one.path for one in mounts(process / "mountinfo") if one.device == device]
 
 
 def unmount_and_store(mountpoint: Path, *, lazy: bool = False) -> None:

@@ -60,8 +60,8 @@ def stop(directory: Path) -> list[str]:
 
 def _require_nothing_inside(mountpoint: Path, ending: Sequence[Path]) -> None:
     """Raise ClientError if a file system that is not `ending` is mounted inside this one. A tmpfs would lose its files."""
-    for line in mount_table.mount_lines():
-        inner = Path(mount_table.unescape(line.split(" ")[4]))
+    for mount in mount_table.mounts():
+        inner = Path(mount.path)
         if inner.is_relative_to(mountpoint) and inner not in ending:
             raise ClientError(f"nothing was stopped, because {inner} is mounted inside {mountpoint}; unmount it first")
 

@@ -8,8 +8,7 @@ from urllib.parse import unquote, urlsplit
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.mount_table import mounted_at
-from keelfs.config.target import FS_TYPE
+from keelfs.base.mount_table import FS_TYPE, mount_holding
 from keelfs.objects.stores import is_local
 
 
@@ -19,7 +18,7 @@ def require_no_mount(store: str) -> None:
     if not is_local(store):
         return
     path = Path(os.path.realpath(unquote(urlsplit(store).path)))
-    below = next(found for place in (path, *path.parents) if (found := mounted_at(str(place))) or not place.name)
+    below = mount_holding(path)
     if below is not None and below.fstype == FS_TYPE:
         raise ClientError(
             f"{store} is on the KeelFS mount {below.path}. A volume cannot store its data on KeelFS; choose a directory on "

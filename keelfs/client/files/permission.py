@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import FsError
-from keelfs.base.mount_table import mount_lines
+from keelfs.base.mount_table import FS_TYPE, mounts
+from keelfs.base.user_namespace import IdRange, id_ranges
 from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, FATTR_GID, FATTR_MODE, FATTR_UID, IMMUTABLE_FL, AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
@@ -104,10 +105,7 @@ def shares_user_namespace(pid: int) -> bool:
 
 def _has_all_users(pid: int) -> bool:
     """Whether a process is in the first user namespace, or in one that only the machine's root can have made."""
-    try:
-        return Path(f"/proc/{pid}/uid_map").read_text().split() == ["0", "0", str(2**32 - 1)]
-    except OSError:
-        return False
+    return id_ranges(pid, "uid_map") == [IdRange(0, 0, 2**32 - 1)]
 
 
 def is_capable(caller: Caller, capability: int) -> bool:
@@ -117,11 +115,7 @@ def is_capable(caller: Caller, capability: int) -> bool:
 
 def _maps(pid: int, table: str, number: int) -> bool:
     """Whether a process in another user namespace has one of our IDs in its uid_map or gid_map (user_namespaces(7))."""
-    try:
-        lines = Path(f"/proc/{pid}/{table}").read_text().splitlines()
-    except OSError:
-        return False
-    return any(int(first) <= number < int(first) + int(count) for _, first, count in map(str.split, lines))
+    return any(0 <= number - one.outside < one.size for one in id_ranges(pid, table) or ())
 
 
 class _Process:
@@ -200,19 +194,19 @@ def is_lent_root(caller: Caller) -> bool:
     return caller.uid == 0 and _Process(caller).is_borrowing()
 
 
-def id_mapped_mounts(pid: int) -> set[bool]:
-    """Whether each KeelFS mount of a process is ID-mapped. Empty if /proc shows none."""
+def has_only_mounts(pid: int, *, id_mapped: bool) -> bool:
+    """Whether a process's KeelFS mounts are all ID-mapped, or all not. False if /proc shows none."""
     try:
-        lines = mount_lines(Path(f"/proc/{pid}/mountinfo"))
+        found = mounts(Path(f"/proc/{pid}/mountinfo"), type_prefix=FS_TYPE)
+        return {"idmapped" in one.options for one in found if one.fstype == FS_TYPE} == {id_mapped}
     except OSError:
-        return set()
-    return {"idmapped" in line.split(" ")[5] for line in lines if " - fuse.keelfs " in line}
+        return False
 
 
 def is_identified(caller: Caller) -> bool:
     """Whether /proc shows the caller, with the IDs of its request. Only then are its groups and capabilities known. With the
     option `idmap`, those IDs are a guess, which is certain only if the process has no ID-mapped mount."""
-    if caller.id_map is not None and id_mapped_mounts(caller.pid) != {False}:
+    if caller.id_map is not None and not has_only_mounts(caller.pid, id_mapped=False):
         return False
     status = _status_of(caller.pid)
     return [status.get(name, "").split()[3:] for name in ("Uid", "Gid")] == [[str(caller.uid)], [str(caller.gid)]]

@@ -14,8 +14,7 @@ from grpc import StatusCode
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
-from keelfs.base.mount_table import mounted_at
-from keelfs.config.target import FS_TYPE
+from keelfs.base.mount_table import FS_TYPE, mounted_at
 from keelfs.csi import names
 from keelfs.csi.node import arguments, child
 from keelfs.csi.node.child_calls import LIMIT_S, ChildCall

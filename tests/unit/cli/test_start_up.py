@@ -36,10 +36,11 @@ NOT_FOR_USERS = (
 )
 _RUN_COMMANDS = f"""
 import contextlib, os, sys
+from keelfs.base import mount_table
 from keelfs.cli.main import main
 from keelfs.config import target
 
-target.mount_lines = lambda: ["1 1 0:1 / " + os.getcwd() + " rw - fuse.keelfs keel://127.0.0.1:1/main rw"]
+mount_table.mount_lines = lambda _: ["1 1 0:1 / " + os.getcwd() + " rw - fuse.keelfs keel://127.0.0.1:1/main rw"]
 os.getxattr = lambda path, name, real=os.getxattr: b"1" if name == target.junctions.INODE else real(path, name)
 for line in {COMMANDS}:
     sys.argv[1:] = line.split()

@@ -17,6 +17,6 @@ def test_networks_memory_and_planted_names_are_skipped(tmp_path: Path, monkeypat
     (tmp_path / "xfs/keelfs-cache-33").symlink_to(tmp_path)
     monkeypatch.delenv("TMPDIR", raising=False)
     monkeypatch.setattr(cache_dir, "own_user", lambda: (33, 33))
-    monkeypatch.setattr(cache_dir, "mounted_at", lambda path: MountedAt("0:1", path, Path(path).name))
+    monkeypatch.setattr(cache_dir, "mount_holding", lambda path: MountedAt("0:1", str(path), path.name))
     assert cache_dir.default_cache_dir([*map(str, places)]) == tmp_path / "ext4/keelfs-cache-33"
     assert cache_dir.default_cache_dir([*map(str, places[:3])]) is None
