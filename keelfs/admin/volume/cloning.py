@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.admin.volume.command_session import attach
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.tasks import BackgroundTasks, result_of
 from keelfs.client.attr import Attr
 from keelfs.client.session.terms import own_cred
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
@@ -108,14 +109,12 @@ async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int
         ino = await _find(client, cred, source, source.names)
         parent = await _find(client, cred, target, target.names[:-1])
         request = pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=target.names[-1], cred=cred))
-        answer = asyncio.ensure_future(client.change(request))
-        try:
+        async with BackgroundTasks(awaited=True) as tasks:  # if interrupted, the clone ends with the session
+            answer = tasks.start(result_of(client.change(request)))
             while not (await asyncio.wait([answer], timeout=POLL_S))[0]:
                 progress = await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))
                 on_progress(progress.count, progress.first)
             made = await answer
-        finally:
-            answer.cancel()  # interrupted: the clone ends with the session
         return Cloned(Attr(made.attr).fields.ino, made.count)
     except FsError as error:
         what = f"{target.text} exists" if error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
