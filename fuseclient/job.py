@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-#: Of Slurm, PBS, LSF, Grid Engine, Flux and HTCondor, and one for all other schedulers.
+#: The variables that identify a job in Slurm, PBS, LSF, Grid Engine, Flux and HTCondor. Elsewhere, users set KEELFS_JOB.
 _VARIABLES: Final = (
     *(b"SLURM_JOB_ID=", b"PBS_JOBID=", b"LSB_JOBID=", b"SGE_JOB_SPOOL_DIR=", b"FLUX_JOB_ID=", b"_CONDOR_JOB_AD="),
     b"KEELFS_JOB=",
@@ -17,7 +17,7 @@ _VARIABLES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class JobProcess:
-    """A running process. `ignored` and `caught` have the bit N-1 for the signal N."""
+    """A running process, in a job or not. `ignored` and `caught` are signal masks: bit N-1 stands for signal N."""
 
     pid: int
     parent: int
@@ -28,8 +28,10 @@ class JobProcess:
 
 @dataclass(frozen=True, slots=True)
 class BatchJob:
+    """What a job's processes have in common. Either one is enough, because some programs clear their environment."""
+
     variable: bytes  # NAME=VALUE
-    group: int  # the process group that has started the mount. Some programs clear or overwrite their environment
+    group: int  # the process group that has started the mount
 
     def has(self, process: JobProcess) -> bool:
         return process.group == self.group or self.variable in _environment(process.pid)
@@ -37,7 +39,8 @@ class BatchJob:
 
 @functools.cache
 def own_job() -> BatchJob | None:
-    """The job of this process or of an ancestor. Call this first while `keelfs mount -d` still waits for this process."""
+    """The job of this process or of an ancestor. The result is cached. With `keelfs mount -d`, the first call must come while
+    the parent still waits: this process leads a new session, so only the parent is in the job's process group."""
     for pid in lineage(os.getpid()):
         for variable in _environment(pid):
             if variable.startswith(_VARIABLES):

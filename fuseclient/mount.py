@@ -151,15 +151,15 @@ class MountConfig(ClientConfig):
 
     def mount_options(self) -> kernel_mount.MountOptions:
         """Convert `options` to the form that the kernel mount takes. Raises ClientError."""
-        labels = tuple(option for option in self.options if option.startswith(kernel_mount.LABELS))
-        unknown = [option for option in self.options if option not in (*OPTIONS, *labels)]
+        selinux = tuple(option for option in self.options if option.startswith(kernel_mount.SELINUX_OPTIONS))
+        unknown = [option for option in self.options if option not in (*OPTIONS, *selinux)]
         if unknown:
             known = ", ".join(sorted(OPTIONS))
             raise ClientError(
                 f"there is no mount option {', '.join(unknown)}; the options are {known}", exit_code=ExitCode.USAGE
             )
         # Only root, or /etc/fuse.conf, can give other users access to a mount.
-        chosen: dict[str, Any] = {"allow_other": os.geteuid() == 0, "labels": labels}
+        chosen: dict[str, Any] = {"allow_other": os.geteuid() == 0, "selinux": selinux}
         chosen.update(OPTIONS[option] for option in self.options if option in OPTIONS)
         # If all users are squashed, the caller's uid says nothing about its permissions: the kernel must not check them.
         checks = self.squash.who != "all"
@@ -293,7 +293,8 @@ def _with_attached(
 
 
 def _check_idmap(config: MountConfig, options: kernel_mount.MountOptions, terms: Terms) -> None:
-    """Raise ClientError if rights would depend on the uids that kernel/idmap.py infers, or the option would have no effect."""
+    """Raise ClientError if the option idmap cannot be used. kernel/idmap.py only guesses uids, so no right may depend on
+    them. And the kernel fixes the option when it mounts."""
     if config.worker is not None and config.worker.has(InitFlag.ALLOW_IDMAP, wanted=options.idmap) != options.idmap:
         raise ClientError("cannot add or remove the option idmap on a running mount. Unmount, and mount again")
     if options.idmap and (config.driver != "kernel" or config.squash.who != "none" or terms.users):

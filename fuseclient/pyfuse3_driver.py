@@ -465,7 +465,7 @@ class Pyfuse3Driver:
 
 def _words(options: MountOptions) -> set[str]:
     # No max_read: libfuse requires the same value in its init callback, and pyfuse3 cannot set it there.
-    words = {options.fsname_option, f"subtype={options.subtype}", *options.labels}
+    words = {options.fsname_option, f"subtype={options.subtype}", *options.selinux}
     switches = (
         (options.default_permissions, "default_permissions"),
         (options.allow_other, "allow_other"),

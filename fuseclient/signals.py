@@ -27,7 +27,7 @@ _IGNORED: Final = (
     *(signal.SIGPWR, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, *range(signal.SIGRTMIN, signal.SIGRTMAX + 1)),
 )
 _IGNORED_BITS: Final[int] = sum(1 << number - 1 for number in _IGNORED)
-_LOOK_S: Final = 0.1
+_POLL_S: Final = 0.1
 
 
 def stopping() -> tuple[signal.Signals, ...]:
@@ -37,7 +37,7 @@ def stopping() -> tuple[signal.Signals, ...]:
 
 
 def prepare() -> None:
-    """Have this process outlast a scheduler's warnings, and its job's programs. Call this before any thread starts."""
+    """Ignore a scheduler's warnings, and in a job, delay the stopping signals. Call this before any thread starts."""
     for number in _IGNORED:
         signal.signal(number, signal.SIG_IGN)
     job = own_job()
@@ -53,38 +53,44 @@ def _delay(job: BatchJob, numbers: tuple[signal.Signals, ...]) -> None:
         received, later = later or signal.sigwaitinfo(numbers), None
         JOB_IS_ENDING.set()
         is_awaited = _awaited(job, received)
-        while later is None and (pid := next(filter(is_awaited, map(int, filter(str.isdigit, os.listdir("/proc")))), 0)):
+        while later is None and (pid := next(filter(is_awaited, _all_pids()), 0)):
             while later is None and is_awaited(pid):
-                later = signal.sigtimedwait(numbers, _LOOK_S)
+                later = signal.sigtimedwait(numbers, _POLL_S)
         if later is None:
             signal.raise_signal(received.si_signo)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)  # the kernel delivers it here
             signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 
 
+def _all_pids() -> list[int]:
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+
+
 def _awaited(job: BatchJob, received: signal.struct_siginfo) -> Callable[[int], bool]:
-    """A function that tells whether a signal waits for a process.
+    """A function that tells whether a process must end before this signal is delivered.
 
     A scheduler's signal waits for the whole job. One from the job itself or its terminal may be meant for the mount alone, as
     in `kill $mount; wait`. It waits only for programs that handle this signal, and not for the shells that it came from."""
     sender = running(received.si_pid)
     if sender is not None and _is_of_mount(sender):  # the holder, which has waited
         return lambda _: False
-    # hidepid may hide a scheduler. The code of a terminal's signal is positive.
-    is_schedulers = received.si_code <= 0 and _exists(received.si_pid) if sender is None else not job.has(sender)
+    # An invisible sender is a terminal (si_code > 0), a process that has ended, or a scheduler that hidepid hides.
+    is_from_scheduler = received.si_code <= 0 and _exists(received.si_pid) if sender is None else not job.has(sender)
     shells = lineage(os.getpid() if sender is None else sender.pid)
 
     def is_awaited(pid: int) -> bool:
         process = running(pid)
         if process is None or _is_of_mount(process) or not job.has(process):
             return False
-        return is_schedulers or (pid not in shells and bool(process.caught >> received.si_signo - 1 & 1))
+        return is_from_scheduler or (pid not in shells and bool(process.caught >> received.si_signo - 1 & 1))
 
     return is_awaited
 
 
 def _is_of_mount(process: JobProcess) -> bool:
-    """Whether this is a mount, or a process that a mount has started. Two mounts of a job must not wait for each other."""
+    """Whether this is a mount, or a process that a mount has started. Two mounts of a job must not wait for each other.
+
+    They are recognized by the signals that `prepare` ignores, which children inherit."""
     return process.ignored & _IGNORED_BITS == _IGNORED_BITS
 
 

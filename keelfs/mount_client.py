@@ -1,6 +1,6 @@
 """How a command reaches the servers through a mount, as the calling user and without credentials.
 
-`mount_for` decides whether a command does that. docs/internals/user-commands.md describes the whole way.
+`mount_for` decides whether a command does that. docs/internals/user-commands.md describes each step.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from keelfs.protocol.file_calls import REPLIES, FileCalls
 from keelfs.protos import admin_pb2, changelog_pb2, command_pb2
 from keelfs.protos import meta_pb2 as pb
 
-#: For so long a command waits for other commands to end, or for a new leader.
+#: How long a command waits for other commands to end, or for a new leader.
 _PATIENCE_S: Final = 45.0
 _AGAIN_S: Final = 0.2
 _NOT_OFFERED: Final = "it takes no commands, or runs an older release; ask an administrator", ExitCode.DENIED
@@ -59,7 +59,8 @@ _EXIT: Final = {
 
 def mount_for(target: str, admin_at: str = "", *, takes_token: bool = False) -> MountTableEntry | None:
     """The mount that a command asks about its target; below a junction, as if the attached volume were mounted there. None if
-    the command asks the servers itself: for a URL, with --admin, or with credentials of its own. Raises ClientError."""
+    the command asks the servers itself: for a URL, with --admin, or with credentials of its own (see `has_credentials`).
+    Raises ClientError."""
     if admin_at or target.startswith(SCHEME):
         return None
     mount = targets.mount_of(path := targets.located(target))
@@ -86,8 +87,8 @@ def location_for(client: FileCalls, place: InodeLocation, target: str, below: st
 
 
 class MountChannel:
-    """A session that a mount keeps for this process, with its root at `path` from the volume's root. Blocking, and for one
-    thread. Raises ClientError; its exit code is NO_VOLUME if there is no such directory."""
+    """The command's end of a channel. The mount opens a session for it at `path`, which starts at the volume's root.
+    Blocking, and for one thread. Raises ClientError; its exit code is NO_VOLUME if there is no such directory."""
 
     def __init__(self, mount: MountTableEntry, path: bytes) -> None:
         self._mountpoint = mount.mountpoint
@@ -159,6 +160,7 @@ class MountChannel:
 
 
 def _attempts() -> Iterator[None]:
+    """Yield at intervals, until the time is up. The caller then makes a last attempt, and lets its error through."""
     until_s = time.monotonic() + _PATIENCE_S
     while time.monotonic() < until_s:
         yield
@@ -187,7 +189,7 @@ class MountCalls(FileCalls):
         self._idle = None
 
     def path_of(self, path: Path) -> bytes:
-        """A located path on the mount, from the root of its volume."""
+        """Translate a located path into one from its volume's root, and remember how to reach that volume."""
         mount = targets.entered(targets.require_mount(path, "name one"), path)
         self._volumes[VolumeUrl.parse(mount.source).volume] = mount
         return mount.in_volume(path)
@@ -221,7 +223,7 @@ class MountCalls(FileCalls):
                 why = error.detail or os.strerror(error.errno)
                 raise ClientError(why, exit_code=_EXIT.get(error.errno, ExitCode.FAILURE), errno=error.errno) from error
             unfinished.pop_all()
-        self.close()
+        self.close()  # only one channel stays open
         self._idle = request.volume, channel
 
     def _take_channel(self, volume: str) -> MountChannel:

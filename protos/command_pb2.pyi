@@ -82,9 +82,9 @@ class CommandReply(_message.Message):
     exit_code: _builtins.int
     """not 0: there is no session"""
     root: _builtins.int
-    """of OpenSession, like the rest"""
+    """only for OpenSession: the inode of the session's root"""
     terms_json: _builtins.str
-    """the mode, users and groups of the session's grant"""
+    """only for OpenSession: the user and the groups as whom the session acts"""
     @_builtins.property
     def response(self) -> _meta_pb2.Response:
         """also has the `errno` and `detail` of a failure"""

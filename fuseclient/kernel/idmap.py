@@ -14,7 +14,7 @@ from keelfs.client.files.permission import has_only_mounts, ids_of, shares_user_
 from keelfs.client.operations import UNKNOWN_ID, Caller, IdMap
 from keelfs.fuseclient.kernel.protocol import Opcode
 
-_CHECKED: Final = frozenset(
+_CHECKED_BY_KERNEL: Final = frozenset(
     Opcode[name] for name in ("SETATTR", "SETXATTR", "REMOVEXATTR", "LINK", "UNLINK", "RMDIR", "RENAME", "RENAME2", "OPEN")
 )
 _SAME_IDS: Final = IdMap(0, 0, UNKNOWN_ID)
@@ -26,7 +26,7 @@ def identify(opcode: int, sent: Caller) -> Caller:
     unknown, has_ids = sent._replace(id_map=_NO_IDS), sent.uid != UNKNOWN_ID
     if shares_user_namespace(sent.pid):
         id_map = _SAME_IDS
-    elif has_ids or opcode in _CHECKED:
+    elif has_ids or opcode in _CHECKED_BY_KERNEL:
         id_map = _container_map(sent.pid)
     else:
         return unknown

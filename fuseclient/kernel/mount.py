@@ -34,7 +34,7 @@ PAGES_LIMIT: Final = Path("/proc/sys/fs/fuse/max_pages_limit")
 _PAGES_LIMIT_DEFAULT: Final = 256
 _FUSERMOUNT: Final = "fusermount3"
 #: The options of SELinux, which only the kernel reads.
-LABELS: Final = ("context=", "fscontext=", "defcontext=", "rootcontext=")
+SELINUX_OPTIONS: Final = ("context=", "fscontext=", "defcontext=", "rootcontext=")
 
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_NOATIME = 1, 2, 4, 8, 1024
 _MS_SYNCHRONOUS, _MS_REMOUNT, _MS_DIRSYNC, _MS_NOSYMFOLLOW, _MS_NODIRATIME = 16, 32, 128, 256, 2048
@@ -60,7 +60,7 @@ class MountOptions:
     noexec: bool = False
     nosymfollow: bool = False
     nodiratime: bool = False
-    labels: tuple[str, ...] = ()
+    selinux: tuple[str, ...] = ()
     atime: str = "relatime"  # or noatime, strictatime: for display only, because the file system itself maintains access times
     sync: bool = False  # shown by findmnt, like `dirsync`; the file system itself does what they say
     dirsync: bool = False
@@ -255,7 +255,7 @@ def _refused(path: str, code: int) -> MountError:
 
 
 def _common_words(options: MountOptions) -> list[str]:
-    words = [f"max_read={options.max_read}", *options.labels]
+    words = [f"max_read={options.max_read}", *options.selinux]
     if options.default_permissions:
         words.append("default_permissions")
     if options.allow_other:

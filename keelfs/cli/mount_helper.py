@@ -33,7 +33,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, MountExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.mount import SETTINGS, SWITCHES, effective_options, mount_in_background
-from keelfs.fuseclient.kernel.mount import LABELS
+from keelfs.fuseclient.kernel.mount import SELINUX_OPTIONS
 from keelfs.fuseclient.mount import OPTIONS as KERNELS
 
 CREDENTIALS: Final = "credentials"
@@ -83,7 +83,7 @@ def translate(options: str, *, sloppy: bool = False) -> Translation:
             arguments.append(f"--{name.replace('_', '-')}={value}")
         elif option in SWITCHES:
             arguments.append(f"--{option.replace('_', '-')}")
-        elif option in KERNELS or option.startswith(LABELS):
+        elif option in KERNELS or option.startswith(SELINUX_OPTIONS):
             plain.append(option)
         elif name in SETTINGS and not sloppy:
             raise ClientError(f"the mount option {name} needs a value: {name}=VALUE", exit_code=ExitCode.USAGE)

@@ -86,7 +86,7 @@ class ClientConfig:
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
     access: ConnectionSecurity = field(default_factory=ConnectionSecurity)
     keys: KeySource | None = None  # of an encrypted volume
-    takes_commands: bool = False  # of a mount's users (commands/)
+    takes_commands: bool = False  # whether plain users can run commands through this mount (commands/)
     shares: Transfers | None = None  # for an attached volume: see Transfers
 
     @property

@@ -1,4 +1,4 @@
-"""Makes a mount in a user's own namespace (base/user_namespace.py) act as that user.
+"""Makes a mount in a rootless namespace (base/user_namespace.py) act as the user outside it.
 
 The kernel names callers and owners by their IDs inside the namespace, where the user is usually root. It refuses to change or
 remove a file whose owner or group has no ID there. So every file appears to be the user's, and the server checks permissions.

@@ -47,6 +47,7 @@ FATTR_KILL_SUIDGID: Final = 1 << 11
 
 
 #: The uid and gid of a caller that a mount with the option `idmap` cannot identify. No file has them.
+#: statfs and the statistics pass this number on as "no user": it equals accounts.DEFAULT_ID and user_loads.UNKNOWN_UID.
 UNKNOWN_ID: Final = 0xFFFFFFFF
 
 

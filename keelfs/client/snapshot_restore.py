@@ -31,7 +31,7 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
 
 if TYPE_CHECKING:
-    from keelfs.client.session.meta_api import PlainSession
+    from keelfs.client.session.meta_api import CommandSession
 
 _Names = tuple[bytes, ...]
 
@@ -59,7 +59,7 @@ class FileRestoreOptions(NamedTuple):
     to: bytes | None
 
 
-async def restore(meta: PlainSession, cred: pb.Cred, wanted: FileRestoreOptions) -> RestoredFiles:
+async def restore(meta: CommandSession, cred: pb.Cred, wanted: FileRestoreOptions) -> RestoredFiles:
     """Restore files from a snapshot. Raises FsError, whose detail names the file and the undo snapshot."""
     if (terms := meta.terms).squash:
         cred = pb.Cred(uid=terms.users[0], gid=terms.groups[0], groups=terms.groups, enforce=True)
@@ -121,7 +121,7 @@ def _not_a_directory(name: bytes) -> FsError:
 class _Tree(NamedTuple):
     """Requests as one user, about live inodes and those of snapshots."""
 
-    meta: PlainSession
+    meta: CommandSession
     cred: pb.Cred
 
     async def getattr(self, ino: int) -> Attr:

@@ -44,10 +44,11 @@ class Squash(NamedTuple):
     who: str = "none"
     anon_uid: int = NOBODY
     anon_gid: int = NOBODY
-    inside: tuple[int, int] | None = None  # anon's uid and gid in its own user namespace, if the mount is there (one_user.py)
+    inside: tuple[int, int] | None = None  # in a rootless namespace: the uid and gid that anon has there (one_user.py)
 
     @property
     def maps_all(self) -> bool:
+        """Whether every caller becomes anon. In a rootless namespace that holds even if `who` is "none"."""
         return self.who == "all" or self.inside is not None
 
     def maps(self, caller: Caller) -> bool:

@@ -13,7 +13,7 @@ from keelfs.base.mount_table import mount_holding
 from keelfs.base.user_namespace import own_user
 from keelfs.config.runtime_dir import private_dir
 
-ROOTS_CACHE: Final = Path("/var/cache/keelfs")
+ROOT_CACHE_DIR: Final = Path("/var/cache/keelfs")
 #: Not tmpfs, whose pages count against a job's memory.
 _LOCAL_DISKS: Final = frozenset(("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "overlay"))
 
@@ -21,7 +21,7 @@ _LOCAL_DISKS: Final = frozenset(("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", 
 def default_cache_dir(shared: Sequence[str] = ("/var/tmp", "/tmp")) -> Path | None:
     """Root's directory, or else a private one in the first of `shared` and $TMPDIR that is on a local disk, if any."""
     if not (user := own_user()[0]):
-        return ROOTS_CACHE
+        return ROOT_CACHE_DIR
     for name in filter(None, (*shared, os.environ.get("TMPDIR"))):
         with contextlib.suppress(ClientError, OSError):  # it is read-only, or another user has taken the name
             above = Path(os.path.realpath(name))

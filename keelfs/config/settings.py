@@ -22,7 +22,7 @@ from keelfs.client.blocks.cache_settings import CacheSettings, parse_directories
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TOKEN_VARIABLE, TokenSource, token_in
 from keelfs.config import own_certificates
-from keelfs.config.cache_dir import ROOTS_CACHE, default_cache_dir
+from keelfs.config.cache_dir import ROOT_CACHE_DIR, default_cache_dir
 from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class Settings:
                 from keelfs.base.log import get_logger  # here: it is slow to import
 
                 get_logger(__name__).warning("no local disk was found, so the block cache is off; name one with --cache-dir")
-            directories, limit_bytes = (ROOTS_CACHE,), 0
+            directories, limit_bytes = (ROOT_CACHE_DIR,), 0
         return CacheSettings(directories, limit_bytes, parse_free_share(self.cache_free))
 
     def store_limits(self) -> StoreLimits:

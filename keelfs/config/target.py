@@ -98,7 +98,7 @@ def names_volume(target: str) -> bool:
 
 def settings_for(target: str) -> Settings:
     """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount.
-    Raises ClientError for a plain user without any, on the mount of another."""
+    Raises ClientError if a plain user has no credentials, and the mount is another user's."""
     if target.startswith(SCHEME) or not is_path(target) or (mount := mount_of(located(target))) is None:
         return settings()
     if os.geteuid() not in (0, mount.user) and not has_credentials(mount, takes_token=True):
@@ -121,21 +121,22 @@ def _settings_at(mount: MountTableEntry) -> Settings:
 
 
 def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
-    """Whether this process can ask a mount's servers by itself. In a user namespace it cannot: its IDs mean nothing to them."""
-    if not has_host_ids() or _is_closed(config_file() or ""):
+    """Whether this process can ask a mount's servers by itself. In a user namespace it cannot: its IDs mean nothing to them.
+    `takes_token`: a token is enough for this command, because it needs only a session, and not the admin port."""
+    if not has_host_ids() or _is_forbidden(config_file() or ""):
         return False
     site = _settings_at(mount)
     if takes_token and site.has_token():
-        return not _is_closed(site.token_file)
+        return not _is_forbidden(site.token_file)
     if (files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None:
-        return files.key is not None and not _is_closed(files.key)
+        return files.key is not None and not _is_forbidden(files.key)
     with contextlib.suppress(ClientError):  # a user without a runtime directory has no mounts
         return MountRecord(mount.mountpoint).pid() is not None  # its own mount needs none, so the servers run without TLS
     return False
 
 
-def _is_closed(path: str | Path) -> bool:
-    """Whether a file is closed to this user, like the machine's key that /etc/keelfs/keelfs.toml names."""
+def _is_forbidden(path: str | Path) -> bool:
+    """Whether this user may not read a file, such as the machine's key that /etc/keelfs/keelfs.toml names."""
     try:
         os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
     except OSError as error:  # whoever uses the file reports other errors
@@ -153,7 +154,7 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
 
 
 def located(text: str) -> Path:
-    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no named mount."""
+    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no mount of type FS_TYPE."""
     mountpoints = {one.mountpoint for one in keelfs_mounts(Path(os.path.abspath(text)))}
     path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
     while names:

@@ -329,8 +329,8 @@ def mirrored_by(cluster: str) -> bytes:
     return MIRRORED_BY + cluster.encode()
 
 
-def revoked_token(token: str) -> bytes:
-    return REVOKED_TOKEN + token.encode()
+def revoked_token(token_id: str) -> bytes:
+    return REVOKED_TOKEN + token_id.encode()
 
 
 def grants(name: str) -> bytes:

@@ -1,4 +1,4 @@
-"""The calls of the admin port that read about files. A command makes them there, or through a mount."""
+"""The admin port's read-only calls about files. A command makes them there, or through a mount."""
 
 from __future__ import annotations
 

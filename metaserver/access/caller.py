@@ -73,7 +73,7 @@ class RemoteCaller:
         return name_of(self.identity)
 
     def as_mount(self, path: bytes) -> tuple[RemoteCaller, bytes]:
-        """The caller of a session at `path` without any delegation, and the path that selects its grant."""
+        """The caller and path by which a session's grant is chosen: the mount's for a delegated session, else its own."""
         return (self, path) if self.delegation is None else (replace(self, delegation=None), self.delegation.mounted)
 
     def depends_on(self, name: str) -> bool:

@@ -270,6 +270,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
             found = await self._quotas(
                 volume, page if tenant is None else tenant.accounts(volume.name, page), call, request.path
             )
+            # A session does not get the quotas of directories whose paths are hidden from it.
             if shown := [one for one in found if one.kind or one.path or tenant is None or not tenant.session_top]:
                 yield admin_pb2.QuotaPage(quotas=shown)
         accounts = [quota_accounts.account(self._txn, volume, *owner) for owner in owners]
@@ -295,7 +296,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         await self._reported(request.volume, call)
         inode, scope = self._seen(request, call)
         if scope is not None:
-            scope.require_sum(inode)
+            scope.require_usage_shown(inode)
         return await summaries.summary(self._txn, inode.ino, request.depth, request.entries, call.entries_max, scope)
 
     def _account(

@@ -189,7 +189,7 @@ def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, b
     """The path under which a tenant that watches the directory `below` sees a place; None if the place is hidden.
 
     Nobody knows which permissions a directory had at the time. So users see only into their own directories, and their own
-    changes in directories that are gone. Their paths start with the one that they have named."""
+    changes in directories that are gone. Each path starts with the watched directory as the user has named it."""
     if not scope.shows(trail):
         return None
     if not scope.limits_users:

@@ -24,7 +24,7 @@ from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.changelog_service import ChangelogService
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.session.admin_calls import Replies
+from keelfs.metaserver.session.admin_calls import EncodedReplies
 from keelfs.protos import admin_pb2, changelog_pb2, decoding
 
 _log = get_logger(__name__)
@@ -32,7 +32,7 @@ _log = get_logger(__name__)
 
 def methods(
     resources: ServerResources, admin: AdminService, changelog: ChangelogService
-) -> dict[str, Callable[[Permit, bytes], Replies]]:
+) -> dict[str, Callable[[Permit, bytes], EncodedReplies]]:
     """The calls, by the names that protocol/file_calls.py uses."""
     handlers: dict[str, tuple[Any, type[Message]]] = {
         "GetQuota": (admin.GetQuota, admin_pb2.QuotaRequest),
@@ -46,7 +46,7 @@ def methods(
     return {name: partial(_replies, resources, *handler) for name, handler in handlers.items()}
 
 
-async def _replies(resources: ServerResources, handler: Any, kind: type[Message], permit: Permit, raw: bytes) -> Replies:
+async def _replies(resources: ServerResources, handler: Any, kind: type[Message], permit: Permit, raw: bytes) -> EncodedReplies:
     try:
         request: Any = decoding.decode(kind, raw)
         request.volume = permit.volume

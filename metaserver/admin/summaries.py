@@ -86,10 +86,10 @@ async def _add_children(
             if error.errno in _MISSING:
                 return []  # removed meanwhile
             raise
-        if scope is not None and not scope.may_sum(reads.getattr(txn, reply.nodes[at].ino)):
+        if scope is not None and not scope.shows_usage(reads.getattr(txn, reply.nodes[at].ino)):
             return []  # closed meanwhile
         for child, inode in _sizes(txn, page):
-            after, is_shown = child.cookie, scope is None or scope.may_sum(inode)
+            after, is_shown = child.cookie, scope is None or scope.shows_usage(inode)
             if is_shown and len(largest) < entries:
                 heapq.heappush(largest, child)
             else:

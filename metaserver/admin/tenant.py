@@ -1,4 +1,4 @@
-"""What a caller with mount grants may see and change through the admin port.
+"""What a caller with mount grants may see and change through the admin port, or a session's calls (session_calls.py).
 
 A path is compared with the grants before it is looked up, and an inode outside is reported as gone. So no answer tells what
 exists outside (invariant A2).
@@ -35,7 +35,7 @@ class GrantScope:
     grant: Grant
     volume: str
     subtree: Subtree
-    is_session: bool = False  # see Tenant
+    is_session: bool = False  # the call came through a session, perhaps for a plain user (see Tenant)
     named: bytes = b""
 
     @property
@@ -57,12 +57,12 @@ class GrantScope:
                 return False
         return True
 
-    def may_sum(self, inode: Inode) -> bool:
+    def shows_usage(self, inode: Inode) -> bool:
         """Whether the grant's users may learn an inode's usage. For a directory they must be able to list it, as for du(1)."""
         return not inode.is_dir or self.subtree.permits(inode, READ | EXEC)
 
-    def require_sum(self, inode: Inode) -> None:
-        if not self.may_sum(inode):
+    def require_usage_shown(self, inode: Inode) -> None:
+        if not self.shows_usage(inode):
             raise Denied("you may not list this directory, so its usage is hidden; check its mode and owner")
 
     def is_own(self, identity: str) -> bool:
@@ -135,13 +135,11 @@ class Tenant:
         if whose.kind != QUOTA_DIRECTORY:
             is_whole = any(one.subtree.is_whole for one in self.scopes(whose.volume))
             if changes or not (is_whole or (whose.kind, whose.number) in self.owners(whose.volume)):
-                raise Denied(
-                    "this quota of a user or group applies to files of others in the whole volume; ask an administrator"
-                )
+                raise Denied("you have no access to this quota, which applies to the whole volume; ask an administrator")
             return whose.number
         inode, scope = self.find(whose.volume, whose.path, whose.number)
         if scope.is_session:
-            scope.require_sum(inode)
+            scope.require_usage_shown(inode)
         if changes and not any(
             one.grant.quotas and one.grant.mode is Mode.READ_WRITE and one.subtree.may_enter(inode.parent)
             for one in self.scopes(whose.volume)

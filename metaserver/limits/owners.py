@@ -25,8 +25,8 @@ class TokenOwner(NamedTuple):
 
 
 CERTIFICATE: Final = TokenOwner()
-#: The users' commands on a certificate's mounts count like tokens for this place, so that their penalties spare the mounts. A
-#: token is not divided further: its bearer could invent users.
+#: The `place` of delegated sessions on a mount with a certificate. Each user counts like a token there, so that a user's
+#: penalty spares the mount. On a mount with a token, all users count as that token: its bearer could invent users.
 COMMANDS: Final = b"commands"
 
 

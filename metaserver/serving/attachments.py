@@ -329,10 +329,10 @@ class Attachments:
             subtree = await self._subtree(volume, grant, caller, way)
             if caller.delegation is None or caller.delegation.top == subtree.top:
                 return subtree
-        raise Denied("the mounted directory was moved, removed or closed; put it back, or mount it again")
+        raise Denied("the mounted directory was moved or removed, or you may not enter it; check it, or mount it again")
 
     async def _subtree(self, volume: Volume, grant: Grant, caller: RemoteCaller, way: Subtree | None = None) -> Subtree:
-        """The subtree of a grant's directory. `way` is the subtree of the grant that a token narrows."""
+        """The subtree of a grant's directory. `way` is the subtree of the grant that a token or a delegation narrows."""
 
         def is_meant(one: Snapshot) -> bool:
             return is_left_at(self._txn, one, grant.path) and (way is None or way.shows(one))

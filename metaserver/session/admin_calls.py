@@ -1,4 +1,4 @@
-"""Answers AdminCall: a session makes one of the admin port's calls that read about files, under its own grant.
+"""Answers AdminCall: a session makes one of the admin port's read-only calls about files, under its own grant.
 
 A stream has one call at a time. Each request gets one of the call's replies, so a slow reader costs no memory.
 """
@@ -24,7 +24,7 @@ USER_CALLS_MAX: Final = 8
 REQUEST_BYTES_MAX: Final = 2 * wire.PATH_BYTES_MAX
 
 #: A call's encoded replies. Raises FsError.
-Replies = AsyncGenerator[bytes, None]
+EncodedReplies = AsyncGenerator[bytes, None]
 
 
 class _RunningCall(NamedTuple):
@@ -37,7 +37,7 @@ class AdminCalls:
     """The calls of all streams. The server fills `methods` from admin/session_calls.py."""
 
     def __init__(self) -> None:
-        self.methods: Final[dict[str, Callable[[Permit, bytes], Replies]]] = {}
+        self.methods: Final[dict[str, Callable[[Permit, bytes], EncodedReplies]]] = {}
         self._calls: dict[Stream, _RunningCall] = {}
         self._tasks = BackgroundTasks()
 
@@ -58,7 +58,7 @@ class AdminCalls:
 
     def _begin(self, stream: Stream, permit: Permit, asked: pb.AdminCall) -> None:
         if asked.method not in self.methods or len(asked.request) > REQUEST_BYTES_MAX:
-            raise FsError(errno.EINVAL, f"a session makes only short calls of these: {', '.join(self.methods)}")
+            raise FsError(errno.EINVAL, f"the call is unknown or too large; a session may call {', '.join(self.methods)}")
         if stream in self._calls:
             raise FsError(errno.EBUSY, "the session's last call has not ended")
         same_user = self._count(stream.budget, permit.grant.users)
@@ -73,7 +73,7 @@ class AdminCalls:
         calls = self._calls.items()
         return sum(budget in stream.budget.levels and users in (None, call.permit.grant.users) for stream, call in calls)
 
-    async def _run(self, stream: Stream, asked: asyncio.Queue[int], replies: Replies) -> None:
+    async def _run(self, stream: Stream, asked: asyncio.Queue[int], replies: EncodedReplies) -> None:
         response = pb.Response()
         async with contextlib.aclosing(replies):
             while not (response.eof or response.errno):
@@ -88,7 +88,7 @@ class AdminCalls:
             del self._calls[stream]
 
 
-async def _next_of(replies: Replies) -> pb.Response:
+async def _next_of(replies: EncodedReplies) -> pb.Response:
     try:
         return pb.Response(data=await anext(replies))
     except StopAsyncIteration:

@@ -116,8 +116,10 @@ class Permits:
         return self.policy.verified(partial(tokens.verify, volume=attach.volume), attach.token, connected.address)
 
     def outer_grants(self, caller: RemoteCaller, volume: str, path: bytes) -> list[Grant]:
-        """The grants with users or a path that a token or a delegation narrows, the widest first. They must reach the narrower
-        directory: otherwise it would lead past a closed directory, or to an earlier tenant's snapshot. Raises Denied."""
+        """The wider grants that a token or a delegation narrows, the widest first, if they limit users or paths. Raises Denied.
+
+        Each must itself reach the session's directory. Otherwise, narrowing a grant would lead past a directory that its users
+        may not search, or into an earlier tenant's snapshot."""
         mount, path = caller.as_mount(path)
         wider = [replace(mount, limit=None)] if mount.limit is not None else []
         if caller.delegation is not None:

@@ -16,7 +16,8 @@ from keelfs.config.mounted import MountRecord
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.mount import OPTIONS
 
-_ALWAYS: Final = frozenset(("ro", "nosuid", "dev", "nodev", "exec", "noexec", "symfollow", "nosymfollow"))
+#: The options that any remount can turn on. `rw` also needs a process that was started for writing.
+_CHANGEABLE: Final = frozenset(("ro", "nosuid", "dev", "nodev", "exec", "noexec", "symfollow", "nosymfollow"))
 #: The table of mounts shows these by the absence of their opposites.
 _IMPLIED: Final = ("suid", "dev", "async", "diratime", "strictatime")
 
@@ -27,9 +28,9 @@ def remount(path: str, options: Sequence[str]) -> None:
     if found is None or found.fstype != FS_TYPE:
         raise ClientError(f"{path} is not a KeelFS mount", exit_code=ExitCode.USAGE)
     now: dict[str, Any] = dict(OPTIONS[one] for one in (*_IMPLIED, *found.options) if one in OPTIONS)
-    last = {OPTIONS[one][0]: one for one in options if one in OPTIONS}.values()
+    last = {OPTIONS[one][0]: one for one in options if one in OPTIONS}.values()  # of `ro,rw`, the later one counts
     changes = [one for one in last if OPTIONS[one] not in now.items()]
-    possible = _ALWAYS | {"rw"} if MountRecord(Path(path)).writes() else _ALWAYS
+    possible = _CHANGEABLE | {"rw"} if MountRecord(Path(path)).writes() else _CHANGEABLE
     if refused := [one for one in changes if one not in possible and (OPTIONS[one][0] in now or one == "dirsync")]:
         raise ClientError(f"a remount cannot turn on {', '.join(refused)} for {path}; unmount it, and mount it again")
     wanted = kernel_mount.MountOptions(**now | dict(OPTIONS[one] for one in changes))

@@ -1,6 +1,6 @@
 """Removes a tree on a mount name by name, for `keelfs file remove` without credentials.
 
-The servers remove a tree without looking into it. A user could so remove files of others that `rm -r` must leave.
+The servers can remove a tree at once, but check no permissions inside it. That would let a user remove more than `rm -r` can.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def _open_below(mountpoint: Path, directory: Path) -> int:
 
 def _names(fd: int, parent: int) -> Iterator[str]:
     """Yield a directory's names, unless it is a junction or a mountpoint."""
-    is_border = _mount_of(fd) != _mount_of(parent)
+    is_border = _mount_id(fd) != _mount_id(parent)
     with ignoring(errno.ENODATA, errno.EOPNOTSUPP, of=OSError):
         is_border = is_border or bool(os.getxattr(fd, junctions.TARGET))
     if is_border:
@@ -70,7 +70,7 @@ def _names(fd: int, parent: int) -> Iterator[str]:
     yield from os.listdir(fd)
 
 
-def _mount_of(fd: int) -> str:
+def _mount_id(fd: int) -> str:
     return Path(f"/proc/self/fdinfo/{fd}").read_text().partition("mnt_id:")[2].split()[0]
 
 

@@ -15,12 +15,14 @@ _PATH_VARIABLES: Final = (
 
 
 def leave(mountpoint: Path) -> str:
-    """Change to the root directory, and return the path that leads back. Make all other paths absolute first."""
+    """Change to the root directory, and return the previous one. The caller must have made its own paths absolute.
+
+    At or below the mountpoint, the process stays where it is, and the result is "."."""
     try:
         before = os.getcwd()
     except FileNotFoundError:
         before = "/"
-    if Path(before).is_relative_to(mountpoint):  # the mount is going to hide the way back
+    if Path(before).is_relative_to(mountpoint):  # the mount is going to hide this directory
         return os.curdir
     for name in _PATH_VARIABLES:
         if os.environ.get(name):

@@ -308,7 +308,7 @@ def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, 
 
 def _stall(recent: admin_pb2.RecentStall) -> Problem:
     stall = recent.stall
-    place = stall.place.decode(errors="replace")
+    place = stall.place.decode(errors="replace")  # VOLUME/PATH, "commands" or empty (metaserver/limits/owners.py)
     place = f" with a token for {place!r}" if "/" in place else place and " for a user's command"
     return Problem(
         ProblemKind.LEADER_STALLED,

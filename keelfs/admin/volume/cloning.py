@@ -29,7 +29,7 @@ from keelfs.mount_client import mount_for
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.session.meta_api import PlainSession
+    from keelfs.client.session.meta_api import CommandSession
 
 POLL_S: Final = 0.25
 #: How long a mount may not know the new name yet.
@@ -82,7 +82,7 @@ def to_be(text: str) -> ClonePath:
 
 
 def _by_names(text: str) -> ClonePath | None:
-    """A path as names from its mountpoint, if the command asks the mount: that accepts no bare inode numbers."""
+    """A path as names below its mountpoint, because a mount accepts no bare inode numbers. None if no mount is asked."""
     if (mount := mount_for(text, takes_token=True)) is None:
         return None
     url = VolumeUrl.parse(mount.source)
@@ -145,7 +145,7 @@ async def wait_until_seen(target: ClonePath, ino: int) -> None:
         await asyncio.sleep(0.01)
 
 
-async def _connect(source: ClonePath, target: ClonePath) -> PlainSession:
+async def _connect(source: ClonePath, target: ClonePath) -> CommandSession:
     """Attach at the deepest directory that holds both mounts, because a grant may allow no more."""
     url = replace(source.url, subdir=os.path.commonpath([source.url.subdir, target.url.subdir]))
     try:
@@ -160,7 +160,7 @@ async def _connect(source: ClonePath, target: ClonePath) -> PlainSession:
         raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
 
 
-async def _find(client: PlainSession, cred: pb.Cred, place: ClonePath, names: tuple[bytes, ...]) -> int:
+async def _find(client: CommandSession, cred: pb.Cred, place: ClonePath, names: tuple[bytes, ...]) -> int:
     ino = place.ino or client.root
     for depth, name in enumerate(names, 1):
         found = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))

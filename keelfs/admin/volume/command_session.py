@@ -17,11 +17,11 @@ from keelfs.mount_client import MountChannel, mount_for
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.session.meta_api import PlainSession
+    from keelfs.client.session.meta_api import CommandSession
 
 
 class _RelayedSession:
-    """Implements PlainSession. It blocks the event loop for a moment at a time, which a command can afford."""
+    """Implements CommandSession. It blocks the event loop for a moment at a time, which a command can afford."""
 
     def __init__(self, channel: MountChannel) -> None:
         self._channel = channel
@@ -40,20 +40,19 @@ class _RelayedSession:
         self._channel.close()
 
 
-async def attach(target: str, url: VolumeUrl, command: str) -> PlainSession:
-    """Open a session at the URL, to which a command's target has led. The caller closes it. Raises ClientError."""
+async def attach(target: str, url: VolumeUrl, command: str) -> CommandSession:
+    """Open a session at `url`, which the caller must close. `target` is the path or URL that the user gave; it selects the
+    mount or the credentials. Raises ClientError."""
     if (mount := mount_for(target, takes_token=True)) is not None:
         return _RelayedSession(MountChannel(mount, url.subdir))
     from keelfs.client.session.meta_client import MetaClient  # slow to import
 
-    name, access = (
-        f"{socket.gethostname()}: keelfs {command} (process {os.getpid()})",
-        settings_for(target).access(url.addresses),
-    )
+    name = f"{socket.gethostname()}: keelfs {command} (process {os.getpid()})"
+    access = settings_for(target).access(url.addresses)
     return await MetaClient.connect(url, name, access=access, timeouts=Timeouts(full_s=0.0, close_s=1.0))
 
 
-async def attach_nearest(target: str, url: VolumeUrl, command: str) -> tuple[PlainSession, bytes]:
+async def attach_nearest(target: str, url: VolumeUrl, command: str) -> tuple[CommandSession, bytes]:
     """Attach at the deepest directory of the URL that still exists. Returns its path too."""
     while True:
         try:

@@ -25,7 +25,7 @@ from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.session.meta_api import PlainSession
+    from keelfs.client.session.meta_api import CommandSession
 
 _DIR: Final = 0o4
 
@@ -41,7 +41,7 @@ def opened(target: str) -> Iterator[SessionTrash]:
         try:
             source = SessionTrash(runner, client, top)
             with ignoring(errno.ENOENT, errno.ENOTDIR):
-                source.directory(path)  # the user may be unable to list the directories above it
+                source.directory(path)  # notes the paths on the way, which the user may be unable to find by listing
             yield source
         except FsError as error:
             raise ClientError(f"cannot read the trash of {target}: {error}", errno=error.errno) from error
@@ -54,7 +54,7 @@ class SessionTrash:
 
     assembles = False
 
-    def __init__(self, runner: asyncio.Runner, client: PlainSession, top: bytes) -> None:
+    def __init__(self, runner: asyncio.Runner, client: CommandSession, top: bytes) -> None:
         self._run = runner.run
         self._client = client
         self._top = top

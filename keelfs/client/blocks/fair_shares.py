@@ -31,7 +31,7 @@ class HeldByUser(dict[int, int]):
         if held := self.pop(user, 0) + amount:
             self[user] = held
 
-    def has_much(self, user: int, limit: int) -> bool:
+    def must_wait(self, user: int, limit: int) -> bool:
         """Whether a user must wait while a buffer is full. Half of an equal share is always allowed, even beyond the limit:
         the others then wait until their data has left."""
         return 2 * len(self) * self.get(user, 0) > limit

@@ -187,7 +187,7 @@ class WriteBudget:
 
 
 class FileBudget:
-    """One file's part of a WriteBudget. It counts for the `user` whose write found the file without data in the buffer."""
+    """One file's part of a WriteBudget. All of it is charged to one `user`: the first who wrote since the part was empty."""
 
     __slots__ = ("_used", "user", "whole")
 
@@ -199,7 +199,7 @@ class FileBudget:
     def over(self) -> bool:
         """Whether the file's writers have to wait."""
         whole = self.whole
-        return whole.over and whole.by_user.has_much(self.user, whole.limit_bytes)
+        return whole.over and whole.by_user.must_wait(self.user, whole.limit_bytes)
 
     def take(self, size: int) -> None:
         if not self._used:

@@ -26,12 +26,12 @@ URL: Final = PREFIX + b"url"
 REQUEST_PIECE_BYTES: Final = 120  # a name has at most 255 bytes
 REPLY_PIECE_BYTES: Final = 60_000  # a value has at most 64 KiB
 
-#: The errors that have a special meaning.
+#: The errors that have a special meaning. keelfs/mount_client.py has their messages.
 NOT_YET: Final = errno.EAGAIN
 NO_CHANNEL: Final = errno.ECONNRESET  # it was idle for too long, or another process has taken the mount over
 TOO_MANY: Final = errno.EUSERS
 UNKNOWN_CALLER: Final = errno.ESRCH
-LIMITED_ROOT: Final = errno.EPERM
+LIMITED_ROOT: Final = errno.EPERM  # uid 0 without its usual capabilities
 
 _NAME: Final = re.compile(re.escape(PREFIX) + rb"([0-9a-f]{32})\.([a-z]+)(?:\.(\d{1,12})\.(\d{1,9})(?:\.([^.]+))?)?")
 

@@ -1,7 +1,7 @@
 """Answers the virtual attributes of attributes.py. Each running command has a *channel*, and each channel a session.
 
-The mount decides at the opening who the user is, while the kernel holds the calling thread. A channel ends when its command
-closes it or falls silent. It does not outlast a takeover; its command then fails, and says so.
+The mount identifies the user when the channel opens, while the caller is blocked in the kernel and cannot change its IDs.
+A channel ends when its command closes it or falls silent. It does not outlast a takeover; its command then fails, and says so.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _WAIT_S: Final = 0.25
 
 @dataclass(slots=True)
 class _Exchange:
-    """A request and its reply, which the first `get` starts."""
+    """A request and its reply. The first `get` marks the request as complete, and executes it."""
 
     request: bytearray = field(default_factory=bytearray)
     reply: asyncio.Task[bytes] | None = None
@@ -48,7 +48,7 @@ class _Exchange:
 
 
 class _Channel:
-    """The channel of a process of `uid` at the directory `top`. `user`: as whom it acts."""
+    """A channel at the directory `top`. `uid`: its owner as the kernel names it. `user`: that user in the volume."""
 
     def __init__(self, mount: MetaClient, uid: int, top: int, user: pb.Cred) -> None:
         self.uid: Final = uid
@@ -185,7 +185,7 @@ class CommandChannels:
         if not self._squash.maps_all and not permission.is_identified(caller):
             raise FsError(attributes.UNKNOWN_CALLER)
         if self._squash.maps(caller):
-            # A user's own namespace hides its groups, so those of the grant apply, as they do to its system calls.
+            # A rootless namespace hides the user's groups, so those of the grant apply, as they do to its system calls.
             groups = () if self._squash.inside is None else self._mount.terms.groups
             return permission.enforced_cred(self._squash.anon._replace(groups=groups))
         if caller.uid == 0 and not permission.overrides_permissions(caller):

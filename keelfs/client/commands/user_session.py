@@ -106,7 +106,7 @@ class UserSession:
         await self._meta.close()
 
     def described(self) -> command_pb2.CommandReply:
-        """The reply to OpenSession. It names the user as the volume knows it, which a container may call otherwise."""
+        """The reply to OpenSession. It has the user's IDs in the volume, which may differ from those in a container."""
         terms, user = self._meta.terms, self._user
         users, groups = (terms.users, terms.groups) if terms.squash else ((user.uid,), (user.gid, *user.groups))
         told = {"users": users, "groups": groups, "squash": True}
@@ -142,9 +142,9 @@ class UserSession:
         return kind, pb.Request(**operation)
 
     def _learn(self, response: pb.Response) -> None:
-        """Note the inodes that an answer has shown, unless `_require_known` can find them in a directory."""
+        """Note the inodes and snapshots that an answer has shown. `_require_known` finds listed entries by their parents."""
         shown = [Attr(response.attr).ino] if response.attr else []
-        shown += [one.ino for one in response.entries if one.attr and not Attr(one.attr).fields.parent]  # it has several
+        shown += [one.ino for one in response.entries if one.attr and not Attr(one.attr).fields.parent]  # hard links
         shown += [one.root for one in response.snapshots]
         shown += [Attr(one.attr).fields.parent for one in response.removed_entries]
         self._known.update(shown)

@@ -78,8 +78,8 @@ class FileIo:
         if not stat.S_ISREG(mode_of(attr)):
             raise FsError(errno.EACCES)
         self._require_mode(attr, flags)
-        may_be_contained = caller.uid == 0 and caller.id_map is not None  # the server would allow a container's root everything
-        if caller.enforce or not (lacks_xattrs(attr) or may_be_contained):
+        may_be_container_root = caller.uid == 0 and caller.id_map is not None  # the server would allow it everything
+        if caller.enforce or not (lacks_xattrs(attr) or may_be_container_root):
             asking = pb.Access(ino=attr.ino, mask=wanted_by(flags), cred=enforced_cred(caller))
             await self._meta.read(pb.Request(access=asking))
         elif not may_open(attr, flags, caller):

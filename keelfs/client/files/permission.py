@@ -72,7 +72,7 @@ def ids_of(pid: int) -> tuple[int, int] | None:
     return int(status["Uid"].split()[3]), int(status["Gid"].split()[3])
 
 
-def _mapped(groups: frozenset[int], caller: Caller) -> frozenset[int]:
+def _in_volume(groups: frozenset[int], caller: Caller) -> frozenset[int]:
     """The numbers that the groups of a caller's process have in the volume."""
     if (ids := caller.id_map) is None:
         return groups
@@ -137,7 +137,7 @@ class _Process:
         """Whether the caller is a member. `if_invisible` is the answer for a supplementary group of a process that /proc does
         not show. The kernel has then made the only check, and perhaps with a group that the file no longer has."""
         return gid == self._caller.gid or (
-            gid in _mapped(_groups_in(self._status), self._caller) if self._status else if_invisible
+            gid in _in_volume(_groups_in(self._status), self._caller) if self._status else if_invisible
         )
 
     def is_capable_over(self, capability: int, uid: int, gid: int | None = None) -> bool:
@@ -186,7 +186,7 @@ def keeps_setgid(attr: Attr, caller: Caller) -> bool:
     """Whether a file stays setgid when the caller changes its permissions (chmod(2)). This is for a driver that does not
     learn the kernel's verdict."""
     gid = attr.fields.gid
-    return caller.gid == gid or gid in _mapped(groups_of(caller.pid), caller) or is_capable(caller, CAP_FSETID)
+    return caller.gid == gid or gid in _in_volume(groups_of(caller.pid), caller) or is_capable(caller, CAP_FSETID)
 
 
 def is_lent_root(caller: Caller) -> bool:
@@ -213,7 +213,7 @@ def is_identified(caller: Caller) -> bool:
 
 
 def overrides_permissions(caller: Caller) -> bool:
-    """Whether the caller has the capabilities over files for which uid 0 stands at the servers."""
+    """Whether the caller has all the capabilities over files that the servers assume for uid 0."""
     held = capabilities_of(caller.pid)
     return all(held >> one & 1 for one in (CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID))
 
@@ -235,7 +235,7 @@ def wanted_by(flags: int) -> int:
 
 def enforced_cred(caller: Caller) -> pb.Cred:
     """The caller with all its groups, for checks by the server."""
-    groups = caller.groups or sorted(_mapped(groups_of(caller.pid), caller))
+    groups = caller.groups or sorted(_in_volume(groups_of(caller.pid), caller))
     return pb.Cred(uid=caller.uid, gid=caller.gid, groups=groups, enforce=True)
 
 
@@ -245,7 +245,7 @@ def may_open(attr: Attr, flags: int, caller: Caller) -> bool:
     fields = attr.fields
     if caller.uid == fields.uid:
         granted = fields.mode >> 6
-    elif caller.gid == fields.gid or fields.gid in _mapped(groups_of(caller.pid), caller):
+    elif caller.gid == fields.gid or fields.gid in _in_volume(groups_of(caller.pid), caller):
         granted = fields.mode >> 3
     else:
         granted = fields.mode

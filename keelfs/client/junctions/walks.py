@@ -51,7 +51,7 @@ class Walks:
 
 
 def stays_on_one_file_system(command: Sequence[bytes]) -> bool:
-    """Whether a command line has such an option. A file name that looks like one counts too, which is the safe error."""
+    """Whether a command line has such an option. A file name that looks like one counts too, to be on the safe side."""
     option = _OPTIONS.get(os.path.basename(command[0]))
     return option is not None and any(map(option.match, command[1:]))
 

@@ -202,7 +202,7 @@ class Packer:
         self.on_ready()
 
     def _resize_window(self, unstored_bytes: int, took_s: float) -> None:
-        """Scale the amount that was under way to what the store takes in the time allowed, but at most double it."""
+        """Set the window to what the store would accept without delay, and at most to twice `unstored_bytes`."""
         self._fastest_s = min(self._fastest_s, took_s)
         allowed_s = 2 * self._fastest_s + _DELAY_S
         self._window_bytes = max(int(unstored_bytes * allowed_s / max(took_s, allowed_s / 2)), WINDOW_MIN)

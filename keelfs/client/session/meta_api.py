@@ -73,7 +73,7 @@ class MetaApi(Protocol):
         """Drop a reference. After the last one the server is told, some time later."""
 
 
-class PlainSession(Protocol):
+class CommandSession(Protocol):
     """A session without caches or leases, as commands use it. Its requests raise FsError."""
 
     @property

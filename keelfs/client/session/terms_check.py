@@ -1,4 +1,4 @@
-"""Which requests the terms of a grant refuse. Commands need terms.py too, and start sooner without the operations."""
+"""Which requests the terms of a grant refuse. This is not in terms.py, because core.operations is slow to import."""
 
 from __future__ import annotations
 

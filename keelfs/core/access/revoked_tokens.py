@@ -21,19 +21,20 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 ID: Final = re.compile(r"[a-z0-9-]{1,32}/[0-9a-f]{32}")
 ID_BYTES_MAX: Final = 65
-#: The first bucket of an issuer is full at about 50,000 tokens.
+_DIGITS_IN_BUCKET: Final = 30  # those after the two that select it
+#: With this many in each bucket, an issuer can revoke about 50,000 tokens before one is full.
 BUCKET_MAX: Final = 256
 #: How long a token stays after its expiry. Another node's clock may be behind.
 KEPT_S: Final = 24 * 3600
 
 
-def contains(txn: ReadTxn, token: str) -> bool:
-    return txn.get(keys.revoked_token(token)) is not None
+def contains(txn: ReadTxn, token_id: str) -> bool:
+    return txn.get(keys.revoked_token(token_id)) is not None
 
 
-def has_room(txn: ReadTxn, token: str, now_s: int) -> bool:
+def has_room(txn: ReadTxn, token_id: str, now_s: int) -> bool:
     """Whether this token's revocation stays within its issuer's limit."""
-    return contains(txn, token) or sum(not is_over for _, is_over in _bucket(txn, token, now_s)) < BUCKET_MAX
+    return contains(txn, token_id) or sum(not is_over for _, is_over in _bucket(txn, token_id, now_s)) < BUCKET_MAX
 
 
 def revoke(txn: WriteTxn, _ctx: Context, op: RevokeToken) -> Result:
@@ -54,7 +55,7 @@ def expiry_of(value: bytes) -> int:
     return 2**63
 
 
-def _bucket(txn: ReadTxn, token: str, now_s: int) -> Iterator[tuple[bytes, bool]]:
+def _bucket(txn: ReadTxn, token_id: str, now_s: int) -> Iterator[tuple[bytes, bool]]:
     """The keys in a token's bucket, each with whether it may be removed."""
-    for key, value in islice(txn.scan(keys.revoked_token(token[:-30])), 4 * BUCKET_MAX):
+    for key, value in islice(txn.scan(keys.revoked_token(token_id[:-_DIGITS_IN_BUCKET])), 4 * BUCKET_MAX):
         yield key, expiry_of(value) + KEPT_S < now_s

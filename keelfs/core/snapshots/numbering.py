@@ -1,4 +1,4 @@
-"""How to read the inode numbers that namespace.py gives out. Commands start sooner without the rest of it."""
+"""Decodes the inode numbers in snapshots. This is not in namespace.py, because that is slow for commands to import."""
 
 from __future__ import annotations
 

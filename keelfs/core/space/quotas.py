@@ -156,8 +156,8 @@ def headroom_of_volume(txn: ReadTxn, volume: int) -> Headroom:
 
 
 def gauges(txn: ReadTxn, inode: Inode, uid: int = DEFAULT_ID, gid: int = DEFAULT_ID) -> tuple[Gauge, Gauge]:
-    """The bytes and inodes that df(1) shows for an inode: of the hard limits of the volume, the directory and those above it,
-    the caller, and the group that the caller's new files get there, the one that leaves least. DEFAULT_ID: no caller."""
+    """The bytes and inodes that df(1) shows for an inode: the hard limit that leaves least. It compares the limits of the
+    volume, the directory and those above it, the caller, and the group of the caller's new files. DEFAULT_ID: no caller."""
     (used, inodes), settings = in_use(txn, inode.volume)
     size, count = Gauge(settings.capacity_bytes, used), Gauge(settings.inodes_max, inodes)
     accounts = [with_orphans(txn, number, held) for number, held in limits_above(txn, _places(txn, inode))]

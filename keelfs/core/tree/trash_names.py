@@ -1,4 +1,4 @@
-"""Names in the trash (trash.py) that commands need too. They start sooner without the state machine."""
+"""The names of things in the trash. This is not in trash.py, because that is slow for commands to import."""
 
 from __future__ import annotations
 
