@@ -96,7 +96,7 @@ def tmp_file(run: OpenRun, op: TmpFile) -> Result:
     run.require_writable(place)
     template = inode_creation.prepare(txn, run.ctx, place.inode, 0o100000 | op.mode & 0o7777, op.cred, op.umask, is_named=False)
     inode = inode_from(run.new_fields(place, template, op.ino))
-    directory.store(run.txn, inode)
+    run.store(inode)
     txn.put(keys.orphan(inode.ino), orphan_mark.encode(accounting.above(op.parent), unnamed=True))
     accounting.removals.abandon(inode, op.parent)
     accounting.add_inode(inode)

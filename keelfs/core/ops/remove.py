@@ -53,7 +53,7 @@ def _find(run: OpenRun, op: Unlink | RmDir | RemoveTree, dots: tuple[int, int]) 
 def _removed(run: OpenRun, place: OpenDirectory, name: bytes, entry: Dentry, lost: trash.Lost) -> Result:
     """Delete the entry of an inode that has lost this name, and store the inode."""
     directory.delete_entry(run.txn, place.inode.ino, name, entry.cookie)
-    directory.store(run.txn, lost.inode)
+    run.store(lost.inode)
     return Result(0, "", lost.inode, run.touch(place, -(entry.type == DIRECTORY_TYPE)), arrivals=lost.arrivals)
 
 

@@ -173,10 +173,10 @@ def _replace(run: OpenRun, op: Rename, move: _Move, whiteout: Template | None) -
     if victim is not None and there is not None:
         directory.delete_entry(txn, op.parent2, op.name2, there.cookie)
         victim, arrivals = trash.lose_name(run, victim, target, op.name2)
-        directory.store(txn, victim)
+        run.store(victim)
     cookie = entry.cookie if source is target else target.inode.next_cookie
     directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, cookie)
-    directory.store(txn, inode := directory.move_name(txn, run.ctx, inode, op.parent, op.parent2))
+    run.store(inode := directory.move_name(txn, run.ctx, inode, op.parent, op.parent2))
     fewer = -1 if victim is not None and victim.is_dir else 0
     if source is target:
         return Result(0, "", inode, run.touch(source, fewer), None, victim, arrivals=arrivals)
@@ -191,8 +191,8 @@ def _exchange(run: OpenRun, op: Rename, move: _Move) -> Result:
     assert victim is not None
     directory.put_entry(txn, op.parent, op.name, victim.ino, there.type, entry.cookie)
     directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, there.cookie)
-    directory.store(txn, inode := directory.move_name(txn, run.ctx, inode, op.parent, op.parent2))
-    directory.store(txn, victim := directory.move_name(txn, run.ctx, victim, op.parent2, op.parent))
+    run.store(inode := directory.move_name(txn, run.ctx, inode, op.parent, op.parent2))
+    run.store(victim := directory.move_name(txn, run.ctx, victim, op.parent2, op.parent))
     if source is target:
         return Result(0, "", inode, run.touch(source), None, victim)
     shift = int(inode.is_dir) - int(victim.is_dir)

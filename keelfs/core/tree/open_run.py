@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
+from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Cred, Result
 from keelfs.core.errors import FsError
@@ -82,6 +83,9 @@ class OpenRun:
         """Read a stored inode. A mount replaces this and `store`, because it keeps its inodes decoded."""
         return load_known(self.txn, ino)
 
+    def store(self, inode: Inode) -> None:
+        self.txn.put(keys.inode(inode.ino), codec.encode_inode(inode))
+
     def touch(self, place: OpenDirectory, subdirs: int = 0, next_cookie: int = 0) -> Inode:
         """Note a change of a directory's entries, as directory.touched does. Returns the directory after it."""
         inode = place.inode = directory.touched(place.inode, self.ctx, subdirs=subdirs, next_cookie=next_cookie)
@@ -92,12 +96,12 @@ class OpenRun:
     def close(self, ino: int) -> None:
         """Store a directory if it has changed, and forget it."""
         if self._open.pop(ino, None) is not None and (place := self._changed.pop(ino, None)) is not None:
-            directory.store(self.txn, place.inode)
+            self.store(place.inode)
 
     def flush(self) -> None:
         """Store the changed directories. The run may go on."""
         while self._changed:
-            directory.store(self.txn, self._changed.popitem()[1].inode)
+            self.store(self._changed.popitem()[1].inode)
 
     # --- checks ---
 
@@ -163,7 +167,7 @@ class OpenRun:
         """Store a new inode under a free name. Result: inode, parent, first (the cookie)."""
         inode, parent = inode_from(fields), place.inode
         assert (inode.parent, inode.volume) == (parent.ino, parent.volume), "I2, I7"
-        directory.store(self.txn, inode)
+        self.store(inode)
         directory.put_entry(self.txn, parent.ino, name, inode.ino, inode.mode >> 12, cookie := parent.next_cookie)
         self.charge(template, inode)
         if template.is_dir:

@@ -150,7 +150,7 @@ def _place(run: OpenRun, inode: Inode, arrivals: list[tuple[Inode, bytes]]) -> O
         ino = _make_own(run, run.open(ino), name, uid, mode, flags, arrivals) if entry is None else entry.ino
         # An hour's btime is its end by the steady time. If that has passed, the clock shows the hour a second time.
         if flags & IMMUTABLE and ((hour := run.load(ino)).btime_ns < ctx.entry_ns or entry is None):
-            directory.store(run.txn, hour._replace(btime_ns=ctx.entry_ns + _HOUR_S * _NS - ctx.wall_ns % (_HOUR_S * _NS)))
+            run.store(hour._replace(btime_ns=ctx.entry_ns + _HOUR_S * _NS - ctx.wall_ns % (_HOUR_S * _NS)))
     places[owner] = ino
     return run.open(ino)
 

@@ -33,6 +33,13 @@ def leased() -> LocalState:
     return state
 
 
+def test_a_local_create_encodes_no_inode(monkeypatch: pytest.MonkeyPatch) -> None:
+    state = leased()
+    monkeypatch.setattr(codec, "encode_inode", lambda inode: pytest.fail(f"inode {inode.ino} was encoded"))
+    state.apply(accept(pb.Request(create=pb.Create(parent=TOP, name=b"a", ino=10, mode=0o644)), "create"), 10)
+    assert state.store.inode(10).parent == TOP
+
+
 def any_change(rng: random.Random, state: LocalState, number: int) -> pb.Request:
     """Mostly like the last one, so that templates are used. `number`: a new one, and the time."""
 
