@@ -297,6 +297,9 @@ def _check_idmap(config: MountConfig, options: kernel_mount.MountOptions, terms:
     them. And the kernel fixes the option when it mounts."""
     if config.worker is not None and config.worker.has(InitFlag.ALLOW_IDMAP, wanted=options.idmap) != options.idmap:
         raise ClientError("cannot add or remove the option idmap on a running mount. Unmount, and mount again")
+    if options.idmap and outer_user() is not None:
+        why = "the option idmap does not work in a plain user's own user namespace; mount without it, or as root"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
     if options.idmap and (config.driver != "kernel" or config.squash.who != "none" or terms.users):
         why = "the option idmap does not work with --squash, --driver pyfuse3 or a grant that names users; mount without it"
         raise ClientError(why, exit_code=ExitCode.USAGE)

@@ -7,6 +7,7 @@ import errno
 import json
 import os
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -315,6 +316,16 @@ def test_a_restore_from_the_trash_says_what_it_leaves_out(alice: Path) -> None:
     ok(ALICE, "file remove @/set", alice)
     assert "leaves out" in ok(ALICE, "trash restore @ set", alice)
     assert os.listdir(alice / "set") == ["secret"]
+
+
+@pytest.mark.parametrize("line", ["trash restore . .", "watch . --history"])
+def test_root_of_a_rootless_namespace_is_also_told_what_is_left_out(alice: Path, line: str) -> None:
+    python = ["unshare", "-Ur", sys.executable]
+    how: dict[str, Any] = {"user": ALICE.uid, "group": ALICE.gid, "cwd": alice, "env": {"PATH": os.environ["PATH"]}}
+    if subprocess.run([*python, "-c", "import keelfs"], check=False, **how).returncode:
+        pytest.skip("a plain user cannot run this installation in a user namespace")
+    done = subprocess.run([*python, "-m", "keelfs", *line.split()], capture_output=True, text=True, check=False, **how)
+    assert (done.returncode, "leaves out" in done.stderr) == (0, True), done.stderr
 
 
 def test_one_token_cannot_take_all_calls_of_its_name(cluster: Cluster, here: Path) -> None:

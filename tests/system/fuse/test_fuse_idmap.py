@@ -11,9 +11,14 @@ from typing import Any
 
 import pytest
 
+from keelfs.base.errors import ClientError
+from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.commands.attributes import ChannelCall
 from keelfs.client.files.permission import is_lent_root
 from keelfs.client.operations import UNKNOWN_ID, Caller
+from keelfs.client.session.terms import Terms
+from keelfs.client.volume_url import VolumeUrl
+from keelfs.fuseclient import mount as fuse_mount
 from keelfs.fuseclient.kernel.idmap import identify
 from keelfs.fuseclient.kernel.protocol import Opcode
 from tests.kit.csi.node_scene import capability, staging
@@ -105,6 +110,14 @@ def test_the_csi_driver_publishes_a_volume_that_can_be_mapped(cluster: Cluster, 
         assert contained(pod, target, ALICE, lambda: os.chmod("f", 0o600)) is None
         assert access_of(target / "f") == (ALICE.uid, ALICE.gid, 0o600)
         scene.leave()
+
+
+def test_a_rootless_mount_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fuse_mount, "outer_user", lambda: (ALICE.uid, ALICE.gid))
+    url, cache = VolumeUrl.parse("keel://host/main"), CacheSettings((tmp_path,), 0)
+    config = fuse_mount.MountConfig(url=url, cache=cache, mountpoint=tmp_path, options=("idmap",))
+    with pytest.raises(ClientError, match="user namespace"):
+        fuse_mount._check_idmap(config, config.mount_options(), Terms())  # noqa: SLF001
 
 
 def test_squashing_is_refused(cluster: Cluster, tmp_path: Path) -> None:
