@@ -110,7 +110,7 @@ async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int
         parent = await _find(client, cred, target, target.names[:-1])
         request = pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=target.names[-1], cred=cred))
         async with BackgroundTasks(awaited=True) as tasks:  # if interrupted, the clone ends with the session
-            answer = tasks.start(result_of(client.change(request)))
+            answer: asyncio.Task[pb.Response] = tasks.start(result_of(client.change(request)))
             while not (await asyncio.wait([answer], timeout=POLL_S))[0]:
                 progress = await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))
                 on_progress(progress.count, progress.first)
