@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import re
 import stat
 from collections.abc import Iterator
 from dataclasses import replace
@@ -21,17 +20,16 @@ from typing import Any, NamedTuple
 
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.mount_table import mount_lines, unescape
+from keelfs.base.mount_table import FS_TYPE, mounts
+from keelfs.base.user_namespace import has_host_ids
 from keelfs.client.commands import attributes
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.mounted import MountRecord, node_note
 from keelfs.config.settings import Settings, config_file, settings
 from keelfs.core.inode import junctions
 
-FS_TYPE = "fuse.keelfs"
 IS_LINK = "is a symbolic link, and commands follow none in a volume; if you trust it, name its target"
 _LINKS_MAX = 40
-_USER = re.compile(r"\buser_id=(\d+)")
 
 
 def admin_address(server: Address) -> str:
@@ -63,20 +61,19 @@ class MountTableEntry(NamedTuple):
 
 
 def keelfs_mounts(near: Path | None = None) -> list[MountTableEntry]:
-    """Every KeelFS mount that this process sees, later ones last. If another program has made the mount, as Apptainer does,
-    the table does not name it. Such a mount is asked, but only if it holds the absolute path `near`."""
+    """Every KeelFS mount that this process sees, later ones last.
+
+    A mount that another program has made, as Apptainer does, has the bare type `fuse` and no URL in the kernel's table. It is
+    found only if it holds the absolute path `near`, because it must be asked for its URL, and any FUSE mount may hang."""
     found = []
-    for line in mount_lines():
-        before, _, after = line.partition(" - ")
-        kind, source = after.split(" ")[:2]
-        root, mountpoint, options = before.split(" ")[3:6]
-        if kind == "fuse" and near is not None and near.is_relative_to(unescape(mountpoint)):
+    for one in mounts(type_prefix="fuse"):
+        url = one.source if one.fstype == FS_TYPE else None
+        if one.fstype == "fuse" and near is not None and near.is_relative_to(one.path):
             with contextlib.suppress(OSError):
-                kind, source = FS_TYPE, os.fsdecode(os.getxattr(unescape(mountpoint), attributes.URL))
-        if kind == FS_TYPE:
-            user = _USER.search(after.rpartition(" ")[2])
-            place = Path(unescape(mountpoint)), unescape(source), Path(unescape(root))
-            found.append(MountTableEntry(*place, int(user[1]) if user else 0, options.startswith("ro")))
+                url = os.fsdecode(os.getxattr(one.path, attributes.URL))
+        if url is not None:
+            user = next((int(option.partition("=")[2]) for option in one.options if option.startswith("user_id=")), 0)
+            found.append(MountTableEntry(Path(one.path), url, Path(one.root), user, one.read_only))
     return found
 
 
@@ -101,7 +98,7 @@ def names_volume(target: str) -> bool:
 
 def settings_for(target: str) -> Settings:
     """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount.
-    Raises ClientError for a plain user without any, on the mount of another."""
+    Raises ClientError if a plain user has no credentials, and the mount is another user's."""
     if target.startswith(SCHEME) or not is_path(target) or (mount := mount_of(located(target))) is None:
         return settings()
     if os.geteuid() not in (0, mount.user) and not has_credentials(mount, takes_token=True):
@@ -124,21 +121,22 @@ def _settings_at(mount: MountTableEntry) -> Settings:
 
 
 def has_credentials(mount: MountTableEntry, *, takes_token: bool) -> bool:
-    """Whether this process can ask a mount's servers by itself. In a user namespace it cannot: its IDs mean nothing to them."""
-    if Path("/proc/self/uid_map").read_text().split()[:2] != ["0", "0"] or _is_closed(config_file() or ""):
+    """Whether this process can ask a mount's servers by itself. In a user namespace it cannot: its IDs mean nothing to them.
+    `takes_token`: a token is enough for this command, because it needs only a session, and not the admin port."""
+    if not has_host_ids() or _is_forbidden(config_file() or ""):
         return False
     site = _settings_at(mount)
     if takes_token and site.has_token():
-        return not _is_closed(site.token_file)
+        return not _is_forbidden(site.token_file)
     if (files := site.tls_files(VolumeUrl.parse(mount.source).addresses)) is not None:
-        return files.key is not None and not _is_closed(files.key)
+        return files.key is not None and not _is_forbidden(files.key)
     with contextlib.suppress(ClientError):  # a user without a runtime directory has no mounts
         return MountRecord(mount.mountpoint).pid() is not None  # its own mount needs none, so the servers run without TLS
     return False
 
 
-def _is_closed(path: str | Path) -> bool:
-    """Whether a file is closed to this user, like the machine's key that /etc/keelfs/keelfs.toml names."""
+def _is_forbidden(path: str | Path) -> bool:
+    """Whether this user may not read a file, such as the machine's key that /etc/keelfs/keelfs.toml names."""
     try:
         os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
     except OSError as error:  # whoever uses the file reports other errors
@@ -156,7 +154,7 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
 
 
 def located(text: str) -> Path:
-    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no named mount."""
+    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no mount of type FS_TYPE."""
     mountpoints = {one.mountpoint for one in keelfs_mounts(Path(os.path.abspath(text)))}
     path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
     while names:

@@ -11,13 +11,13 @@ from keelfs.base.console import say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import open_fd
-from keelfs.base.mount_table import mounted_at
+from keelfs.base.mount_table import FS_TYPE, mounted_at
 from keelfs.config.mounted import MountRecord
-from keelfs.config.target import FS_TYPE
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.mount import OPTIONS
 
-_ALWAYS: Final = frozenset(("ro", "nosuid", "dev", "nodev", "exec", "noexec", "symfollow", "nosymfollow"))
+#: The options that any remount can turn on. `rw` also needs a process that was started for writing.
+_CHANGEABLE: Final = frozenset(("ro", "nosuid", "dev", "nodev", "exec", "noexec", "symfollow", "nosymfollow"))
 #: The table of mounts shows these by the absence of their opposites.
 _IMPLIED: Final = ("suid", "dev", "async", "diratime", "strictatime")
 
@@ -28,9 +28,9 @@ def remount(path: str, options: Sequence[str]) -> None:
     if found is None or found.fstype != FS_TYPE:
         raise ClientError(f"{path} is not a KeelFS mount", exit_code=ExitCode.USAGE)
     now: dict[str, Any] = dict(OPTIONS[one] for one in (*_IMPLIED, *found.options) if one in OPTIONS)
-    last = {OPTIONS[one][0]: one for one in options if one in OPTIONS}.values()
+    last = {OPTIONS[one][0]: one for one in options if one in OPTIONS}.values()  # of `ro,rw`, the later one counts
     changes = [one for one in last if OPTIONS[one] not in now.items()]
-    possible = _ALWAYS | {"rw"} if MountRecord(Path(path)).writes() else _ALWAYS
+    possible = _CHANGEABLE | {"rw"} if MountRecord(Path(path)).writes() else _CHANGEABLE
     if refused := [one for one in changes if one not in possible and (OPTIONS[one][0] in now or one == "dirsync")]:
         raise ClientError(f"a remount cannot turn on {', '.join(refused)} for {path}; unmount it, and mount it again")
     wanted = kernel_mount.MountOptions(**now | dict(OPTIONS[one] for one in changes))

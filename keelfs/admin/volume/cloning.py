@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.admin.volume.command_session import attach
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.tasks import BackgroundTasks, result_of
 from keelfs.client.attr import Attr
 from keelfs.client.session.terms import own_cred
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
@@ -28,7 +29,7 @@ from keelfs.mount_client import mount_for
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.session.meta_api import PlainSession
+    from keelfs.client.session.meta_api import CommandSession
 
 POLL_S: Final = 0.25
 #: How long a mount may not know the new name yet.
@@ -81,7 +82,7 @@ def to_be(text: str) -> ClonePath:
 
 
 def _by_names(text: str) -> ClonePath | None:
-    """A path as names from its mountpoint, if the command asks the mount: that accepts no bare inode numbers."""
+    """A path as names below its mountpoint, because a mount accepts no bare inode numbers. None if no mount is asked."""
     if (mount := mount_for(text, takes_token=True)) is None:
         return None
     url = VolumeUrl.parse(mount.source)
@@ -108,14 +109,12 @@ async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int
         ino = await _find(client, cred, source, source.names)
         parent = await _find(client, cred, target, target.names[:-1])
         request = pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=target.names[-1], cred=cred))
-        answer = asyncio.ensure_future(client.change(request))
-        try:
+        async with BackgroundTasks(awaited=True) as tasks:  # if interrupted, the clone ends with the session
+            answer: asyncio.Task[pb.Response] = tasks.start(result_of(client.change(request)))
             while not (await asyncio.wait([answer], timeout=POLL_S))[0]:
                 progress = await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))
                 on_progress(progress.count, progress.first)
             made = await answer
-        finally:
-            answer.cancel()  # interrupted: the clone ends with the session
         return Cloned(Attr(made.attr).fields.ino, made.count)
     except FsError as error:
         what = f"{target.text} exists" if error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
@@ -146,7 +145,7 @@ async def wait_until_seen(target: ClonePath, ino: int) -> None:
         await asyncio.sleep(0.01)
 
 
-async def _connect(source: ClonePath, target: ClonePath) -> PlainSession:
+async def _connect(source: ClonePath, target: ClonePath) -> CommandSession:
     """Attach at the deepest directory that holds both mounts, because a grant may allow no more."""
     url = replace(source.url, subdir=os.path.commonpath([source.url.subdir, target.url.subdir]))
     try:
@@ -161,7 +160,7 @@ async def _connect(source: ClonePath, target: ClonePath) -> PlainSession:
         raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
 
 
-async def _find(client: PlainSession, cred: pb.Cred, place: ClonePath, names: tuple[bytes, ...]) -> int:
+async def _find(client: CommandSession, cred: pb.Cred, place: ClonePath, names: tuple[bytes, ...]) -> int:
     ino = place.ino or client.root
     for depth, name in enumerate(names, 1):
         found = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))

@@ -21,7 +21,8 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import FsError
-from keelfs.base.mount_table import mount_lines
+from keelfs.base.mount_table import FS_TYPE, mounts
+from keelfs.base.user_namespace import IdRange, id_ranges
 from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, FATTR_GID, FATTR_MODE, FATTR_UID, IMMUTABLE_FL, AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
@@ -71,7 +72,7 @@ def ids_of(pid: int) -> tuple[int, int] | None:
     return int(status["Uid"].split()[3]), int(status["Gid"].split()[3])
 
 
-def _mapped(groups: frozenset[int], caller: Caller) -> frozenset[int]:
+def _in_volume(groups: frozenset[int], caller: Caller) -> frozenset[int]:
     """The numbers that the groups of a caller's process have in the volume."""
     if (ids := caller.id_map) is None:
         return groups
@@ -104,10 +105,7 @@ def shares_user_namespace(pid: int) -> bool:
 
 def _has_all_users(pid: int) -> bool:
     """Whether a process is in the first user namespace, or in one that only the machine's root can have made."""
-    try:
-        return Path(f"/proc/{pid}/uid_map").read_text().split() == ["0", "0", str(2**32 - 1)]
-    except OSError:
-        return False
+    return id_ranges(pid, "uid_map") == [IdRange(0, 0, 2**32 - 1)]
 
 
 def is_capable(caller: Caller, capability: int) -> bool:
@@ -117,11 +115,7 @@ def is_capable(caller: Caller, capability: int) -> bool:
 
 def _maps(pid: int, table: str, number: int) -> bool:
     """Whether a process in another user namespace has one of our IDs in its uid_map or gid_map (user_namespaces(7))."""
-    try:
-        lines = Path(f"/proc/{pid}/{table}").read_text().splitlines()
-    except OSError:
-        return False
-    return any(int(first) <= number < int(first) + int(count) for _, first, count in map(str.split, lines))
+    return any(0 <= number - one.outside < one.size for one in id_ranges(pid, table) or ())
 
 
 class _Process:
@@ -143,7 +137,7 @@ class _Process:
         """Whether the caller is a member. `if_invisible` is the answer for a supplementary group of a process that /proc does
         not show. The kernel has then made the only check, and perhaps with a group that the file no longer has."""
         return gid == self._caller.gid or (
-            gid in _mapped(_groups_in(self._status), self._caller) if self._status else if_invisible
+            gid in _in_volume(_groups_in(self._status), self._caller) if self._status else if_invisible
         )
 
     def is_capable_over(self, capability: int, uid: int, gid: int | None = None) -> bool:
@@ -192,7 +186,7 @@ def keeps_setgid(attr: Attr, caller: Caller) -> bool:
     """Whether a file stays setgid when the caller changes its permissions (chmod(2)). This is for a driver that does not
     learn the kernel's verdict."""
     gid = attr.fields.gid
-    return caller.gid == gid or gid in _mapped(groups_of(caller.pid), caller) or is_capable(caller, CAP_FSETID)
+    return caller.gid == gid or gid in _in_volume(groups_of(caller.pid), caller) or is_capable(caller, CAP_FSETID)
 
 
 def is_lent_root(caller: Caller) -> bool:
@@ -200,26 +194,26 @@ def is_lent_root(caller: Caller) -> bool:
     return caller.uid == 0 and _Process(caller).is_borrowing()
 
 
-def id_mapped_mounts(pid: int) -> set[bool]:
-    """Whether each KeelFS mount of a process is ID-mapped. Empty if /proc shows none."""
+def has_only_mounts(pid: int, *, id_mapped: bool) -> bool:
+    """Whether a process's KeelFS mounts are all ID-mapped, or all not. False if /proc shows none."""
     try:
-        lines = mount_lines(Path(f"/proc/{pid}/mountinfo"))
+        found = mounts(Path(f"/proc/{pid}/mountinfo"), type_prefix=FS_TYPE)
+        return {"idmapped" in one.options for one in found if one.fstype == FS_TYPE} == {id_mapped}
     except OSError:
-        return set()
-    return {"idmapped" in line.split(" ")[5] for line in lines if " - fuse.keelfs " in line}
+        return False
 
 
 def is_identified(caller: Caller) -> bool:
     """Whether /proc shows the caller, with the IDs of its request. Only then are its groups and capabilities known. With the
     option `idmap`, those IDs are a guess, which is certain only if the process has no ID-mapped mount."""
-    if caller.id_map is not None and id_mapped_mounts(caller.pid) != {False}:
+    if caller.id_map is not None and not has_only_mounts(caller.pid, id_mapped=False):
         return False
     status = _status_of(caller.pid)
     return [status.get(name, "").split()[3:] for name in ("Uid", "Gid")] == [[str(caller.uid)], [str(caller.gid)]]
 
 
 def overrides_permissions(caller: Caller) -> bool:
-    """Whether the caller has the capabilities over files for which uid 0 stands at the servers."""
+    """Whether the caller has all the capabilities over files that the servers assume for uid 0."""
     held = capabilities_of(caller.pid)
     return all(held >> one & 1 for one in (CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID))
 
@@ -241,7 +235,7 @@ def wanted_by(flags: int) -> int:
 
 def enforced_cred(caller: Caller) -> pb.Cred:
     """The caller with all its groups, for checks by the server."""
-    groups = caller.groups or sorted(_mapped(groups_of(caller.pid), caller))
+    groups = caller.groups or sorted(_in_volume(groups_of(caller.pid), caller))
     return pb.Cred(uid=caller.uid, gid=caller.gid, groups=groups, enforce=True)
 
 
@@ -251,7 +245,7 @@ def may_open(attr: Attr, flags: int, caller: Caller) -> bool:
     fields = attr.fields
     if caller.uid == fields.uid:
         granted = fields.mode >> 6
-    elif caller.gid == fields.gid or fields.gid in _mapped(groups_of(caller.pid), caller):
+    elif caller.gid == fields.gid or fields.gid in _in_volume(groups_of(caller.pid), caller):
         granted = fields.mode >> 3
     else:
         granted = fields.mode
