@@ -13,7 +13,6 @@ from __future__ import annotations
 import errno as _errno
 import itertools
 import math
-import os
 import re
 import socket
 import time
@@ -27,6 +26,7 @@ import grpc
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.user_namespace import own_groups, own_user
 from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
@@ -327,7 +327,7 @@ class AdminClient(FileCalls):
         self, volume: str, path: bytes, *, skip_trash: bool, ino: int = 0, as_root: bool = False
     ) -> admin_pb2.RemoveTreeReply:
         """Remove a tree as this process's user, or as root. `ino`: remove only this inode; ESTALE otherwise."""
-        who = (0, 0, []) if as_root else (os.geteuid(), os.getegid(), os.getgroups())
+        who = (0, 0, []) if as_root else (*own_user(), own_groups())
         request = admin_pb2.RemoveTreeRequest(
             volume=volume, path=path, skip_trash=skip_trash, uid=who[0], gid=who[1], groups=who[2], ino=ino
         )

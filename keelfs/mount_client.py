@@ -194,6 +194,11 @@ class MountCalls(FileCalls):
         self._volumes[VolumeUrl.parse(mount.source).volume] = mount
         return mount.in_volume(path)
 
+    def uid_in(self, volume: str) -> int:
+        """The user as whom the mount acts. With squashing or in a user namespace, it differs from this process's."""
+        self._keep(volume, channel := self._take_channel(volume))
+        return channel.terms.users[0]
+
     def junctions(self, volume: str, path: bytes = b"") -> list[admin_pb2.Junction]:
         found, mount = super().junctions(volume, path), self._volumes[volume]
         for one in found:
@@ -223,8 +228,11 @@ class MountCalls(FileCalls):
                 why = error.detail or os.strerror(error.errno)
                 raise ClientError(why, exit_code=_EXIT.get(error.errno, ExitCode.FAILURE), errno=error.errno) from error
             unfinished.pop_all()
+        self._keep(request.volume, channel)
+
+    def _keep(self, volume: str, channel: MountChannel) -> None:
         self.close()  # only one channel stays open
-        self._idle = request.volume, channel
+        self._idle = volume, channel
 
     def _take_channel(self, volume: str) -> MountChannel:
         if self._idle is None or self._idle[0] != volume:

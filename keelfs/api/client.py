@@ -16,7 +16,7 @@ from keelfs.api.runner import runner
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.user_namespace import own_user
+from keelfs.base.user_namespace import own_groups, own_user
 from keelfs.client.assembly import (
     CONSISTENCY,
     cross_junctions,
@@ -112,7 +112,7 @@ class Client:
         terms = self.meta.terms
         if terms.squash:
             return Caller(terms.users[0], terms.groups[0], 0, True, terms.groups)
-        own = Caller(*own_user(), os.getpid(), True, tuple(os.getgroups()))
+        own = Caller(*own_user(), os.getpid(), True, tuple(own_groups()))
         return self.config.squash.anon if self.config.squash.maps(own) else own
 
 

@@ -44,6 +44,11 @@ def own_user() -> tuple[int, int]:
     return outer_user() or (os.geteuid(), os.getegid())
 
 
+def own_groups() -> list[int]:
+    """The supplementary groups that go with `own_user`. A rootless namespace hides their numbers, so it has none."""
+    return [] if outer_user() else os.getgroups()
+
+
 def _outer_id(table: str, number: int) -> int | None:
     """What an ID of this process is outside, if it is mapped alone."""
     return next((one.outside for one in id_ranges("self", table) or () if (one.inside, one.size) == (number, 1)), None)

@@ -161,6 +161,7 @@ def located(text: str) -> Path:
         path = path.parent if (name := names.pop()) == os.pardir else path / name
         if links < _LINKS_MAX and mountpoints.isdisjoint((path, *path.parents)) and os.path.islink(path):
             path, names, links = path.parent, [*names, *reversed(path.readlink().parts)], links + 1
+            mountpoints |= {one.mountpoint for one in keelfs_mounts(Path(os.path.normpath(Path(path, *reversed(names)))))}
     return path
 
 

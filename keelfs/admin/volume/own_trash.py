@@ -59,6 +59,7 @@ class SessionTrash:
         self._client = client
         self._top = top
         self._cred = own_cred()
+        self.uid = client.terms.users[0] if client.terms.squash else self._cred.uid
         self._paths: dict[int, bytes | None] = {client.root: top + b"/" * bool(top)}
         self._names: dict[int, dict[int, bytes]] = {}  # directory -> its subdirectories
 

@@ -51,6 +51,8 @@ class TrashSource(Protocol):
 
     #: Whether it can move entries into removed directories. If not, a tree is restored from its top down.
     assembles: bool
+    #: As whom it acts. Only root sees the files of others.
+    uid: int
 
     def removed(self) -> Iterable[Removed]:
         """The entries of the trash. Of those with the same former place, the oldest comes first."""
@@ -67,6 +69,7 @@ class WholeTrash:
     """The TrashSource of an administrator."""
 
     assembles = True
+    uid = 0
 
     def __init__(self, client: AdminClient, volume: str) -> None:
         self._client = client

@@ -17,7 +17,6 @@ from keelfs.base.console import counted, emit_json, emit_table, say, size_text
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import USERS
-from keelfs.base.user_namespace import own_user
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import VolumeUrl
@@ -141,7 +140,7 @@ def restore(
             has_tree |= any(item.is_dir or view.path(item) != path for item in found)
             wanted |= {item.ino: item for item in found}
         outcomes = view.restore(list(wanted.values()), into)
-    if own_user()[0] and not isinstance(view.source, WholeTrash) and has_tree:
+    if view.source.uid and has_tree:
         say("this leaves out files of other users, and those of directories that you cannot list; root can restore them")
     _tell(outcomes, as_json)
 

@@ -18,7 +18,6 @@ from keelfs.base.console import emit_fields, emit_json, fields_of, say, size_tex
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
-from keelfs.base.user_namespace import own_user
 from keelfs.changes import Change, Changes, Position, target_url
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption
@@ -135,7 +134,7 @@ def watch(
         url = target_url(target)
         volume, path = url.volume, url.subdir
     reader = _client(target, admin_at)
-    if isinstance(reader, MountCalls) and own_user()[0]:
+    if isinstance(reader, MountCalls) and reader.uid_in(volume):
         say("this leaves out changes in subdirectories that belong to other users")
     if not volume and _has_groups(target, admin_at):
         say("this shows only the volumes of one Raft group; name a volume, or a node's address for another group")

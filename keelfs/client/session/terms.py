@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.base.errors import ClientError, Refusal
-from keelfs.base.user_namespace import own_user
+from keelfs.base.user_namespace import own_groups, own_user
 from keelfs.client.operations import (
     FATTR_CTIME,
     FATTR_KILL_SUIDGID,
@@ -29,7 +29,7 @@ _TRUNCATIONS: Final = (FATTR_SIZE, FATTR_SIZE | FATTR_MTIME | FATTR_MTIME_NOW)
 def own_cred() -> pb.Cred:
     """This process's user, whose permissions the service checks."""
     uid, gid = own_user()
-    return pb.Cred(uid=uid, gid=gid, groups=os.getgroups(), enforce=True)
+    return pb.Cred(uid=uid, gid=gid, groups=own_groups(), enforce=True)
 
 
 @dataclass(frozen=True, slots=True)

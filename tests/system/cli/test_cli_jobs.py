@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.config.settings import settings
+from keelfs.config.target import located
 from keelfs.fuseclient.job import running
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.team import Team
@@ -115,6 +116,9 @@ def test_a_passed_descriptor_is_served_and_the_kernel_checks_permissions(cluster
                 ["cat", "passed"], cwd=path, user=33, group=group, extra_groups=[], capture_output=True, check=False
             )
             assert read.stdout == seen
+        (home / "outer").symlink_to(path)
+        (path / "inner").symlink_to("passed")
+        assert located(f"{home}/outer/inner") == path / "inner"  # commands follow no link in a volume
     finally:
         subprocess.run(["umount", "-l", path], check=True)
     assert mount.wait(DEADLINE_S) == 0

@@ -355,6 +355,7 @@ def test_a_user_gets_no_more_than_the_mounts_token(cluster: Cluster, here: Path,
     assert "--snapshots" in run(ALICE, "snapshot create @ v1", pod)[1]
     assert run(ALICE, f"quota get @ --uid {ALICE.uid}", pod)[0] == ExitCode.DENIED
     assert run(ROOT, "file summary @", pod)[0] == ExitCode.DENIED
+    assert "leaves out" in run(ROOT, "watch @ --history", pod.parent)[1]
     cluster.unmount("pod")
 
 
