@@ -337,7 +337,7 @@ class _Walk:
         except FsError as error:
             why = error.detail or os.strerror(error.errno)
             raise FsError(
-                error.errno, f"cannot keep its present state in a snapshot: {why}. Restore to another place"
+                error.errno, f"cannot keep its present state in a snapshot: {why}. Restore under a new name (--to)"
             ) from error
         self.undo = name
 

@@ -29,7 +29,7 @@ from keelfs.config.settings import Settings, config_file, settings
 from keelfs.core.inode import junctions
 
 FS_TYPE = "fuse.keelfs"
-IS_LINK = "is a symbolic link, and commands follow none in a volume; if you trust it, name its target"
+IS_LINK = "is a symbolic link, and commands follow none in a volume; if you trust it, name its target, which `realpath` prints"
 _LINKS_MAX = 40
 _USER = re.compile(r"\buser_id=(\d+)")
 
@@ -156,11 +156,14 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
 
 
 def located(text: str) -> Path:
-    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses no named mount."""
+    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses a mount only to check the
+    name before a `..`, and raises ClientError if that is a link: the path then leads elsewhere than it seems."""
     mountpoints = {one.mountpoint for one in keelfs_mounts(Path(os.path.abspath(text)))}
     path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
     while names:
-        path = path.parent if (name := names.pop()) == os.pardir else path / name
+        if (name := names.pop()) == os.pardir and path not in mountpoints and os.path.islink(path):
+            raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
+        path = path.parent if name == os.pardir else path / name
         if links < _LINKS_MAX and mountpoints.isdisjoint((path, *path.parents)) and os.path.islink(path):
             path, names, links = path.parent, [*names, *reversed(path.readlink().parts)], links + 1
     return path
@@ -220,6 +223,11 @@ def refuse_link(path: Path, found: os.stat_result) -> None:
         raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
 
 
+def link_advice(target: str) -> str:
+    """Explain why a command has found nothing at its target, if that is a symbolic link in a volume; otherwise ''."""
+    return "" if target.startswith(SCHEME) or not os.path.islink(path := located(target)) else f"{path} {IS_LINK}"
+
+
 def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[VolumeUrl, int]:
     """The URL of the mount, or of the attached volume, that a path is on, and the path's inode.
     `instead`: see `require_mount`. Raises ClientError."""
@@ -238,12 +246,13 @@ def inode_at(text: str, instead: str, *, may_be_link: bool = False) -> tuple[Vol
 
 def volume_path(target: str) -> tuple[VolumeUrl, bytes]:
     """The volume, and a path below its root, that a URL or a path on a mount means; nothing need be there. The last name may
-    be a symbolic link, and means the link. Raises ClientError."""
+    be a symbolic link in the volume, and means the link. Raises ClientError."""
     if target.startswith(SCHEME):
         url = VolumeUrl.parse(target)
         return url, url.subdir
-    above, name = os.path.split(os.path.abspath(target))
-    path = located(above) / name
+    if not target:  # an unset variable in a script must not mean the current directory
+        raise ClientError("the path is empty; name a keel:// URL or a path on a mount", exit_code=ExitCode.USAGE)
+    path = located(target)
     mount = require_mount(path, "name a keel:// URL or a path on one", target)
     if path != mount.mountpoint:
         with contextlib.suppress(OSError):  # only for a better message than the server's

@@ -25,7 +25,7 @@ from keelfs.base.terminal import byte_progress, count_progress
 from keelfs.cli.commands.shared_options import GroupOption, ResumeOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
-from keelfs.config.target import entered, is_path, mount_of
+from keelfs.config.target import entered, is_path, located, mount_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -60,8 +60,8 @@ def volume_of(target: str) -> str:
     """The volume in the target; "" for a whole cluster."""
     if target.startswith(SCHEME):
         return VolumeUrl.parse(target).volume if target[len(SCHEME) :].partition("/")[2] else ""
-    mount = mount_of(Path(target)) if is_path(target) else None
-    return VolumeUrl.parse(entered(mount, Path(target).absolute()).source).volume if mount is not None else ""
+    mount = mount_of(located(target)) if is_path(target) else None
+    return VolumeUrl.parse(entered(mount, located(target)).source).volume if mount is not None else ""
 
 
 def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings:

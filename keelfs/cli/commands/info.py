@@ -7,7 +7,6 @@ import os
 import stat
 from collections.abc import Sequence
 from contextlib import closing
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -112,14 +111,13 @@ def _ask_by_path(client: FileCalls, mount: MountTableEntry, what: str) -> admin_
         url, path = volume_path(what)
         return client.inode_info(url.volume, path=path, at_leader=True)
     volume = VolumeUrl.parse(mount.source).volume
-    if ".." not in Path(what).parts:  # after a symbolic link, it leads elsewhere than it seems
-        with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EXDEV, of=ClientError):
-            return client.inode_info(volume, path=mount.in_volume(Path(os.path.abspath(what))), at_leader=True)
+    with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EXDEV, of=ClientError):
+        return client.inode_info(volume, path=mount.in_volume(located(what)), at_leader=True)
     if entered(mount, located(what)) is not mount:
         url, ino = inode_at(what, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino, at_leader=True)
     with failing_as(f"{what}"):
-        ino = int(os.getxattr(what, INODE, follow_symlinks=False))
+        ino = int(os.getxattr(located(what), INODE, follow_symlinks=False))
     return client.inode_info(volume, ino=ino, at_leader=True)
 
 
@@ -159,8 +157,8 @@ def info(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Show the attributes, paths and objects of a file."""
-    mount = None if url else require_mount(what, "mount its volume, or name it with --url")
-    with closing(calls_for(url or os.path.abspath(what), admin_at)) as client:
+    mount = None if url else require_mount(located(what), "mount its volume, or name it with --url", what)
+    with closing(calls_for(url or str(located(what)), admin_at)) as client:
         reply = _ask_by_url(client, url, what) if mount is None else _ask_by_path(client, mount, what)
     facts = describe(reply, _sources(reply) if reply.settings_json else ())
     if as_json:

@@ -254,12 +254,12 @@ def get_quota(
 
 
 def list_quotas(
-    target: TargetArgument,
+    target: TargetArgument = ".",
     everybody: Annotated[bool, typer.Option("--all", help="Also list users and groups without limits of their own.")] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List directories, users and groups with limits. A plain user gets those that it may see."""
+    """List directories, users and groups with limits. Plain users get those that they may see."""
     place = _whole_volume(target, admin_at)
     with closing(calls_for(target, admin_at)) as client:
         found = list(client.quotas(place.volume, everybody=everybody, path=location_for(client, place, target).path))

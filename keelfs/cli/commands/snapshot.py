@@ -23,7 +23,7 @@ from keelfs.cli.commands.shared_options import CrossOption, JsonOption
 from keelfs.client import snapshot_diff
 from keelfs.client.session.terms import own_cred
 from keelfs.client.snapshots import COUNTS, SnapshotDetails, Snapshots
-from keelfs.config.target import volume_path
+from keelfs.config.target import link_advice, volume_path
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
 from keelfs.mount_client import MountCalls, calls_for
 from keelfs.protos import meta_pb2 as pb
@@ -44,7 +44,7 @@ def explained(target: str, doing: str) -> Iterator[None]:
         yield
     except FsError as error:
         code = ExitCode.DENIED if error.errno in (errno.EACCES, errno.EPERM) else ExitCode.FAILURE
-        why = error.detail or os.strerror(error.errno)
+        why = (error.errno == errno.ENOENT and link_advice(target)) or error.detail or os.strerror(error.errno)
         raise ClientError(f"cannot {doing} of {target}: {why}", exit_code=code, errno=error.errno) from error
 
 
@@ -111,6 +111,8 @@ def list_snapshots(
         emit_json([asdict(one) for one in found])
     else:
         emit_table("", ("name", "created (UTC)", "size", "deleting frees", "holds", "period", "was at"), map(_row, found))
+        if not found:
+            say(link_advice(target) or f"{target} has no snapshots of its own; directories above or below it may have some")
 
 
 def diff(

@@ -7,6 +7,7 @@ import errno
 import json
 import os
 import time
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -19,8 +20,8 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import USERS
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
-from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import located, settings_for, volume_path
+from keelfs.client.volume_url import SCHEME, VolumeUrl
+from keelfs.config.target import link_advice, located, mount_of, settings_for, volume_path
 from keelfs.mount_client import mount_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import admin_pb2
@@ -28,6 +29,7 @@ from keelfs.protos import admin_pb2
 EMPTY_TRASH = "find MOUNTPOINT/.trash -mindepth 3 -delete"
 _POLL_S = 0.2
 _FAILURES_SHOWN = 20
+_ONLY_OWN = "you see only files that you own, whoever removed them; for others, ask their owner or an administrator"
 
 _TrashArgument = Annotated[
     str,
@@ -48,6 +50,8 @@ def remove(
 ) -> None:
     """Remove a directory tree: in one request with a certificate, and otherwise name by name."""
     _, path = volume_path(target)
+    if not target.startswith(SCHEME) and mount_of(located(str(Path(target).parent))) is None and Path(target).is_symlink():
+        raise ClientError(f"{target} is a symbolic link; remove it with rm, or name its target", exit_code=ExitCode.USAGE)
     if (mount := mount_for(target, admin_at)) is None:
         reply = _remove_at_once(target, admin_at, skip_trash=skip_trash, wait=wait)
     elif skip_trash:
@@ -103,7 +107,7 @@ def _wait_until_gone(client: FileCalls, volume: str, ino: int) -> None:
 
 
 def list_removed(
-    target: _TrashArgument,
+    target: _TrashArgument = ".",
     everything: Annotated[bool, typer.Option("--all", help="Also list the contents of removed directories.")] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
@@ -112,12 +116,16 @@ def list_removed(
     url, base = volume_path(target)
     with contextlib.ExitStack() as stack:
         view = _view(stack, url, target, admin_at)
-        _list(view, view.below(base), everything, as_json)
+        _list(view, found := view.below(base), everything, as_json)
+    if not found and (why := _why_missing(view, target)):
+        say(why)
 
 
 def restore(
     target: _TrashArgument,
-    what: Annotated[list[str], typer.Argument(help="Paths below PATH or URL to restore; . = everything.")],
+    what: Annotated[
+        list[str], typer.Argument(help="Paths to restore: relative to PATH or URL, absolute, or as listed; . = everything.")
+    ],
     to: Annotated[
         str, typer.Option("--to", metavar="DIR", help="Restore into this directory instead of the original one.")
     ] = "",
@@ -132,17 +140,42 @@ def restore(
         wanted: dict[int, Removed] = {}
         has_tree = False
         for one in what:
-            path = b"/".join(part for part in (*base.split(b"/"), *os.fsencode(one).split(b"/")) if part not in (b"", b"."))
+            path = _removed_path(view, url, base, one)
             found = view.newest(view.below(path))
             if not found:
+                if why := _why_missing(view, target):
+                    say(why)
                 advice = f"give a path relative to {target}, or list the files with: keelfs trash list {target}"
                 raise ClientError(f"the trash has no {os.fsdecode(path)!r}; {advice}", exit_code=ExitCode.FAILURE)
             has_tree |= any(item.is_dir or view.path(item) != path for item in found)
             wanted |= {item.ino: item for item in found}
         outcomes = view.restore(list(wanted.values()), into)
-    if os.geteuid() and not isinstance(view.source, WholeTrash) and has_tree:
-        say("this leaves out files of other users, and those of directories that you cannot list; root can restore them")
+    if _is_partial(view) and has_tree:
+        say("this leaves out any files of other users, and those of directories that you cannot list; root can restore them")
     _tell(outcomes, as_json)
+
+
+def _removed_path(view: TrashView, url: VolumeUrl, base: bytes, what: str) -> bytes:
+    """The path from the volume's root that `what` means: relative to `base` if the trash has that, and otherwise an absolute
+    path or one that `trash list` has printed, if it is below `base`."""
+    top = _names(base)
+    if view.below(relative := b"/".join(top + _names(os.fsencode(what)))):
+        return relative
+    whole = _names(_place(url, what) if os.path.isabs(what) else os.fsencode(what))
+    return b"/".join(whole) if whole[: len(top)] == top else relative
+
+
+def _names(path: bytes) -> list[bytes]:
+    return [name for name in path.split(b"/") if name not in (b"", b".")]
+
+
+def _is_partial(view: TrashView) -> bool:
+    return bool(os.geteuid()) and not isinstance(view.source, WholeTrash)
+
+
+def _why_missing(view: TrashView, target: str) -> str:
+    """Explain why a command may not find files that are in the trash; '' if it finds all."""
+    return link_advice(target) or (_ONLY_OWN if _is_partial(view) else "")
 
 
 def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: str) -> TrashView:
@@ -166,7 +199,7 @@ def _view(stack: contextlib.ExitStack, url: VolumeUrl, target: str, admin_at: st
 
 
 def _place(url: VolumeUrl, to: str) -> bytes:
-    """The path of --to below the volume's root."""
+    """A path or URL as a path below the volume's root."""
     other, path = volume_path(to)
     if other.volume != url.volume or not set(other.addresses) & set(url.addresses):
         raise ClientError(f"{to} is not on volume {url.volume!r}", exit_code=ExitCode.USAGE)
@@ -222,5 +255,5 @@ def _tell(outcomes: list[MoveOutcome], as_json: bool) -> None:
 _WHY = {
     errno.EEXIST: "the name is in use; restore to another directory with --to",
     errno.ENOENT: "its directory no longer exists; restore to another directory with --to",
-    errno.EDQUOT: "it would exceed a quota; raise the quota, or restore to another directory with --to",
+    errno.EDQUOT: "it would exceed a quota; free some space, or restore to another directory with --to",
 }

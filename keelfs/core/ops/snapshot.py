@@ -185,7 +185,7 @@ def _require_capacity(txn: ReadTxn, inode: Inode, creator: int) -> None:
 def _require_user_limit(txn: ReadTxn, volume: int, uid: int) -> None:
     most = user_snapshots(load_volume(txn, volume).settings_json)
     if uid and catalog.head(txn, volume, catalog.creator_of_user(uid)).shown >= most:
-        advice = "delete one of yours, or ask an administrator for `keelfs volume set --user-snapshots`"
+        advice = ("delete one of yours, or " if most else "") + "ask an administrator for `keelfs volume set --user-snapshots`"
         raise FsError(errno.EDQUOT, f"a user may have {most} snapshots in this volume; {advice}")
 
 

@@ -17,6 +17,7 @@ import typer
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli import metavars
+from keelfs.cli.commands import fsck, trash
 from keelfs.cli.main import make_app
 from keelfs.client.commands import attributes, channels
 from keelfs.client.commands.attributes import ChannelCall
@@ -169,6 +170,49 @@ def test_removing_a_tree_spares_what_rm_could_not_remove(alice: Path, here: Path
     with mounted(make_home(alice / "outer", ALICE) / "set", "--bind", other):
         assert "mountpoint" in run(ALICE, "file remove @/outer", alice)[1]
     assert (other / "set/secret").exists()
+
+
+def test_an_empty_path_does_not_remove_the_current_directory(alice: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(alice / "set")
+    with pytest.raises(ClientError, match="the path is empty"):
+        trash.remove("")
+    assert (alice / "set/secret").exists()
+
+
+def test_dots_after_a_link_do_not_remove_another_tree(alice: Path, here: Path) -> None:
+    (alice / "link").symlink_to(make_home(here / "other", ALICE) / "set")
+    assert "symbolic link" in run(ALICE, "file remove @/link/../set", alice)[1]
+    assert (alice / "set/secret").exists()
+    ok(ALICE, "file remove @/set/../set", alice)
+
+
+def test_a_local_link_is_followed_but_not_for_a_removal(alice: Path, home: Path) -> None:
+    home.chmod(0o755)
+    (link := home / "link").symlink_to(alice)
+    assert "secret-gone" in ok(ALICE, "trash list @", link)
+    assert "/alice/set" in ok(ALICE, "file info @/set", link)
+    assert fsck.volume_of(str(link)), "it would check the whole cluster"
+    assert "symbolic link" in run(ALICE, "file remove @/", link)[1]
+    assert (alice / "set/secret").exists()
+
+
+def test_a_command_that_finds_nothing_behind_a_link_says_why(alice: Path) -> None:
+    (alice / "link").symlink_to(".")
+    for line in ("trash list @/", "trash restore @ secret-gone", "snapshot list @", "snapshot create @ v1"):
+        assert "symbolic link" in run(ALICE, line, alice / "link")[1], line
+
+
+def test_a_user_learns_that_the_trash_hides_a_colleagues_file(here: Path) -> None:
+    project = make_home(here / "project", ALICE, 0o777)
+    for line in ("trash list @", "trash restore @ secret-gone"):
+        assert "ask their owner" in run(BOB, line, project)[1], line
+
+
+def test_the_trash_restores_a_path_as_listed_or_absolute(alice: Path) -> None:
+    for path in (ok(ALICE, "trash list @", alice).split()[-1], "@/secret-gone"):
+        assert run(ALICE, f"trash restore @/set {path}", alice)[0], "it is not below the target"
+        ok(ALICE, f"trash restore @ {path}", alice)
+        (alice / "secret-gone").unlink()
 
 
 def test_the_administrator_limits_and_holds_snapshots(cluster: Cluster, here: Path) -> None:
