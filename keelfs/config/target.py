@@ -5,6 +5,7 @@ without any registry.
 
 No symbolic link that is stored in a volume is followed: a tenant could lead an administrator's command to another tenant's
 files. The servers follow none either. So a link that is swapped in after a check here makes the command fail.
+Only a plain user without credentials follows links to directories, like any other program: the mount gives them no more rights.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import Any, NamedTuple
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, mounts
-from keelfs.base.user_namespace import has_host_ids
+from keelfs.base.user_namespace import has_host_ids, own_user
 from keelfs.client.commands import attributes
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.mounted import MountRecord, node_note
@@ -154,18 +155,33 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
 
 
 def located(text: str) -> Path:
-    """The absolute path, without the symbolic links that are outside KeelFS mounts. It accesses a mount only to check the
-    name before a `..`, and raises ClientError if that is a link: the path then leads elsewhere than it seems."""
-    mountpoints = {one.mountpoint for one in keelfs_mounts(Path(os.path.abspath(text)))}
+    """The absolute path, without the symbolic links that this process may follow. Raises ClientError for `..` after another
+    link: the path then leads elsewhere than it seems. For root or a mount's owner, only that check accesses the mount."""
     path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
+    table = {one.mountpoint: one for one in keelfs_mounts(Path(os.path.abspath(text)))}
     while names:
-        if (name := names.pop()) == os.pardir and path not in mountpoints and os.path.islink(path):
+        if (name := names.pop()) == os.pardir and path not in table and os.path.islink(path):
             raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
         path = path.parent if name == os.pardir else path / name
-        if links < _LINKS_MAX and mountpoints.isdisjoint((path, *path.parents)) and os.path.islink(path):
+        mount = next((table[one] for one in (path, *path.parents) if one in table), None)
+        if links < _LINKS_MAX and path not in table and _is_link_to_follow(path, mount):
             path, names, links = path.parent, [*names, *reversed(path.readlink().parts)], links + 1
-            mountpoints |= {one.mountpoint for one in keelfs_mounts(Path(os.path.normpath(Path(path, *reversed(names)))))}
+            table |= {one.mountpoint: one for one in keelfs_mounts(Path(os.path.normpath(Path(path, *reversed(names)))))}
     return path
+
+
+def _is_link_to_follow(path: Path, mount: MountTableEntry | None) -> bool:
+    if mount is None:
+        return os.path.islink(path)
+    if own_user()[0] in (0, mount.user) or not (os.path.islink(path) and os.path.isdir(path)):
+        return False
+    return not any(has_credentials(mount, takes_token=one) for one in (False, True))
+
+
+def located_name(text: str) -> Path:
+    """Like `located`, but the last name stays, even if it is a symbolic link."""
+    path = Path(text)
+    return located(text) if path.name in ("", os.pardir) else located(str(path.parent)) / path.name
 
 
 def lstat_on(mount: MountTableEntry, path: Path) -> os.stat_result:

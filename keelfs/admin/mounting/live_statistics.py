@@ -21,7 +21,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.statistics.operation_log import Filter, LoggedOperation, OperationBatch
 from keelfs.config.mounted import statistics_socket_path
 from keelfs.config.runtime_dir import runtime_dirs_of
-from keelfs.config.target import mount_of
+from keelfs.config.target import located, mount_of
 from keelfs.protos.report_pb2 import MountReport
 
 ANSWER_S: Final = 20.0
@@ -70,7 +70,7 @@ def _asking(path: Path, question: dict[str, Any], timeout_s: float | None) -> It
     with socket.socket(socket.AF_UNIX) as line:
         line.settimeout(timeout_s)
         try:
-            _connect(line, Path(os.path.abspath(path)))
+            _connect(line, located(str(path)))
             line.sendall(json.dumps(question).encode() + b"\n")
             with line.makefile("rb") as answer:
                 yield answer

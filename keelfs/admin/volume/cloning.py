@@ -21,7 +21,7 @@ from keelfs.base.tasks import BackgroundTasks, result_of
 from keelfs.client.attr import Attr
 from keelfs.client.session.terms import own_cred
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
-from keelfs.config.target import inode_at, located
+from keelfs.config.target import inode_at, located, located_name
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.inode.junctions import TARGET
 from keelfs.core.snapshots.numbering import is_live
@@ -76,7 +76,7 @@ def to_be(text: str) -> ClonePath:
         if not url.subdir:
             raise ClientError(f"{text} is the root of a volume; add the name of the clone", exit_code=ExitCode.USAGE)
         return ClonePath(text, replace(url, subdir=b""), 0, _names(url))
-    above, name = os.path.split(os.path.abspath(text))
+    above, name = os.path.split(located_name(text))
     found = ClonePath(text, *inode_at(above, _INSTEAD), (os.fsencode(name),))
     return found if (named := _by_names(above)) is None else replace(named, text=text, names=named.names + found.names)
 
@@ -95,7 +95,7 @@ def require_one_volume(source: ClonePath, target: ClonePath) -> None:
     one, other = source.url, target.url
     if one.volume != other.volume or not set(one.addresses) & set(other.addresses):
         raise ClientError(f"{source.text} and {target.text} are in different volumes, which cannot share data; copy it with cp")
-    above = target.text if target.text.startswith(SCHEME) else os.path.dirname(os.path.abspath(target.text))
+    above = target.text if target.text.startswith(SCHEME) else str(located_name(target.text).parent)
     if mount_for(source.text, takes_token=True) != mount_for(above, takes_token=True):
         why = f"cannot clone {source.text} to {target.text}: they are not on one mount; copy it with cp"
         raise ClientError(why, errno=errno.EXDEV)

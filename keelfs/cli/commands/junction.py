@@ -15,7 +15,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
-from keelfs.config.target import located, require_mount, volume_path
+from keelfs.config.target import located, located_name, require_mount, volume_path
 from keelfs.mount_client import calls_for
 from keelfs.protocol.file_calls import FileCalls
 
@@ -85,7 +85,7 @@ def _junction_at(target: str) -> tuple[VolumeUrl, bytes]:
     """Like `volume_path`, but a junction means itself, not the root of its volume."""
     if target.startswith(SCHEME):
         return volume_path(target)
-    above, name = os.path.split(os.path.abspath(target))
+    above, name = os.path.split(located_name(target))
     require_mount(
         parent := located(above), "name a directory below a mountpoint, or its keel:// URL", f"the parent of {target}"
     )

@@ -20,7 +20,7 @@ from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import InodeLocation, place_of
 from keelfs.core.model import implied_inodes
 from keelfs.core.settings import user_snapshots
-from keelfs.mount_client import calls_for, location_for
+from keelfs.mount_client import MountCalls, calls_for, location_for
 from keelfs.protos import admin_pb2
 
 #: The number for the default limits of users and groups.
@@ -251,6 +251,8 @@ def get_quota(
         emit_json(describe(found))
     else:
         _show([found])
+        if isinstance(client, MountCalls) and not found.HasField("limits"):
+            say("other quotas may apply here; `df` shows the tightest one, and `keelfs quota list` all that you may see")
 
 
 def list_quotas(

@@ -7,7 +7,6 @@ import errno
 import json
 import os
 import time
-from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -21,7 +20,7 @@ from keelfs.base.owner_names import USERS
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
-from keelfs.config.target import link_advice, located, mount_of, settings_for, volume_path
+from keelfs.config.target import link_advice, located, located_name, settings_for, volume_path
 from keelfs.mount_client import mount_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import admin_pb2
@@ -50,14 +49,14 @@ def remove(
 ) -> None:
     """Remove a directory tree: in one request with a certificate, and otherwise name by name."""
     _, path = volume_path(target)
-    if not target.startswith(SCHEME) and mount_of(located(str(Path(target).parent))) is None and Path(target).is_symlink():
+    if not target.startswith(SCHEME) and located(target) != located_name(target):
         raise ClientError(f"{target} is a symbolic link; remove it with rm, or name its target", exit_code=ExitCode.USAGE)
     if (mount := mount_for(target, admin_at)) is None:
         reply = _remove_at_once(target, admin_at, skip_trash=skip_trash, wait=wait)
     elif skip_trash:
         raise ClientError("--skip-trash needs an administrator's certificate; leave it out", exit_code=ExitCode.DENIED)
     else:
-        reply = remove_tree(mount.mountpoint, located(target))
+        reply = remove_tree(mount.mountpoint, located_name(target))
     if as_json:
         facts = {
             "files": reply.files,

@@ -166,8 +166,9 @@ def test_removing_a_tree_spares_what_rm_could_not_remove(alice: Path, here: Path
     assert "Permission denied" in run(ALICE, "file remove @/set", alice)[1]
     assert (theirs / "set/secret").exists()
     (alice / "link").symlink_to(other := make_home(here / "other", ALICE))
-    assert run(ALICE, "file remove @/link/set", alice)[0]
-    ok(ALICE, "file remove @/link", alice)
+    assert run(ROOT, "file remove @/link/set", alice)[0]
+    assert "symbolic link" in run(ALICE, "file remove @/link", alice)[1]
+    ok(ROOT, "file remove @/link", alice)
     with mounted(make_home(alice / "outer", ALICE) / "set", "--bind", other):
         assert "mountpoint" in run(ALICE, "file remove @/outer", alice)[1]
     assert (other / "set/secret").exists()
@@ -182,8 +183,10 @@ def test_an_empty_path_does_not_remove_the_current_directory(alice: Path, monkey
 
 def test_dots_after_a_link_do_not_remove_another_tree(alice: Path, here: Path) -> None:
     (alice / "link").symlink_to(make_home(here / "other", ALICE) / "set")
-    assert "symbolic link" in run(ALICE, "file remove @/link/../set", alice)[1]
-    assert (alice / "set/secret").exists()
+    assert "symbolic link" in run(ROOT, "file remove @/link/../set", alice)[1]
+    assert "symbolic link" in run(ROOT, "file clone @/set @/link/../copy", alice)[1]
+    ok(ALICE, "file remove @/link/../set", alice)
+    assert ((alice / "set/secret").exists(), os.listdir(here / "other")) == (True, [])
     ok(ALICE, "file remove @/set/../set", alice)
 
 
@@ -200,7 +203,17 @@ def test_a_local_link_is_followed_but_not_for_a_removal(alice: Path, home: Path)
 def test_a_command_that_finds_nothing_behind_a_link_says_why(alice: Path) -> None:
     (alice / "link").symlink_to(".")
     for line in ("trash list @/", "trash restore @ secret-gone", "snapshot list @", "snapshot create @ v1"):
-        assert "symbolic link" in run(ALICE, line, alice / "link")[1], line
+        assert "symbolic link" in run(ROOT, line, alice / "link")[1], line
+
+
+def test_a_plain_user_follows_links_as_far_as_ls_does(alice: Path, here: Path) -> None:
+    for name, owner in (("scratch", ALICE), ("bob", BOB)):
+        (alice / name).symlink_to(make_home(here / name, owner))
+    for line in ("trash restore @ secret-gone", "file clone @/set @/copy", "file summary @"):
+        ok(ALICE, line, alice / "scratch")
+        assert run(ALICE, line, alice / "bob")[0], line
+    assert sorted(os.listdir(here / "scratch")) == ["copy", "secret-gone", "set"]
+    assert "other quotas may apply" in ok(ALICE, "quota get @", alice / "scratch")
 
 
 def test_a_user_learns_that_the_trash_hides_a_colleagues_file(here: Path) -> None:

@@ -27,7 +27,7 @@ from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.client.statistics.meter import GROUPS
 from keelfs.client.statistics.operation_log import Filter, LoggedOperation, OperationBatch
 from keelfs.client.volume_url import SCHEME
-from keelfs.config.target import mount_of
+from keelfs.config.target import located, mount_of
 
 
 def _mountpoint(text: str) -> Path:
@@ -57,9 +57,9 @@ class Selection:
         operations = [name for name in self.operation.split(",") if name]
         if unknown := [name for name in operations if name not in GROUPS]:
             raise typer.BadParameter(f"there is no operation {unknown[0]!r}; use {', '.join(sorted(GROUPS))}")
-        if self.path and mount_of(Path(self.path)) != mount_of(mountpoint):
+        if self.path and mount_of(located(self.path)) != mount_of(located(str(mountpoint))):
             raise typer.BadParameter(f"--path {self.path} is not on this mount; give a path below {mountpoint}")
-        path = self.path and os.path.abspath(self.path).rstrip("/")
+        path = self.path and str(located(self.path)).rstrip("/")
         uid = USERS.number(self.user) if self.user else None
         return Filter(operations, self.process, uid, path, parse_duration(self.slower_than or "0"), self.errors)
 
