@@ -216,13 +216,7 @@ def parser_of(command: tuple[str, ...]) -> object:
 
     from keelfs.cli.main import make_app
 
-    parser = typer.main.get_command(make_app(command))
-    path: list[Any] = [parser]
-    for word in " ".join(command).split():
-        path.append(path[-1].commands[word])
-    for parameter in (one for level in path for one in level.params):
-        parameter.get_runtime_param()  # typer would build this validator at its first use, in each child
-    return parser
+    return typer.main.get_command(make_app(command))
 
 
 def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
