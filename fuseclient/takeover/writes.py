@@ -132,7 +132,7 @@ class RecordedWrites:
         space.add(USER.get(), size + _EXTRA_BYTES)
         self._fresh_bytes += size + _EXTRA_BYTES
         if self.storing.is_busy:
-            is_over = space.used > space.limit and space.by_user.has_much(USER.get(), space.limit)
+            is_over = space.by_user.must_wait(USER.get(), space.used, space.limit)
             return _ended([*self.storing]) if size and is_over else None
         # Each volume has an equal share.
         if 2 * min(space.used, self._fresh_bytes * (1 + len(space.attached))) > space.limit and self.store is not None:

@@ -31,10 +31,15 @@ class HeldByUser(dict[int, int]):
         if held := self.pop(user, 0) + amount:
             self[user] = held
 
-    def has_much(self, user: int, limit: int) -> bool:
-        """Whether a user must wait while a buffer is full. Half of an equal share is always allowed, even beyond the limit:
+    def must_wait(self, user: int, used: int, limit: int) -> bool:
+        """Whether a buffer is full for this user. Half of an equal share is allowed until the buffer holds twice its limit:
         the others then wait until their data has left."""
-        return 2 * len(self) * self.get(user, 0) > limit
+        if used <= limit:
+            return False
+        if 2 * len(self) * self.get(user, 0) > limit:
+            return True
+        # One user's many writers, which all wait already, must not stop the others.
+        return used > 2 * limit and sum(min(held, limit) for held in self.values()) > 2 * limit
 
 
 class FairTurns:

@@ -199,7 +199,7 @@ class FileBudget:
     def over(self) -> bool:
         """Whether the file's writers have to wait."""
         whole = self.whole
-        return whole.over and whole.by_user.has_much(self.user, whole.limit_bytes)
+        return whole.by_user.must_wait(self.user, whole.used, whole.limit_bytes)
 
     def take(self, size: int) -> None:
         if not self._used:

@@ -92,3 +92,14 @@ def test_many_streams_get_no_more_read_ahead_than_another_users_one() -> None:
     for stream in [*many, lone] * 8:
         context_of(1 if stream is lone else 2).run(ahead.plan, stream, 0, 1 << 40, waits=True)
     assert lone.window == sum(one.window for one in many) == 32 << 20
+
+
+async def test_many_users_fill_at_most_twice_the_buffer() -> None:
+    whole = WriteBudget(10_000, BlockMemory(10_000))
+    for user in range(500):
+        USER.set(user)
+        file = FileBudget(whole)
+        file.take(1)
+        while not file.over:
+            file.take(1)
+    assert whole.used <= 20_000 + 500  # and one write of each
