@@ -99,7 +99,8 @@ class Settings:
 
                 get_logger(__name__).warning("no local disk was found, so the block cache is off; name one with --cache-dir")
             directories, limit_bytes = (ROOTS_CACHE,), 0
-        return CacheSettings(directories, limit_bytes, parse_free_share(self.cache_free))
+        is_private = not self.cache_dir and directories != (ROOTS_CACHE,)
+        return CacheSettings(directories, limit_bytes, parse_free_share(self.cache_free), is_private)
 
     def store_limits(self) -> StoreLimits:
         """Parse the store's timeout and rate limits. Raises ClientError."""

@@ -42,7 +42,10 @@ class BlockCache:
 
     def __init__(self, settings: CacheSettings, identity: str, owner: str = "", clock: Clock | None = None) -> None:
         self._limit_bytes = settings.limit_bytes // len(settings.directories)
-        self.disks = [CacheDisk(one, identity, self._limit_bytes, settings.free_share, owner) for one in settings.directories]
+        self.disks = [
+            CacheDisk(one, identity, self._limit_bytes, settings.free_share, owner, is_private=settings.is_private)
+            for one in settings.directories
+        ]
         self._drives = [_Drive(disk) for disk in self.disks]
         self._watchdog = Alarm(self._tick, clock)
         self._watchdog.set(TICK_S)

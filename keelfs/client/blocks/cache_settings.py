@@ -23,6 +23,7 @@ class CacheSettings:
     directories: tuple[Path, ...]
     limit_bytes: int
     free_share: float = 0.0
+    is_private: bool = False  # other users could take the directory's name (disk/private_directory.py)
 
 
 def parse_directories(text: str) -> tuple[Path, ...]:

@@ -44,6 +44,7 @@ class Pins:
 
     def add(self, key: str, chunk: FileChunk) -> None:
         """Pin a block, which need not be cached yet. TOO_MANY_PINS if that exceeds the share of pins."""
+        self._disk.reopen()
         with self._disk.health.holding(self._lock):
             if not os.path.isdir(directory := f"{self._disk.pins}/{key}"):
                 if self._bytes is None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import shutil
 from pathlib import Path
 
 import pytest
 
 from keelfs.base.mount_table import MountedAt
-from keelfs.config import cache_dir
+from keelfs.client.blocks.block_cache import BlockCache
+from keelfs.config import cache_dir, settings
 
 
 def test_networks_memory_and_planted_names_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -20,3 +23,30 @@ def test_networks_memory_and_planted_names_are_skipped(tmp_path: Path, monkeypat
     monkeypatch.setattr(cache_dir, "mounted_at", lambda path: MountedAt("0:1", path, Path(path).name))
     assert cache_dir.default_cache_dir([*map(str, places)]) == tmp_path / "ext4/keelfs-cache-33"
     assert cache_dir.default_cache_dir([*map(str, places[:3])]) is None
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+async def test_a_name_that_is_taken_after_a_clean_up_gives_and_gets_no_blocks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_link: bool
+) -> None:
+    name, planted = tmp_path / "cache", tmp_path / "planted"
+    monkeypatch.setattr(settings, "default_cache_dir", lambda: name)
+    with contextlib.closing(BlockCache(settings.Settings(cache_free="0").cache(1 << 20), "volume")) as cache:
+        await cache.start()
+        [disk] = cache.disks
+        assert disk.put("a/old", [b"true"])
+        shutil.copytree(name, planted)
+        next(planted.rglob("old")).write_bytes(b"forged")
+        shutil.rmtree(name)
+        if is_link:
+            name.symlink_to(planted)
+        else:
+            planted.rename(name).chmod(0o777)
+        assert disk.read("a/old") is None
+        assert not disk.put("a/new", [b"secret"])
+        assert not disk.probe()
+
+        name.rename(tmp_path / "away")
+        assert disk.put("a/new", [b"secret"])
+        assert disk.read("a/new") == b"secret"
+        assert name.stat().st_mode & 0o777 == 0o700  # or the next mount would refuse it

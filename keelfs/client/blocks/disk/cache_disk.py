@@ -24,6 +24,7 @@ from keelfs.client.blocks.disk import files, policy
 from keelfs.client.blocks.disk.files import OPEN_FLAGS, PIECES, TEMPORARY
 from keelfs.client.blocks.disk.health import DAMAGE, ERROR, DiskHealth
 from keelfs.client.blocks.disk.policy import BlockUse, OfferReason
+from keelfs.client.blocks.disk.private_directory import PrivateDirectory
 from keelfs.client.blocks.disk.space import CacheSpace
 from keelfs.client.blocks.disk.usage import NO_SPACE, CacheUsage
 from keelfs.objects import block
@@ -51,7 +52,7 @@ class CacheDisk:
     """One cache directory. The calls block, and are thread-safe. Only `prepare` raises OSError; the others tell `health`.
 
     `identity` separates stores and volumes whose object keys may be equal. It must change when a volume is created anew.
-    `owner`: see CacheUsage. `pins`: the directory with the identity's pins."""
+    `owner`: see CacheUsage. `is_private`: see CacheSettings. `pins`: the directory with the identity's pins."""
 
     def __init__(
         self,
@@ -61,8 +62,14 @@ class CacheDisk:
         free_share: float = 0.0,
         owner: str = "",
         now_ns: Callable[[], int] = time.time_ns,
+        *,
+        is_private: bool = False,
     ) -> None:
         self.directory = directory
+        self.reopen: Callable[[], None] = lambda: None
+        if is_private:
+            private = PrivateDirectory(directory)
+            directory, self.reopen = private.path, private.reopen
         self._root = directory_of(directory, identity)
         self.pins = f"{directory}/pins/{os.path.basename(self._root)}"
         self.health = DiskHealth()
@@ -147,6 +154,7 @@ class CacheDisk:
         demand = OfferReason.WRITTEN if not displaces else OfferReason.READ if is_read else OfferReason.PREFETCHED
         path, size, grown = f"{self._root}/{key}", sum(map(len, parts)), 0
         try:
+            self.reopen()
             with self._changing(key):
                 taken = files.pages(size) - files.cost_at(path) - files.cost_at(path + PIECES)
                 with self.space.admitting(path, taken, OfferReason.WARMED if self._warmed.pop(key, False) else demand) as use:
@@ -168,6 +176,7 @@ class CacheDisk:
         whole, taken = f"{self._root}/{key}", sum(files.pages(len(piece)) for _, piece in pieces)
         path = whole + PIECES
         try:
+            self.reopen()
             with self._changing(key):
                 if os.access(whole, os.F_OK):
                     return True
@@ -259,6 +268,7 @@ class CacheDisk:
 
     def prepare(self) -> None:
         """Create the directory, and announce this process's limit. Raises OSError if there can be no such directory."""
+        self.reopen()
         with contextlib.suppress(OSError):  # `tend` and `put` report it
             self.usage.take(self._root, 0)
         os.makedirs(self._root, mode=0o700, exist_ok=True)
@@ -276,6 +286,7 @@ class CacheDisk:
         """Whether the disk stores a file and returns it. A full one passes, because it can still be read."""
         path, data = f"{self._root}/{TEMPORARY}{secrets.token_hex(8)}", secrets.token_bytes(files.PAGE_BYTES)
         try:
+            self.reopen()
             self.usage.take(path, 0)
             with contextlib.ExitStack() as stack:
                 stack.callback(os.close, fd := self._create(path))
