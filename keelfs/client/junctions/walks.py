@@ -10,9 +10,8 @@ import errno
 import os
 import re
 import time
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
@@ -20,11 +19,14 @@ from keelfs.base.workers import Workers
 
 #: The options that keep each program on one file system. rm accepts abbreviations. In rsync's, a value follows B, e, f, M or T.
 _OPTIONS: Final = {
-    b"rm": re.compile(rb"--o"),
-    b"find": re.compile(rb"-(xdev|mount)$"),
-    b"rsync": re.compile(rb"--one-file-system$|-[^-BefMT ]*x"),
+    b"rm": re.compile(rb"\0--o"),
+    b"find": re.compile(rb"\0-(xdev|mount)\0"),
+    b"rsync": re.compile(rb"\0-(-one-file-system\0|[^-BefMT \0]*x)"),
 }
-_COMMAND_BYTES_MAX: Final = 6 << 20  # the limit of execve(2)
+#: A command line can have millions of arguments. In one piece, they would fill the memory and hold up the event loop.
+_PIECE_BYTES: Final = 16 << 10
+_PIECES_MAX: Final = (6 << 20) // _PIECE_BYTES  # the limit of execve(2)
+_OPTION_BYTES_MAX: Final = 256
 _WALKS_MAX: Final = 16384
 
 
@@ -50,17 +52,25 @@ class Walks:
             raise FsError(errno.EXDEV, f"process {pid} was told to stay on one file system")
 
 
-def stays_on_one_file_system(command: Sequence[bytes]) -> bool:
+def stays_on_one_file_system(command: BinaryIO) -> bool:
     """Whether a command line has such an option. A file name that looks like one counts too, which is the safe error."""
-    option = _OPTIONS.get(os.path.basename(command[0]))
-    return option is not None and any(map(option.match, command[1:]))
+    text = command.read(_PIECE_BYTES)
+    if (option := _OPTIONS.get(os.path.basename(text.partition(b"\0")[0]))) is None:
+        return False
+    for _ in range(_PIECES_MAX):
+        if option.search(text):
+            return True
+        if not (piece := command.read(_PIECE_BYTES)):
+            break
+        text = text[-_OPTION_BYTES_MAX:] + piece
+    return False
 
 
 def _stays(pid: int, *, started_by_s: float) -> bool:
     """Whether the process has such an option. False if it is not visible, or started later and only reuses the number."""
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
-            if not stays_on_one_file_system(file.read(_COMMAND_BYTES_MAX).split(b"\0")):
+            if not stays_on_one_file_system(file):
                 return False
         start_ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
     except (FileNotFoundError, ProcessLookupError, PermissionError):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import subprocess
+import tracemalloc
 
 import pytest
 
@@ -23,10 +25,11 @@ from keelfs.client.junctions import walks
         (b"rsync -aX --exclude x a b", False),
         (b"ls -x", False),
         (b"", False),
+        pytest.param(b"find " + b"a" * 16_375 + b" -xdev", True, id="between two pieces"),
     ],
 )
 def test_options_are_recognized(command: bytes, stays: bool) -> None:
-    assert walks.stays_on_one_file_system(command.split(b" ")) == stays
+    assert walks.stays_on_one_file_system(io.BytesIO(command.replace(b" ", b"\0") + b"\0")) == stays
 
 
 def test_a_walk_is_stopped_after_a_takeover_but_not_for_a_reused_number(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,3 +43,17 @@ def test_a_walk_is_stopped_after_a_takeover_but_not_for_a_reused_number(monkeypa
         earlier = walks.Walks()
         earlier.note(walker.pid, "above")
         asyncio.run(earlier.check(walker.pid, "above"))
+
+
+def test_a_huge_command_line_takes_little_memory() -> None:
+    command = ["find", "-c", "echo; read", *["ab"] * 100_000, "-xdev"]
+    with subprocess.Popen(command, executable="bash", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as walker:
+        assert walker.stdout is not None
+        walker.stdout.readline()
+        tracemalloc.start()
+        try:
+            with pytest.raises(FsError, match="one file system"):
+                asyncio.run(walks.Walks().check(walker.pid, "above"))
+            assert tracemalloc.get_traced_memory()[1] < 2 << 20
+        finally:
+            tracemalloc.stop()
