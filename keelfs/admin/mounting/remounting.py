@@ -39,6 +39,6 @@ def remount(path: str, options: Sequence[str]) -> None:
     unapplied = [one for one in options if one not in (*possible, *found.options) and (one in changes or one not in OPTIONS)]
     if unapplied:
         say(f"a remount does not change {', '.join(one.partition('=')[0] for one in unapplied)}")
-    if "ro" in changes:
+    if wanted.read_only:  # also if it was before: an earlier remount may have been killed while it waited
         with failing_as(f"{path} is read-only now, but not all changes were stored"), open_fd(path, os.O_RDONLY) as fd:
             os.fsync(fd)
