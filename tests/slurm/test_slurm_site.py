@@ -123,6 +123,19 @@ def test_a_job_mounts_with_a_token_that_ends_with_it(site: Site) -> None:
     assert re.search(rf"resumed \w+ {state}", login.run(f"cat slurm-{again}.out", "carol"))
 
 
+def test_a_token_that_cannot_be_created_or_revoked_drains_no_node(site: Site) -> None:
+    node, job = site["gpu1"], "SLURM_JOB_ID=999 SLURM_JOB_COMMENT=keelfs SLURM_JOB_USER=unknown SLURM_JOB_UID=59999"
+    node.run(f"{job} /etc/slurm/prolog")
+    assert not node.file("/run/keelfs-jobs/999").exists()
+    node.run(f"echo refused >/run/keelfs-jobs/999; {job} /etc/slurm/epilog")
+    assert node.file("/run/keelfs-jobs/999.valid").exists()
+
+
+def test_users_cannot_plant_the_name_of_a_future_home(site: Site) -> None:
+    for volume in ("home", "projects", "scratch"):
+        assert "Permission denied" in site["login"].output(f"ln -s /etc /shared/{volume}/dave", "bob")
+
+
 def test_containers_see_the_files(site: Site) -> None:
     site["login"].run(_IMAGE)
     site["login"].run("mkdir /shared/scratch/carol/results; touch /shared/scratch/carol/results/scores.csv", "carol")
