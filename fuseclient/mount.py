@@ -17,7 +17,7 @@ import os
 import socket
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote, urlsplit
@@ -72,6 +72,7 @@ from keelfs.fuseclient.passthrough.copies import CopyLimits
 from keelfs.fuseclient.passthrough.lifetime import passing_through
 from keelfs.fuseclient.storing_status import StoringStatus, listing_of
 from keelfs.objects.durations import StoreMeter
+from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
@@ -183,7 +184,12 @@ def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
         kernel_mount.check_mountpoint(config.mountpoint, options)  # before anything is started
     pool_freed_buffers(config.buffer_bytes)
     gc.set_threshold(50_000, 20, 50)
-    return uvloop.run(_serve(config, options, ready))
+    try:
+        return uvloop.run(_serve(config, options, ready))
+    except ClientError as error:
+        if isinstance(error.__cause__, ObjectStoreError) and error.__cause__.transient:
+            error.exit_code = ExitCode.UNAVAILABLE  # the mount helper then tries again: the store may still be booting
+        raise
 
 
 async def _serve(config: MountConfig, options: kernel_mount.MountOptions, ready: Callable[[], None]) -> int:
@@ -477,8 +483,9 @@ async def _serve_driver(driver: Driver, ready: Callable[[], None]) -> None:
     """Serve until the mount is unmounted or a signal arrives."""
     serving = asyncio.create_task(driver.serve(), name="fuse driver")
     async with BackgroundTasks() as tasks:
+        stop_once = cache(lambda: tasks.start(driver.stop()))  # two unmounts at once could also remove the mount below
         for number in signals.stopping():
-            asyncio.get_running_loop().add_signal_handler(number, lambda: tasks.start(driver.stop()))
+            asyncio.get_running_loop().add_signal_handler(number, stop_once)
         waiting = tasks.start(driver.ready.wait())
         await asyncio.wait({waiting, serving}, return_when=asyncio.FIRST_COMPLETED)
         if waiting.done():

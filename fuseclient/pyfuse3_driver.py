@@ -435,6 +435,7 @@ class Pyfuse3Driver:
         chosen = options or MountOptions()
         self.path = check_mountpoint(mountpoint, chosen)
         self.ready = asyncio.Event()
+        self._has_ended = False
         self._operations = operations
         self._adapter = Adapter(operations, self.ready, meter, acl=acl)
         pyfuse3.asyncio.enable()
@@ -449,6 +450,7 @@ class Pyfuse3Driver:
         try:
             await pyfuse3.main()
         finally:
+            self._has_ended = True
             await asyncio.to_thread(self._adapter.notifications.close)
             await asyncio.to_thread(pyfuse3.close, unmount=True)
             gone = self._adapter.nodes.clear()
@@ -457,7 +459,8 @@ class Pyfuse3Driver:
 
     async def stop(self) -> None:
         """End `serve`, which then unmounts."""
-        pyfuse3.terminate()
+        if not self._has_ended:  # after `close`, this call would crash the process while it stores its data
+            pyfuse3.terminate()
 
     def stats(self) -> dict[str, int]:
         return {**self._adapter.requests, "nodes": len(self._adapter.nodes)}

@@ -66,19 +66,26 @@ def _awaited(job: BatchJob, received: signal.struct_siginfo) -> Callable[[int], 
     """A function that tells whether a signal waits for a process.
 
     A scheduler's signal waits for the whole job. One from the job itself or its terminal may be meant for the mount alone, as
-    in `kill $mount; wait`. It waits only for programs that handle this signal, and not for the shells that it came from."""
+    in `kill $mount; wait`. It waits only for programs that handle this signal, and not for the shells that it came from.
+    An ancestor may wait for the mount, and srun(1) or other tasks for that ancestor. So while it lives, its signal waits only
+    for its own descendants."""
     sender = running(received.si_pid)
     if sender is not None and _is_of_mount(sender):  # the holder, which has waited
         return lambda _: False
     # hidepid may hide a scheduler. The code of a terminal's signal is positive.
     is_schedulers = received.si_code <= 0 and _exists(received.si_pid) if sender is None else not job.has(sender)
     shells = lineage(os.getpid() if sender is None else sender.pid)
+    is_ancestors = received.si_pid in lineage(os.getpid())
+
+    def is_unrelated(pid: int) -> bool:
+        return is_ancestors and received.si_pid not in lineage(pid) and running(received.si_pid) is not None
 
     def is_awaited(pid: int) -> bool:
         process = running(pid)
         if process is None or _is_of_mount(process) or not job.has(process):
             return False
-        return is_schedulers or (pid not in shells and bool(process.caught >> received.si_signo - 1 & 1))
+        handles = bool(process.caught >> received.si_signo - 1 & 1)
+        return is_schedulers or (handles and pid not in shells and not is_unrelated(pid))
 
     return is_awaited
 

@@ -16,7 +16,7 @@ import pytest
 
 from keelfs.config.settings import settings
 from keelfs.fuseclient.job import running
-from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.real.cluster import Cluster, frozen, keelfs
 from tests.kit.real.team import Team
 from tests.kit.waiting import DEADLINE_S, wait_for
 
@@ -93,6 +93,32 @@ def test_a_job_can_end_its_own_mount_and_wait_for_it(cluster: Cluster, home: Pat
     script = f"trap : TERM; sleep 999 & $MOUNT {options} & until mountpoint -q m && ls m; do sleep .1; done; kill $!; wait $!"
     with job(cluster, home, script) as shell:
         assert shell.wait(DEADLINE_S) == 0
+
+
+@pytest.mark.soak
+def test_a_task_that_ends_its_mount_does_not_wait_for_srun(cluster: Cluster, home: Path) -> None:
+    srun = "(trap : TERM; until [ -e ended ]; do sleep .1; done)"
+    task = "($MOUNT & until mountpoint -q m && ls m; do sleep .1; done; kill $!; wait $! && : > ended)"
+    with job(cluster, home, f"{srun} & {task}; wait") as shell:
+        assert shell.wait(DEADLINE_S) == 0
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
+def test_a_second_signal_lets_the_mount_store_its_data(cluster: Cluster, home: Path, driver: str) -> None:
+    with job(cluster, home, f"exec $MOUNT --driver {driver} 2> log") as mount:
+        wait_for((home / "m").is_mount, "the mount")
+        fd = os.open(home / "m" / driver, os.O_WRONLY | os.O_CREAT)
+        os.write(fd, b"x" * 300_000)
+        with frozen(cluster.server.pid):
+            mount.terminate()
+            wait_for(lambda: "unmounted" in (home / "log").read_text(), "the unmount")
+            mount.terminate()
+            wait_for(lambda: mount.poll() or "is lost" in (home / "log").read_text(), "the wait for the server")
+        with contextlib.suppress(OSError):
+            os.close(fd)
+        assert mount.wait(DEADLINE_S) == 0
+    assert (cluster.mountpoint / driver).read_bytes() == b"x" * 300_000
 
 
 @pytest.mark.soak

@@ -5,18 +5,20 @@ from __future__ import annotations
 import json
 import os
 import uuid
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from jepsen.programs import ProgramError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.stores.gate import Gate
 from tests.kit.stores.object_servers import CREDENTIALS, Bucket
+from tests.kit.stores.strict_s3 import StrictS3, place
 from tests.kit.waiting import wait_for
 
 
@@ -97,3 +99,17 @@ def test_two_spellings_of_one_bucket_are_one_place(moto: int, monkeypatch: pytes
             url = f"s3://{name}/{prefix}?path_style=1&region=eu-west-1&endpoint=http://localhost:{moto}/"
             with closing(open_store(url)) as other:
                 assert ownership.same_place(store, other) is is_same
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("access", ["direct", "presigned"])
+def test_the_mount_helper_would_wait_for_a_store_that_is_down(home: Path, access: str) -> None:
+    with ExitStack() as running:
+        s3 = running.enter_context(StrictS3().running())
+        with Cluster(home, store=place(s3), env=CREDENTIALS) as cluster:
+            cluster.server.env = {**cluster.server.env, **CREDENTIALS}
+            cluster.start("--data-access", access)
+            running.close()
+            (home / "m").mkdir()
+            refused = cluster.keelfs("mount", "-d", cluster.url, home / "m", check=False)
+            assert refused.returncode == ExitCode.UNAVAILABLE, refused.stderr

@@ -1,0 +1,20 @@
+"""How a mount's driver is stopped."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from unittest.mock import AsyncMock
+
+import pytest
+
+from keelfs.fuseclient import mount
+
+
+async def test_two_signals_unmount_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    handlers: dict[int, Callable[[], object]] = {}
+    monkeypatch.setattr(asyncio.get_running_loop(), "add_signal_handler", handlers.__setitem__)
+    driver = AsyncMock(ready=asyncio.Event())
+    driver.serve.side_effect = lambda: [handler() for handler in handlers.values()]
+    await mount._serve_driver(driver, lambda: None)  # noqa: SLF001
+    assert driver.stop.await_count == 1
