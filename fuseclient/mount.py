@@ -17,7 +17,7 @@ import os
 import socket
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import unquote, urlsplit
@@ -480,8 +480,9 @@ async def _serve_driver(driver: Driver, ready: Callable[[], None]) -> None:
     """Serve until the mount is unmounted or a signal arrives."""
     serving = asyncio.create_task(driver.serve(), name="fuse driver")
     async with BackgroundTasks() as tasks:
+        stop_once = cache(lambda: tasks.start(driver.stop()))  # two unmounts at once could also remove the mount below
         for number in signals.stopping():
-            asyncio.get_running_loop().add_signal_handler(number, lambda: tasks.start(driver.stop()))
+            asyncio.get_running_loop().add_signal_handler(number, stop_once)
         waiting = tasks.start(driver.ready.wait())
         await asyncio.wait({waiting, serving}, return_when=asyncio.FIRST_COMPLETED)
         if waiting.done():

@@ -99,7 +99,8 @@ class Settings:
 
                 get_logger(__name__).warning("no local disk was found, so the block cache is off; name one with --cache-dir")
             directories, limit_bytes = (ROOT_CACHE_DIR,), 0
-        return CacheSettings(directories, limit_bytes, parse_free_share(self.cache_free))
+        is_private = not self.cache_dir and directories != (ROOT_CACHE_DIR,)
+        return CacheSettings(directories, limit_bytes, parse_free_share(self.cache_free), is_private)
 
     def store_limits(self) -> StoreLimits:
         """Parse the store's timeout and rate limits. Raises ClientError."""

@@ -90,7 +90,8 @@ def test_status_tells_about_leases(capsys: pytest.CaptureFixture[str], facts: di
     ],
 )
 def test_quota_set_says_when_it_turns_leases_off(monkeypatch: pytest.MonkeyPatch, kind: int, limits: Any, warns: bool) -> None:
-    client: Any = SimpleNamespace(set_quota=lambda _: admin_pb2.Quota(kind=kind, limits=limits))
+    quota, volume = admin_pb2.Quota(kind=kind, limits=limits), admin_pb2.Volume(settings_json="{}")
+    client: Any = SimpleNamespace(set_quota=lambda _: quota, volume=lambda _: volume)
     monkeypatch.setattr("keelfs.admin_client.asked", lambda *_: contextlib.nullcontext(client))
     done = CliRunner().invoke(main.make_app(["quota"]), ["quota", "set", "keel://host/vol", "--grace", "1s"])
     assert (done.exit_code, "exclusive leases" in done.stderr) == (0, warns)
