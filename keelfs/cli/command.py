@@ -42,11 +42,24 @@ class Command(TyperCommand):
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
         self._groups = {name: kind for name, kind in get_type_hints(self.callback).items() if is_dataclass(kind)}
+        self._builders: dict[type, Any] = {}  # by group
         declared, self.params = self.params, []
         for one in declared:
-            self.params += _options_of(self._groups[one.name], one.default) if one.name in self._groups else [one]
+            self.params += self._options_of(self._groups[one.name], one.default) if one.name in self._groups else [one]
         for kind in self.setting_options:
-            self.params += _options_of(kind, None)
+            self.params += self._options_of(kind, None)
+
+    def _options_of(self, group: Any, defaults: object) -> list[Any]:
+        """An option for each field. `defaults`, if given, is an instance whose values replace the defaults of the class."""
+        app = typer.Typer(add_completion=False)
+        app.command()(group)
+        command: Any = typer.main.get_command(app)
+        self._builders[group] = command.callback  # it converts paths, enums and lists, and then calls the class
+        for option in command.params:
+            option.rich_help_panel = getattr(group, "heading", None)
+            if defaults is not None:
+                option.default, option.required = getattr(defaults, option.name), False
+        return list(command.params)
 
     def make_context(self, *arguments: Any, **named: Any) -> Any:
         try:
@@ -58,7 +71,7 @@ class Command(TyperCommand):
 
     def invoke(self, ctx: Any) -> Any:
         def taken(kind: Any) -> Any:
-            return kind(**{field.name: ctx.params.pop(field.name) for field in fields(kind)})
+            return self._builders[kind](**{field.name: ctx.params.pop(field.name) for field in fields(kind)})
 
         if self.setting_options:
             from keelfs.config.settings import override  # slow to import
@@ -107,18 +120,6 @@ def _term(parameter: Any, typers: str) -> str:
     if parameter.param_type_name == "argument":
         return metavars.of_argument(parameter)
     return _TYPE.sub(metavars.of_option(parameter), typers)
-
-
-def _options_of(group: Any, defaults: object) -> list[Any]:
-    """An option for each field. `defaults`, if given, is an instance whose values replace the defaults of the class."""
-    app = typer.Typer(add_completion=False)
-    app.command()(group)
-    options: list[Any] = typer.main.get_command(app).params
-    for option in options:
-        option.rich_help_panel = getattr(group, "heading", None)
-        if defaults is not None:
-            option.default, option.required = getattr(defaults, option.name), False
-    return options
 
 
 def _write_sections(formatter: Any, rows: Iterable[tuple[str, tuple[str, str]]], first: Iterable[str] = ()) -> None:
