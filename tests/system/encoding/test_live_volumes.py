@@ -53,8 +53,8 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     """Write files of all kinds, crash the mount with unsaved data, and search everything that the volume leaves behind."""
     url, home, held = server.url_of(name), server.home, Held(server, name)
     server.keelfs("format", url, "--store", store, "--compression", "lz4", *key)
-    (home / f"{name}.cwd").mkdir()
-    server.mount_prefix = ("env", "-C", str(home / f"{name}.cwd"), "prlimit", "--core=unlimited")
+    (home / name).mkdir()  # the core goes to the bare mountpoint; the mount would leave any other working directory
+    server.mount_prefix = ("env", "-C", str(home / name), "prlimit", "--core=unlimited")
     top = server.mount(name, "--state-dir", held.state, "--buffer-size", "32MiB", *key, url=url)
     server.mount_prefix = ()
     (top / "leased").mkdir()
@@ -93,7 +93,7 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
         "metadata": any_has(server.data(), MARKER),
         "dumps": MARKER in dumped,
         "records": in_records,
-        "core": any_has(home / f"{name}.cwd", MARKER),
+        "core": any_has(home / name, MARKER),
         "logs": any(any_has(path, MARKER) for path in home.glob("*.log")),
     }
     return {place for place, has in found.items() if has}
