@@ -157,6 +157,8 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
 def located(text: str) -> Path:
     """The absolute path, without the symbolic links that this process may follow. Raises ClientError for `..` after another
     link: the path then leads elsewhere than it seems. For root or a mount's owner, only that check accesses the mount."""
+    if not text:  # an unset variable in a script must not mean the current directory
+        raise ClientError("the path is empty; name a keel:// URL or a path on a mount", exit_code=ExitCode.USAGE)
     path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
     table = {one.mountpoint: one for one in keelfs_mounts(Path(os.path.abspath(text)))}
     while names:
@@ -265,8 +267,6 @@ def volume_path(target: str) -> tuple[VolumeUrl, bytes]:
     if target.startswith(SCHEME):
         url = VolumeUrl.parse(target)
         return url, url.subdir
-    if not target:  # an unset variable in a script must not mean the current directory
-        raise ClientError("the path is empty; name a keel:// URL or a path on a mount", exit_code=ExitCode.USAGE)
     path = located(target)
     mount = require_mount(path, "name a keel:// URL or a path on one", target)
     if path != mount.mountpoint:

@@ -213,3 +213,20 @@ def test_a_token_of_weeks_stays_revoked_after_a_failover(home: Path) -> None:
         cluster.kill(cluster.leader())
         cluster.leader()
         assert "was revoked" in keelfs("mount", team.url, path, "--token-file", team.token, check=False).stderr
+
+
+@pytest.mark.soak
+def test_a_token_stays_revoked_after_a_restore(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start()
+        for name in ("kept", "revoked"):
+            keelfs("token", "create", cluster.url, "--out", home / name)
+        keelfs("token", "revoke", home / "revoked", cluster.url)
+        with cluster.admin() as client:
+            store = client.backup_settings().store
+            client.flush_backups()
+        cluster.lose()
+        cluster.keelfs("backup", "restore", store, "--data", cluster.data())
+        cluster.server.start()
+        keelfs("trash", "list", cluster.url, "--token-file", home / "kept")
+        assert "was revoked" in keelfs("trash", "list", cluster.url, "--token-file", home / "revoked", check=False).stderr

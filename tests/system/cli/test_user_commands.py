@@ -23,7 +23,7 @@ from keelfs.cli.main import make_app
 from keelfs.client.commands import attributes, channels
 from keelfs.client.commands.attributes import ChannelCall
 from keelfs.client.operations import FATTR_SIZE
-from keelfs.config.target import MountTableEntry, require_mount
+from keelfs.config.target import MountTableEntry, place_of, require_mount, volume_of
 from keelfs.metaserver.session import admin_calls
 from keelfs.mount_client import MountChannel
 from keelfs.protos import admin_pb2
@@ -178,6 +178,9 @@ def test_an_empty_path_does_not_remove_the_current_directory(alice: Path, monkey
     monkeypatch.chdir(alice / "set")
     with pytest.raises(ClientError, match="the path is empty"):
         trash.remove("")
+    for resolve in (place_of, volume_of):  # as `quota set` and `gc` do
+        with pytest.raises(ClientError, match="the path is empty"):
+            resolve("")
     assert (alice / "set/secret").exists()
 
 
