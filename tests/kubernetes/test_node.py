@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 import json
 
+import pytest
+
 from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually
@@ -13,6 +15,9 @@ from tests.kubernetes.mount_pods import ClaimMount, storage_class, wait_for_even
 
 
 def test_pods_with_and_without_user_namespaces_see_the_same_owners(release: Release, namespace: Namespace) -> None:
+    runtimes = namespace.get("node", "node1")["status"].get("runtimeHandlers", ())
+    if not any(one.get("features", {}).get("userNamespaces") for one in runtimes):
+        pytest.skip("user namespaces need containerd 2 (docs/internals/testing.md)")
     storage_class(release, "mapped", ("idmap",))
     namespace.claim("data", storageClassName="mapped")
     user = {"runAsUser": 1001, "runAsGroup": 1001, "fsGroup": 3000}

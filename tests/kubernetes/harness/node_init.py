@@ -48,6 +48,9 @@ def _own_cgroups(name: str) -> None:
 def _own_mounts(directory: Path) -> None:
     linux.mount("proc", "/proc", "proc")
     linux.mount("tmpfs", "/run", "tmpfs")
+    for kind in ("proc", "sysfs"):  # a user namespace may mount these only if the node has a copy with nothing mounted on it
+        Path("/run", kind).mkdir()
+        linux.mount(kind, f"/run/{kind}", kind)
     for name, value in _SYSCTLS.items():
         copy = Path("/run", name.replace("/", "."))
         copy.write_text(f"{value}\n")
