@@ -157,6 +157,8 @@ def info(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Show the attributes, paths and objects of a file."""
+    if not url and os.pardir in what.split("/"):  # `located` refuses it after a link, but this command follows links
+        what = os.path.join(os.path.realpath(os.path.dirname(what)), os.path.basename(what))
     mount = None if url else require_mount(located(what), "mount its volume, or name it with --url", what)
     with closing(calls_for(url or str(located(what)), admin_at)) as client:
         reply = _ask_by_url(client, url, what) if mount is None else _ask_by_path(client, mount, what)
