@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, mounts
-from keelfs.base.user_namespace import has_host_ids, own_user
+from keelfs.base.user_namespace import has_host_ids
 from keelfs.client.commands import attributes
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.mounted import MountRecord, node_note
@@ -175,9 +175,10 @@ def located(text: str) -> Path:
 def _is_link_to_follow(path: Path, mount: MountTableEntry | None) -> bool:
     if mount is None:
         return os.path.islink(path)
-    if own_user()[0] in (0, mount.user) or not (os.path.islink(path) and os.path.isdir(path)):
+    if os.geteuid() in (0, mount.user) or not (os.path.islink(path) and os.path.isdir(path)):
         return False
-    return not any(has_credentials(mount, takes_token=one) for one in (False, True))
+    # In a user namespace, `has_credentials` is always false, but commands such as `quota set` still use a certificate.
+    return has_host_ids() and not any(has_credentials(mount, takes_token=one) for one in (False, True))
 
 
 def located_name(text: str) -> Path:
