@@ -16,7 +16,7 @@ from keelfs.api.runner import runner
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.user_namespace import own_groups, own_user
+from keelfs.base.user_namespace import has_host_ids, own_groups, own_user
 from keelfs.client.assembly import (
     CONSISTENCY,
     cross_junctions,
@@ -72,6 +72,7 @@ class Client:
         )
         #: What ACLs have allowed, by encoded attributes, caller and mask. A change of an ACL changes the attributes.
         self.permitted: Recent[tuple[bytes, Caller, int], bool] = Recent(_PERMITTED_MAX)
+        self._has_host_ids = has_host_ids()  # a process with threads cannot change its user namespace
 
     @classmethod
     async def start(cls, config: Config, refusal: str = "") -> Client:
@@ -112,7 +113,10 @@ class Client:
         terms = self.meta.terms
         if terms.squash:
             return Caller(terms.users[0], terms.groups[0], 0, True, terms.groups)
-        own = Caller(*own_user(), os.getpid(), True, tuple(own_groups()))
+        if self._has_host_ids:  # every call gets here, and reading the ID maps takes 0.1 ms
+            own = Caller(os.geteuid(), os.getegid(), os.getpid(), True, tuple(os.getgroups()))
+        else:
+            own = Caller(*own_user(), os.getpid(), True, tuple(own_groups()))
         return self.config.squash.anon if self.config.squash.maps(own) else own
 
 

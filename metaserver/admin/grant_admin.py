@@ -95,7 +95,7 @@ class GrantAdmin(AdminPortService):
         if call.role is not Role.ADMIN:
             if call.caller.name != token.issuer:
                 raise Denied(f"only an administrator and {token.issuer}, who has issued this token, may revoke it")
-            if not revoked_tokens.has_room(self._txn, token.id, now_s):
+            if not revoked_tokens.has_capacity(self._txn, token.id, now_s):
                 why = f"{token.issuer} has too many revoked tokens that have not expired; ask an administrator to revoke it"
                 raise AdminError(errno.E2BIG, "too-many-tokens", f"the token stays valid: {why}, and use a shorter --ttl")
         if not (was_revoked := revoked_tokens.contains(self._txn, token.id)):

@@ -110,14 +110,14 @@ def _ask_by_path(client: FileCalls, mount: MountTableEntry, what: str) -> admin_
     if isinstance(client, MountCalls):
         url, path = volume_path(what)
         return client.inode_info(url.volume, path=path, at_leader=True)
-    volume = VolumeUrl.parse(mount.source).volume
+    volume, place = VolumeUrl.parse(mount.source).volume, located(what)
     with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EXDEV, of=ClientError):
-        return client.inode_info(volume, path=mount.in_volume(located(what)), at_leader=True)
-    if entered(mount, located(what)) is not mount:
+        return client.inode_info(volume, path=mount.in_volume(place), at_leader=True)
+    if entered(mount, place) is not mount:
         url, ino = inode_at(what, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino, at_leader=True)
     with failing_as(f"{what}"):
-        ino = int(os.getxattr(located(what), INODE, follow_symlinks=False))
+        ino = int(os.getxattr(place, INODE, follow_symlinks=False))
     return client.inode_info(volume, ino=ino, at_leader=True)
 
 

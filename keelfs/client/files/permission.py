@@ -208,8 +208,7 @@ def is_identified(caller: Caller) -> bool:
     option `idmap`, those IDs are a guess, which is certain only if the process has no ID-mapped mount."""
     if caller.id_map is not None and not has_only_mounts(caller.pid, id_mapped=False):
         return False
-    status = _status_of(caller.pid)
-    return [status.get(name, "").split()[3:] for name in ("Uid", "Gid")] == [[str(caller.uid)], [str(caller.gid)]]
+    return ids_of(caller.pid) == (caller.uid, caller.gid)
 
 
 def overrides_permissions(caller: Caller) -> bool:

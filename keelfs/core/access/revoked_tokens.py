@@ -32,7 +32,7 @@ def contains(txn: ReadTxn, token_id: str) -> bool:
     return txn.get(keys.revoked_token(token_id)) is not None
 
 
-def has_room(txn: ReadTxn, token_id: str, now_s: int) -> bool:
+def has_capacity(txn: ReadTxn, token_id: str, now_s: int) -> bool:
     """Whether this token's revocation stays within its issuer's limit."""
     return contains(txn, token_id) or sum(not is_over for _, is_over in _bucket(txn, token_id, now_s)) < BUCKET_MAX
 
