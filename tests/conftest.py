@@ -71,9 +71,11 @@ def real_children(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def _own_environment() -> Iterator[None]:
-    """A worker runs files in no fixed order, so one file's variables must not reach the next."""
+    """A worker runs files in no fixed order, so one file's variables must not reach the next, even through cached settings."""
     with mock.patch.dict(os.environ):
         yield
+    if site := sys.modules.get("keelfs.config.settings"):
+        site.override({})
 
 
 @pytest.fixture(autouse=True)
