@@ -28,6 +28,7 @@ from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.mount_table import mounted_at
 from keelfs.base.tasks import BackgroundTasks, keep_running
 from keelfs.base.user_namespace import outer_user
 from keelfs.client.assembly import (
@@ -42,6 +43,7 @@ from keelfs.client.assembly import (
     start_data_path,
 )
 from keelfs.client.blocks.block_cache import unless_it_hangs
+from keelfs.client.commands.caller_mounts import descriptor_facts
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
@@ -251,11 +253,14 @@ async def _serve_parts(
     await start_background(config, meta, parts, files, stack, read_only=options.read_only, wrapper=operations)
     if not skips_opens:
         operations = tree = _with_attached(config, options, VolumeClient(meta, files, operations), parts, set_aside, stack)
-        status.attached = tree.volumes
+        status.attached = config.mounted.volumes = tree.volumes
     # Not later: once it is mounted, a look at the mountpoint would wait for this process.
     watched = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None and config.mounts else None
 
+    config.mounted.is_passed = config.passed_fd is not None
+
     def announce() -> None:
+        config.mounted.device = _device_of(driver, watched)
         if watched is not None:
             stack.enter_context(watchdog(watched))
         event = "taken over" if worker is not None and worker.continues else "mounted"
@@ -267,6 +272,17 @@ async def _serve_parts(
         await _serve_driver(driver, announce)
         log.info("unmounted", mountpoint=str(config.mountpoint))
     return files
+
+
+def _device_of(driver: Driver, mountpoint: str | None) -> str | None:
+    """The mount's device number as in mountinfo, if this process can learn it."""
+    if mountpoint is not None and (found := mounted_at(mountpoint)) is not None:
+        return found.device
+    if not isinstance(driver, KernelDriver):
+        return None
+    with contextlib.suppress(OSError, KeyError):
+        return driver.device or "0:" + descriptor_facts("self", driver.fd)["fuse_connection"]
+    return None
 
 
 def _with_attached(

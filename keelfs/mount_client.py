@@ -66,7 +66,7 @@ def mount_for(target: str, admin_at: str = "", *, takes_token: bool = False) -> 
     mount = targets.mount_of(path := targets.located(target))
     if mount is None or targets.has_credentials(mount, takes_token=takes_token):
         return None
-    return targets.entered(mount, path)
+    return targets.entered(mount, path).narrowed(path)
 
 
 def calls_for(target: str, admin_at: str = "") -> FileCalls:
@@ -98,7 +98,8 @@ class MountChannel:
             self._fd = os.open(mount.mountpoint, os.O_PATH)
         self._directory = f"/proc/self/fd/{self._fd}"
         try:
-            opened = self._open(command_pb2.OpenSession(top=mount.top, path=path))
+            place = os.fsencode(os.path.join(mount.place, ""))
+            opened = self._open(command_pb2.OpenSession(top=mount.top, path=path, place=place))
         except BaseException:
             self.close()
             raise
@@ -130,10 +131,10 @@ class MountChannel:
     def _open(self, asked: command_pb2.OpenSession) -> command_pb2.CommandReply:
         for _ in _attempts():
             with ignoring(attributes.TOO_MANY, of=ClientError):
-                self._call("open")
+                self._call("open", 1, self._fd)
                 break
         else:
-            self._call("open")
+            self._call("open", 1, self._fd)
         with contextlib.suppress(OSError):  # then the servers refuse changes with EROFS
             os.setxattr(self._directory, ChannelCall(self._name, "writable").encode(), b"")
         return self._wait(self._put(command_pb2.CommandRequest(open=asked)))
@@ -190,7 +191,7 @@ class MountCalls(FileCalls):
 
     def path_of(self, path: Path) -> bytes:
         """Translate a located path into one from its volume's root, and remember how to reach that volume."""
-        mount = targets.entered(targets.require_mount(path, "name one"), path)
+        mount = targets.entered(targets.require_mount(path, "name one"), path).narrowed(path)
         self._volumes[VolumeUrl.parse(mount.source).volume] = mount
         return mount.in_volume(path)
 

@@ -53,19 +53,23 @@ class OpenSession(_message.Message):
 
     TOP_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
     top: _builtins.bytes
     """of the directory whose attributes the command reads. The servers check that"""
     path: _builtins.bytes
     """of the session's root: that directory, or one below it"""
+    place: _builtins.bytes
+    """`top` from the FUSE mount's root, through any junctions, and with '/' at both ends"""
     def __init__(
         self,
         *,
         top: _builtins.bytes = ...,
         path: _builtins.bytes = ...,
+        place: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "top", b"top"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "place", b"place", "top", b"top"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -110,6 +110,7 @@ class KernelDriver:
         self._fd = fd
         self._options = options or DriverOptions()
         self._mount = mount
+        self.device: Final = None if mount is None else mount.device
         totals = None if meter is None else meter.totals
         self._port = RouteContext(operations, fd, suid=self._options.suid, totals=totals, nodes=self._options.nodes)
         self._meter = meter

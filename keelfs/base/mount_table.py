@@ -23,22 +23,36 @@ class MountedAt(NamedTuple):
     source: str = ""
     root: str = "/"  # the directory of the file system that this mount shows
     read_only: bool = False  # this mount; the file system has its own flag
+    number: str = ""
+    parent: str = ""  # the number of the mount that holds the mountpoint
 
 
 def mount_lines(table: Path = Path(_MOUNTINFO)) -> list[str]:
-    """The lines of a mountinfo file. Any user can put any bytes into a mount's name; of line breaks, only \\n is escaped."""
-    return os.fsdecode(table.read_bytes()).split("\n")[:-1]
+    """The lines of a mountinfo file."""
+    return table_lines(table.read_bytes())
+
+
+def table_lines(raw: bytes) -> list[str]:
+    """Split a table. Any user can put any bytes into a mount's name; of line breaks, only \\n is escaped."""
+    return os.fsdecode(raw).split("\n")[:-1]
 
 
 def mounts(table: Path = Path(_MOUNTINFO), *, type_prefix: str = "") -> Iterator[MountedAt]:
     """The mounts whose type starts with `type_prefix`, later ones last. Raises OSError."""
-    for line in mount_lines(table):
+    yield from parse_mounts(mount_lines(table), type_prefix)
+
+
+def parse_mounts(lines: list[str], type_prefix: str = "") -> Iterator[MountedAt]:
+    """Like `mounts`, for the lines of a mountinfo file."""
+    for line in lines:
         of_mount, _, of_file_system = line.partition(" - ")
         if of_file_system.startswith(type_prefix):
-            device, root, path, own_options = of_mount.split(" ")[2:6]
+            number, parent, device, root, path, own_options = of_mount.split(" ")[:6]
             fstype, source, shared_options = of_file_system.split(" ", 2)
             options, read_only = tuple(f"{shared_options},{own_options}".split(",")), own_options.startswith("ro")
-            yield MountedAt(device, _unescape(path), fstype, options, _unescape(source), _unescape(root), read_only)
+            yield MountedAt(
+                device, _unescape(path), fstype, options, _unescape(source), _unescape(root), read_only, number, parent
+            )
 
 
 def mounted_at(path: str) -> MountedAt | None:

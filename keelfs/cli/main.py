@@ -24,6 +24,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.command import Command, CommandList
 from keelfs.cli.command_table import COMMANDS, SECTIONS, Lists
+from keelfs.cli.outage_notice import reporting_outages
 
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
@@ -117,7 +118,8 @@ def main() -> None:
     """Run the command line; exits the process."""
     try:
         try:
-            _run(sys.argv[1:])
+            with reporting_outages(sys.argv[1:]):
+                _run(sys.argv[1:])
         finally:
             if sys.stdout is not None:  # it was closed by the caller
                 sys.stdout.flush()  # here, where a failure gets its message

@@ -26,6 +26,7 @@ from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.blocks.url_source import UrlSource
+from keelfs.client.commands.caller_mounts import MountedTree
 from keelfs.client.commands.channels import CommandChannels
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
@@ -87,6 +88,7 @@ class ClientConfig:
     access: ConnectionSecurity = field(default_factory=ConnectionSecurity)
     keys: KeySource | None = None  # of an encrypted volume
     takes_commands: bool = False  # whether plain users can run commands through this mount (commands/)
+    mounted: MountedTree = field(default_factory=MountedTree, compare=False)  # for those commands
     shares: Transfers | None = None  # for an attached volume: see Transfers
 
     @property
@@ -188,7 +190,7 @@ async def start_background(
     attributes, wants_cache = (wrapper or files).attributes, bool(config.cache.limit_bytes)
     await stack.enter_async_context(warming(files, parts.data, attributes, wants_cache=wants_cache, learns=config.prefetch))
     if config.takes_commands:
-        files.attributes.virtual += (channels := CommandChannels(meta, config.squash),)
+        files.attributes.virtual += (channels := CommandChannels(meta, config.squash, config.mounted),)
         stack.push_async_callback(channels.close)
     if not read_only:
         keep_running(stack, watch_owner(meta, parts.store, config.url.volume))

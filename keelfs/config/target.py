@@ -44,6 +44,12 @@ class MountTableEntry(NamedTuple):
     root: Path = Path("/")  # what is seen there of the mounted directory: a bind mount may show a part of it
     user: int = 0  # who has mounted it
     read_only: bool = False
+    junction: Path = Path("/")  # for an attached volume: where its root is, from the root of the FUSE mount
+
+    @property
+    def place(self) -> Path:
+        """The mountpoint as a path from the root of the FUSE mount."""
+        return self.junction / self.root.relative_to("/")
 
     @property
     def top(self) -> bytes:
@@ -53,7 +59,19 @@ class MountTableEntry(NamedTuple):
     def attached(self, volume: str, junction: Path) -> MountTableEntry:
         """An attached volume, as if it were mounted at its junction."""
         url = replace(VolumeUrl.parse(self.source), volume=volume, subdir=b"")
-        return self._replace(mountpoint=junction, source=str(url), root=Path("/"))
+        place = self.place / junction.relative_to(self.mountpoint)
+        return self._replace(mountpoint=junction, source=str(url), root=Path("/"), junction=place)
+
+    def narrowed(self, path: Path) -> MountTableEntry:
+        """The first directory on the way to a located path that has no mount below it, or else the last, as if it were a bind
+        mount. A mount refuses commands at a directory of which other mounts hide a part."""
+        at, others = self.mountpoint, [one.path for one in mounts()]
+        for name in path.relative_to(at).parts:
+            inside = os.path.join(at, "")
+            if not any(one.startswith(inside) for one in others) or os.path.islink(at / name) or not os.path.isdir(at / name):
+                break
+            at /= name
+        return self._replace(mountpoint=at, root=self.root / at.relative_to(self.mountpoint))
 
     def in_volume(self, path: Path) -> bytes:
         """An absolute path on this mount as a path below the volume's root."""
@@ -69,7 +87,8 @@ def keelfs_mounts(near: Path | None = None) -> list[MountTableEntry]:
     found = []
     for one in mounts(type_prefix="fuse"):
         url = one.source if one.fstype == FS_TYPE else None
-        if one.fstype == "fuse" and near is not None and near.is_relative_to(one.path):
+        lacks_url = one.fstype == "fuse" or (url is not None and not url.startswith(SCHEME))  # a sidecar's has none either
+        if lacks_url and near is not None and near.is_relative_to(one.path):
             with contextlib.suppress(OSError):
                 url = os.fsdecode(os.getxattr(one.path, attributes.URL))
         if url is not None:
@@ -154,9 +173,10 @@ def require_mount(path: str | Path, instead: str, target: object = "") -> MountT
     return mount
 
 
-def located(text: str) -> Path:
+def located(text: str, *, enters_volumes: bool = True) -> Path:
     """The absolute path, without the symbolic links that this process may follow. Raises ClientError for `..` after another
-    link: the path then leads elsewhere than it seems. For root or a mount's owner, only that check accesses the mount."""
+    link: the path then leads elsewhere than it seems. For root, for a mount's owner, and without `enters_volumes`, only that
+    check accesses the mount."""
     if not text:  # an unset variable in a script must not mean the current directory
         raise ClientError("the path is empty; name a keel:// URL or a path on a mount", exit_code=ExitCode.USAGE)
     path, names, links = Path("/"), list(reversed(Path(text).absolute().parts)), 0
@@ -166,7 +186,7 @@ def located(text: str) -> Path:
             raise ClientError(f"{path} {IS_LINK}", errno=errno.ELOOP)
         path = path.parent if name == os.pardir else path / name
         mount = next((table[one] for one in (path, *path.parents) if one in table), None)
-        if links < _LINKS_MAX and path not in table and _is_link_to_follow(path, mount):
+        if links < _LINKS_MAX and path not in table and (enters_volumes or mount is None) and _is_link_to_follow(path, mount):
             path, names, links = path.parent, [*names, *reversed(path.readlink().parts)], links + 1
             table |= {one.mountpoint: one for one in keelfs_mounts(Path(os.path.normpath(Path(path, *reversed(names)))))}
     return path

@@ -91,6 +91,8 @@ class Cred:
     gid: int
     groups: tuple[int, ...] = ()
     enforce: bool = False
+    barring: tuple[int, ...] = ()  # groups that give the caller nothing, but shut it out where they have less than others
+    limited: bool = False  # root has only its capabilities over owners and permissions, as in a container
 
 
 ROOT: Final = Cred(0, 0)

@@ -245,9 +245,9 @@ def decode_cred(cred: meta_pb2.Cred) -> ops.Cred:
     """Who asks. Without `enforce` the groups do not matter, and few users share all requests: those are kept. The one limit
     that is checked in decoding, since nothing else looks at the groups: FsError."""
     if cred.enforce:
-        if len(cred.groups) > GROUPS_MAX:
+        if len(cred.groups) + len(cred.barring) > GROUPS_MAX:
             raise FsError(errno.EINVAL, f"more than {GROUPS_MAX} groups")
-        return ops.Cred(cred.uid, cred.gid, tuple(cred.groups), True)
+        return ops.Cred(cred.uid, cred.gid, tuple(cred.groups), True, tuple(cred.barring), cred.limited)
     key = (cred.uid, cred.gid)
     kept = _kept_creds.get(key)
     if kept is None:
@@ -392,8 +392,9 @@ def without_padding(request: meta_pb2.Request, kind: str) -> bytes:
 def _strip(request: meta_pb2.Request, kind: str) -> None:
     request.ClearField("found")
     request.ClearField("before")
-    if kind in _WITH_CRED and not (cred := getattr(request, kind).cred).enforce and cred.groups:
+    if kind in _WITH_CRED and not (cred := getattr(request, kind).cred).enforce and (cred.groups or cred.barring):
         cred.ClearField("groups")
+        cred.ClearField("barring")
 
 
 def decode_change(raw: bytes) -> tuple[ops.Op, int, int, bool]:

@@ -156,7 +156,7 @@ class Guard:
             raise Forbidden(errno.EACCES, f"the grant does not allow changes as uid {cred.uid}")
         if grant.squash or cred.gid not in grant.groups:
             cred.gid = grant.groups[0]
-        cred.groups[:] = grant.groups
+        cred.groups[:], cred.barring[:] = grant.groups, grant.barring
         if kind == "setattr" and _is_truncation(message) and not cred.enforce:
             # ftruncate works on a read-only file that is open for writing. RULES has checked the owner or write permission.
             message.valid |= _V.KILL_SUIDGID if cred.uid else 0

@@ -201,7 +201,9 @@ def _delegated(grant: Grant, limit: Grant, volume: str, path: bytes) -> Grant:
         raise Denied("the path is outside the mount; name one below its mountpoint")
     if (narrowed := intersect(grant, limit)) is None:
         raise Denied("the mount's grant does not include your user, or any of your groups; ask an administrator")
-    return narrowed
+    # A system call must pass the kernel with the user's groups, and the guard with the grant's. Either can shut the user out.
+    dropped = {*grant.groups, *limit.groups} - {*narrowed.groups}
+    return replace(narrowed, barring=tuple(sorted(dropped.union(narrowed.barring))))
 
 
 def _place(volume: str, path: bytes) -> str:

@@ -55,7 +55,8 @@ class Subtree:
         self._path = components(grant.path)
         self.top: Final = top.ino
         self.volume: Final = top.volume
-        self._users = {} if 0 in grant.users else {uid: Cred(uid, grant.groups[0], grant.groups) for uid in grant.users}
+        users = () if 0 in grant.users else grant.users
+        self._users = {uid: Cred(uid, grant.groups[0], grant.groups, barring=grant.barring) for uid in users}
         #: Nothing in the volume is hidden.
         self.is_whole: Final = not grant.path and not self._users
         self._generation = generation

@@ -225,7 +225,8 @@ class LoggedChanges:
         weight = len(raw) // UNIT_BYTES
         if len(raw) > wire.VERBATIM_BYTES_MAX:
             raw = wire.without_padding(request, kind)
-            weight += sum([len(getattr(step, "cred", ROOT).groups) for step in steps_of(op)]) // _UNIT_GROUPS
+            creds = [getattr(step, "cred", ROOT) for step in steps_of(op)]
+            weight += sum([len(cred.groups) + len(cred.barring) for cred in creds]) // _UNIT_GROUPS
         if type(op) is not Clone:  # which waits outside the write queue, perhaps for minutes
             weight += 1 + int(self.writes.work_of(item, session.volume)) // _UNIT_WORK
         steps = change_count(op)

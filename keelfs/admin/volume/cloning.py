@@ -97,8 +97,8 @@ def require_one_volume(source: ClonePath, target: ClonePath) -> None:
         raise ClientError(f"{source.text} and {target.text} are in different volumes, which cannot share data; copy it with cp")
     above = target.text if target.text.startswith(SCHEME) else str(located_name(target.text).parent)
     if mount_for(source.text, takes_token=True) != mount_for(above, takes_token=True):
-        why = f"cannot clone {source.text} to {target.text}: they are not on one mount; copy it with cp"
-        raise ClientError(why, errno=errno.EXDEV)
+        why = "they are not on one mount, or the directory that holds both has another mount below it"
+        raise ClientError(f"cannot clone {source.text} to {target.text}: {why}; copy it with cp", errno=errno.EXDEV)
 
 
 async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int, int], None]) -> Cloned:

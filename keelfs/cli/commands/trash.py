@@ -20,7 +20,7 @@ from keelfs.base.owner_names import USERS
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
-from keelfs.config.target import link_advice, located, located_name, settings_for, volume_path
+from keelfs.config.target import entered, link_advice, located, located_name, require_mount, settings_for, volume_path
 from keelfs.mount_client import mount_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import admin_pb2
@@ -56,7 +56,8 @@ def remove(
     elif skip_trash:
         raise ClientError("--skip-trash needs an administrator's certificate; leave it out", exit_code=ExitCode.DENIED)
     else:
-        reply = remove_tree(mount.mountpoint, located_name(target))
+        at = located_name(target)
+        reply = remove_tree(entered(require_mount(at, "name one"), at).mountpoint, at)
     if as_json:
         facts = {
             "files": reply.files,

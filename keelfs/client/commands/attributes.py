@@ -1,7 +1,8 @@
 """The virtual extended attributes of a directory through which a command talks to the mount.
 
     get PREFIX + url                        the URL of the mount
-    get PREFIX + CHANNEL.open               opens a channel for the calling process. CHANNEL is a random name
+    get PREFIX + unreachable                the volumes whose servers the mount cannot reach now
+    get PREFIX + CHANNEL.open.1.FD          opens a channel with a random name. The caller has the directory open as FD
     set PREFIX + CHANNEL.writable           allows changes. The kernel refuses this through a read-only bind mount
     get PREFIX + CHANNEL.put.N.OFFSET.DATA  a piece of request number N, a CommandRequest. DATA is in base64
     get PREFIX + CHANNEL.get.N.OFFSET       a piece of its CommandReply; the last one is short. EAGAIN: ask again
@@ -23,6 +24,7 @@ from keelfs.base.errors import FsError
 #: The kernel leaves the permissions of `system` attributes to the file system, and NFS and Samba do not export them.
 PREFIX: Final = b"system.keel.command."
 URL: Final = PREFIX + b"url"
+UNREACHABLE: Final = PREFIX + b"unreachable"
 REQUEST_PIECE_BYTES: Final = 120  # a name has at most 255 bytes
 REPLY_PIECE_BYTES: Final = 60_000  # a value has at most 64 KiB
 

@@ -7,7 +7,9 @@ A channel ends when its command closes it or falls silent. It does not outlast a
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
+import os
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Final
@@ -18,8 +20,10 @@ from keelfs.base.clock import Alarm
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.base.workers import Workers
 from keelfs.client.commands import attributes
 from keelfs.client.commands.attributes import REPLY_PIECE_BYTES, ChannelCall
+from keelfs.client.commands.caller_mounts import CallerMounts, MountedTree
 from keelfs.client.commands.user_session import UserSession
 from keelfs.client.files import permission
 from keelfs.client.operations import Caller
@@ -50,12 +54,15 @@ class _Exchange:
 class _Channel:
     """A channel at the directory `top`. `uid`: its owner as the kernel names it. `user`: that user in the volume."""
 
-    def __init__(self, mount: MetaClient, uid: int, top: int, user: pb.Cred) -> None:
+    def __init__(self, mount: MetaClient, tree: MountedTree, uid: int, top: int, user: pb.Cred) -> None:
         self.uid: Final = uid
         self.top: Final = top
         self.mode = Mode.READ_ONLY
+        self.mounts: CallerMounts | None = CallerMounts()  # None: the mount cannot see the caller
         self._mount = mount
+        self._tree = tree
         self._user = user
+        self._read_only_part = ""
         self._session: UserSession | None = None
         self._opening = asyncio.Lock()
         self._exchanges: dict[int, _Exchange] = {}
@@ -112,6 +119,8 @@ class _Channel:
             reply = _failure(errno.EINVAL, "the mount cannot decode the request; use the mount's release of keelfs")
         except FsError as error:
             reply = _failure(error.errno, error.detail)
+            if error.errno == errno.EROFS and self._read_only_part:
+                reply = _failure(error.errno, f"{self._read_only_part} is mounted read-only; name a directory apart from it")
         except ClientError as error:
             reply = _failure(error.errno, str(error), error.exit_code)
         return reply.SerializeToString()
@@ -119,7 +128,11 @@ class _Channel:
     async def _execute(self, asked: command_pb2.CommandRequest) -> command_pb2.CommandReply:
         async with self._opening:
             if self._session is None:
-                self._session = await UserSession.open(self._mount, self._user, self.top, self.mode, asked.open)
+                if self.mounts is not None and not self._mount.attachment.snapshot:  # which UserSession refuses
+                    ino = await self._tree.require_at(asked.open.place, self._mount, self.top)
+                    self._read_only_part = self.mounts.read_only_part(os.fsdecode(asked.open.place), ino)
+                mode = Mode.READ_ONLY if self._read_only_part else self.mode
+                self._session = await UserSession.open(self._mount, self._user, self.top, mode, asked.open)
                 return self._session.described()
         return command_pb2.CommandReply(response=await self._session.relay(asked.request))
 
@@ -134,9 +147,10 @@ class CommandChannels:
 
     prefix = attributes.PREFIX
 
-    def __init__(self, mount: MetaClient, squash: Squash) -> None:
+    def __init__(self, mount: MetaClient, squash: Squash, tree: MountedTree) -> None:
         self._mount = mount
         self._squash = squash
+        self._tree = tree
         self._channels: dict[str, _Channel] = {}
         self._tasks = BackgroundTasks()
 
@@ -148,9 +162,12 @@ class CommandChannels:
     def answer(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
         if name == attributes.URL:
             return str(self._mount.url).encode()
+        if name == attributes.UNREACHABLE:
+            sessions = [self._mount] if self._tree.volumes is None else [one.meta for one in self._tree.volumes.clients()]
+            return " ".join(one.url.volume for one in sessions if not one.connected and one.sender.error is None).encode()
         call = ChannelCall.decode(name)
         if call.verb == "open" and call.channel not in self._channels:
-            self._open(call.channel, ino, caller)
+            return self._open(call.channel, ino, caller, call.offset)
         if (channel := self._find(call, ino)).uid != caller.uid:
             raise FsError(attributes.NO_CHANNEL)
         if call.verb == "get":
@@ -173,12 +190,24 @@ class CommandChannels:
             raise FsError(attributes.NO_CHANNEL)
         return channel
 
-    def _open(self, name: str, ino: int, caller: Caller) -> None:
+    async def _open(self, name: str, ino: int, caller: Caller, fd: int) -> bytes:
+        if name in self._channels:  # another call was faster
+            raise FsError(attributes.NO_CHANNEL)
         own = sum(one.uid == caller.uid for one in self._channels.values())
         if own >= USER_CHANNELS_MAX or len(self._channels) >= CHANNELS_MAX:
             raise FsError(attributes.TOO_MANY)
-        channel = self._channels[name] = _Channel(self._mount, caller.uid, ino, self._user_of(caller))
-        self._tasks.start(channel.run()).add_done_callback(lambda _: self._channels.pop(name))
+        user = self._user_of(caller)
+        user.limited = self._squash.maps(caller) or not permission.may_copy_everything(caller)
+        channel = self._channels[name] = _Channel(self._mount, self._tree, caller.uid, ino, user)
+        try:
+            if self._squash.maps_all and self._tree.cannot_see(caller):
+                channel.mounts = None
+            else:
+                with contextlib.closing(Workers("mounts", 1)) as thread:  # a long table must hold up only this caller
+                    channel.mounts = await thread.run(lambda: self._tree.mounts_of(caller.pid, fd))
+        finally:  # only now can the channel end, so the limits on channels also bound these threads
+            self._tasks.start(channel.run()).add_done_callback(lambda _: self._channels.pop(name))
+        return b""
 
     def _user_of(self, caller: Caller) -> pb.Cred:
         """The user as whom a process acts in the volume. Raises FsError if it could get more that way than by system calls."""

@@ -33,18 +33,25 @@ CAP_FOWNER: Final = 3
 CAP_FSETID: Final = 4
 CAP_LINUX_IMMUTABLE: Final = 9
 CAP_SYS_ADMIN: Final = 21
+CAP_MKNOD: Final = 27
+CAP_SETFCAP: Final = 31
 _WANTED = {os.O_RDONLY: 4, os.O_WRONLY: 2, os.O_RDWR: 6}
 
 
 def _status_of(pid: int) -> dict[str, str]:
     """The fields of /proc/PID/status. Empty if the process is gone or not visible."""
-    if pid == 0 or not _sees_callers():
+    if not is_numbered(pid):
         return {}
     try:
         status = Path(f"/proc/{pid}/status").read_text(errors="replace")
     except OSError:
         return {}
     return dict(line.split(":", 1) for line in status.splitlines() if ":" in line)
+
+
+def is_numbered(pid: int) -> bool:
+    """Whether a request's process number is valid in our /proc. It is 0 for a caller outside the mount's process namespace."""
+    return pid != 0 and _sees_callers()
 
 
 @cache
@@ -215,6 +222,12 @@ def overrides_permissions(caller: Caller) -> bool:
     """Whether the caller has all the capabilities over files that the servers assume for uid 0."""
     held = capabilities_of(caller.pid)
     return all(held >> one & 1 for one in (CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER, CAP_FSETID))
+
+
+def may_copy_everything(caller: Caller) -> bool:
+    """Whether the caller could create device nodes, immutable files, and `trusted` and `security` attributes."""
+    held = capabilities_of(caller.pid)
+    return all(held >> one & 1 for one in (CAP_MKNOD, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, CAP_SETFCAP))
 
 
 def flags_allow(attr: Attr, flags: int) -> bool:

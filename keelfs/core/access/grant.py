@@ -58,6 +58,7 @@ class Grant:
     networks: tuple[str, ...] = ()  # source addresses in CIDR notation; empty: any
     expires_s: int = 0  # since the epoch; 0: never
     snapshots: bool = False  # may create, delete and hold snapshots inside `path`; a plain grant always may
+    barring: tuple[int, ...] = ()  # only for a delegated session: see Cred
 
     @property
     def subject(self) -> tuple[Role, str, bytes]:
@@ -111,6 +112,7 @@ def intersect(grant: Grant, limit: Grant) -> Grant | None:
         squash=grant.squash or limit.squash,
         quotas=grant.quotas and limit.quotas,
         snapshots=(grant.snapshots or grant.is_plain) and limit.snapshots,
+        barring=tuple(sorted({*grant.barring, *limit.barring})),
     )
 
 
@@ -220,6 +222,7 @@ _READERS: Final[dict[str, Callable[[Any], Any]]] = {
     "mode": Mode,
     "users": lambda value: _several(_number, USERS_MAX, value),
     "groups": lambda value: _several(_number, GROUPS_MAX, value),
+    "barring": lambda value: _several(_number, 2 * GROUPS_MAX, value),
     "squash": lambda value: _typed(bool, value),
     "quotas": lambda value: _typed(bool, value),
     "snapshots": lambda value: _typed(bool, value),

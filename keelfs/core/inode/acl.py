@@ -134,9 +134,9 @@ def _places(acl: Acl) -> list[tuple[AclEntry, int | None]]:
     return [(one, places.get(one.tag)) for one in acl]
 
 
-def permits(acl: Acl, want: int, uid: int, gid: int, member: Callable[[int], bool]) -> bool:
+def permits(acl: Acl, want: int, uid: int, gid: int, member: Callable[[int], bool], barring: tuple[int, ...] = ()) -> bool:
     """Whether a user who does not own the inode (whose group is `gid`) has all permissions in `want`: acl(5), CHECKING ACCESS
-    PERMISSIONS. `member` tells whether the user is in a group."""
+    PERMISSIONS. `member` tells whether the user is in a group. `barring`: see Cred."""
     mask = next((one.perm for one in acl if one.tag == MASK), _ALL)
     for one in acl:
         if one.tag == USER and one.id == uid:
@@ -144,4 +144,5 @@ def permits(acl: Acl, want: int, uid: int, gid: int, member: Callable[[int], boo
     groups = [one.perm for one in acl if one.tag in _GROUPS and member(gid if one.tag == GROUP_OBJ else one.id)]
     if groups:
         return any(perm & mask & want == want for perm in groups)
-    return acl[-1].perm & want == want
+    limits = [one.perm & mask for one in acl if one.tag in _GROUPS and (gid if one.tag == GROUP_OBJ else one.id) in barring]
+    return all(perm & want == want for perm in (acl[-1].perm, *limits))

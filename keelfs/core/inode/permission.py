@@ -49,9 +49,11 @@ def allowed(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> bool:
     # As in Linux: if the mask is empty, the ACL is ignored, and users that it names count as others.
     if inode.acl and mode & _GROUP_BITS and usage.ledger(txn, inode.volume).settings.acl:
         found = acl_store.load(txn, inode.acl)
-        return acl.permits(found, mask, cred.uid, inode.gid, lambda gid: in_group(cred, gid))
+        return acl.permits(found, mask, cred.uid, inode.gid, lambda gid: in_group(cred, gid), cred.barring)
     if in_group(cred, inode.gid):
         return (mode >> 3) & mask == mask
+    if inode.gid in cred.barring:
+        mode &= mode >> 3
     return mode & mask == mask
 
 

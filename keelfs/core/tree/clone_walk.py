@@ -5,6 +5,7 @@ Permissions
  - Root's copy keeps owners and everything else. Any other user owns the copy, as with `cp -a`: it has the user's uid, the
    file's group if the user is in it and otherwise the user's, no setuid and setgid bits where an owner changed, and no
    attributes and flags that only root may set. Only root can copy device nodes (EPERM).
+ - A container's root (`Cred.limited`) keeps owners and modes, and is otherwise like any other user.
 
 The walk is depth first, entries in the order of their cookies. Memory holds only the current path and the files with several
 names.
@@ -99,13 +100,19 @@ def _weight(chunk: bytes) -> int:
 
 def require_readable(txn: ReadTxn, inode: Inode, cred: Cred, trail: Sequence[_Level] = (), name: bytes = b"") -> None:
     """Raise EACCES or EPERM unless `cred` may copy the inode itself."""
-    if cred.uid == 0:
+    if _keeps_all(cred):
         return
     if inode.mode >> 12 in _DEVICES:
-        raise FsError(errno.EPERM, f"{_shown(trail, name)} is a device node, which only root can copy")
+        raise FsError(
+            errno.EPERM, f"{_shown(trail, name)} is a device node, which only root can copy, with all its capabilities"
+        )
     mask = READ | EXEC if inode.is_dir else READ if inode.is_reg else 0
     if mask and not allowed(txn, inode, mask, cred):
         raise FsError(errno.EACCES, f"{_shown(trail, name)} cannot be read by user {cred.uid}")
+
+
+def _keeps_all(cred: Cred) -> bool:
+    return cred.uid == 0 and not cred.limited
 
 
 def _shown(trail: Sequence[_Level], name: bytes) -> str:
@@ -118,7 +125,7 @@ def _owned(inode: Inode, cred: Cred) -> Inode:
     if inode.flags & (UNOWNED | JUNCTION):
         inode = inode._replace(flags=0)
     if cred.uid == 0:
-        return inode
+        return inode._replace(flags=inode.flags & ~PRIVILEGED) if cred.limited else inode
     gid = inode.gid if in_group(cred, inode.gid) else cred.gid
     mode = inode.mode
     if not inode.is_dir and (inode.uid, inode.gid) != (cred.uid, gid):
@@ -141,7 +148,7 @@ def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterato
         if key[:1] == keys.CHUNK:
             chunks.append((keys.short_at(key, 9), value))
             size += _weight(value)
-        elif key[9:] != junctions.TARGET and (cred.uid == 0 or not key[9:].startswith(_ROOTS_OWN)):
+        elif key[9:] != junctions.TARGET and (_keeps_all(cred) or not key[9:].startswith(_ROOTS_OWN)):
             attributes.append((key[9:], value))
             size += _WORK_BYTES + len(value)
         # A piece must fit into a log entry. Further pieces carry only the inode's number and more of its contents.

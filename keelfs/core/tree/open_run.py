@@ -66,7 +66,7 @@ class OpenRun:
             if place is not None:
                 self.close(ino)
             place = self._open[ino] = OpenDirectory(directory.enter(self.txn, self.ctx, ino, cred), cred)
-            self.work += len(cred.groups) + place.inode.attribute_bytes * bool(place.inode.acl)
+            self.work += len(cred.groups) + len(cred.barring) + place.inode.attribute_bytes * bool(place.inode.acl)
         return place
 
     def open(self, ino: int) -> OpenDirectory:

@@ -19,6 +19,8 @@ from keelfs.config.target import located
 from keelfs.fuseclient.job import running
 from tests.kit.real.cluster import Cluster, frozen, keelfs
 from tests.kit.real.team import Team
+from tests.kit.real.user_commands import keelfs_as
+from tests.kit.real.users import User
 from tests.kit.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -128,13 +130,14 @@ def test_relative_paths_survive_an_upgrade(cluster: Cluster, home: Path) -> None
         assert shell.wait(DEADLINE_S) == 0
 
 
-def test_a_passed_descriptor_is_served_and_the_kernel_checks_permissions(cluster: Cluster, home: Path) -> None:
+@pytest.mark.parametrize("kind", [b"fuse", b"fuse.keelfs"])  # as Apptainer and a sidecar mount it
+def test_a_passed_descriptor_is_served_and_the_kernel_checks_permissions(cluster: Cluster, home: Path, kind: bytes) -> None:
     (cluster.mountpoint / "passed").write_text("secret")
     (cluster.mountpoint / "passed").chmod(0o640)
     (path := home / "m").mkdir()
     with open("/dev/fuse", "r+b", buffering=0) as device:
         words = f"fd={(fd := device.fileno())},rootmode=40000,user_id=0,group_id=0,allow_other"
-        assert not ctypes.CDLL(None).mount(b"fuse", bytes(path), b"fuse", ctypes.c_ulong(6), words.encode())
+        assert not ctypes.CDLL(None).mount(b"fuse", bytes(path), kind, ctypes.c_ulong(6), words.encode())
         mount = subprocess.Popen([*KEELFS.split(), "mount", cluster.url, f"/dev/fd/{fd}", "-f"], pass_fds=[fd])
     try:
         for group, seen in ((0, b"secret"), (33, b"")):
@@ -145,6 +148,8 @@ def test_a_passed_descriptor_is_served_and_the_kernel_checks_permissions(cluster
         (home / "outer").symlink_to(path)
         (path / "inner").symlink_to("passed")
         assert located(f"{home}/outer/inner") == path / "inner"  # commands follow no link in a volume
+        (path / "inner").unlink()
+        assert "passed" in keelfs_as(User(0, 0), "file", "summary", path).stdout
     finally:
         subprocess.run(["umount", "-l", path], check=True)
     assert mount.wait(DEADLINE_S) == 0

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import json
 import os
+import stat
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -32,8 +34,12 @@ from tests.kit import trees
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import ALICE, BOB, CAROL, User, as_user, outcome
+from tests.kit.waiting import wait_for
 
 ROOT: Final = User(0, 0)
+CLONE_NEWNS: Final = 0x20000
+#: Runs `keelfs` as in a container, where no mount has left a record.
+WITHOUT_RECORD: Final = "import keelfs.cli.main as c, keelfs.config.mounted as m; m.MountRecord.pid = lambda _: None; c.main()"
 #: What a user may do in its own directory, `@`, in this order, each with a part of the output.
 OWN: Final = {
     "quota get @": "/alice",
@@ -322,6 +328,82 @@ def test_a_read_only_bind_mount_allows_no_change(alice: Path, home: Path) -> Non
     assert os.listdir(alice) == ["set"]
 
 
+def test_a_mount_that_hides_a_directory_hides_it_from_commands(here: Path, alice: Path) -> None:
+    other = make_home(here / "other", ALICE)
+    with mounted(alice / "set", "-t", "tmpfs", "tmpfs"):
+        for line in ("file summary @ --depth 3", "watch @ --history", "snapshot create @ v1", "trash list @"):
+            code, output = run(ALICE, line, alice)
+            assert (code, f"hides the files at {alice}/set" in output) == (ExitCode.DENIED, True), output
+        assert run(ALICE, f"file clone @ {other}/stolen", alice)[0]
+        mount = require_mount(here, "")
+        assert "hides" in answers(ALICE, mount, path=mount.in_volume(other))
+        assert "was moved" in answers(ALICE, mount._replace(junction=mount.narrowed(other).place)), "it lies about its place"
+        ok(ALICE, "snapshot create @ v0", other)
+        for line in (*OWN, "snapshot delete @ v1", "file remove @/copy"):
+            ok(ALICE, line, other)
+
+
+def test_a_read_only_mount_below_the_directory_allows_no_change(alice: Path) -> None:
+    with mounted(alice / "set", "--bind", alice / "set"):
+        ok(ALICE, "snapshot create @ v0", alice)  # this one restricts nothing
+        (alice / "set/secret").unlink()
+        with mounted(alice / "set", "--bind", "-o", "ro", alice / "set"):
+            assert "set/secret" in ok(ALICE, "trash list @", alice)
+            for line in ("trash restore @ set/secret", "snapshot restore @ v0"):
+                assert "set is mounted read-only" in run(ALICE, line, alice)[1]
+    assert os.listdir(alice / "set") == []
+
+
+@pytest.mark.parametrize("has_decoy", [False, True])
+def test_chroot_does_not_hide_a_mount_from_the_check(here: Path, alice: Path, home: Path, has_decoy: bool) -> None:
+    """The decoy shows all of the directory, but the user cannot reach it."""
+    mount = require_mount(here, "")
+    for name in ("proc", "closed", "closed/decoy"):
+        (home / name).mkdir(0o700)
+    home.chmod(0o755)
+
+    def act() -> object:
+        os.chdir(mount.mountpoint)
+        os.chroot(home)
+        return answers(ALICE, mount._replace(mountpoint=Path()))
+
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(mounted(alice / "set", "-t", "tmpfs", "tmpfs"))
+        stack.enter_context(mounted(home / "proc", "-t", "proc", "proc"))
+        if has_decoy:
+            stack.enter_context(mounted(home / "closed/decoy", "--bind", "--make-private", mount.mountpoint))
+        assert "cannot verify" in as_user(ROOT, act)
+
+
+def test_the_mounts_of_the_callers_own_namespace_count(here: Path, alice: Path) -> None:
+    def act() -> object:
+        assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0
+        subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+        with mounted(alice / "set", "-t", "tmpfs", "tmpfs"):
+            return answers(ALICE, require_mount(here, ""))
+
+    assert "hides" in as_user(ROOT, act)
+
+
+def test_a_containers_root_copies_only_what_it_could_create(alice: Path) -> None:
+    def in_container(line: str) -> str:
+        words = ["setpriv", "--bounding-set", "-linux_immutable,-sys_admin", sys.executable, "-c", WITHOUT_RECORD]
+        env = {"PATH": os.environ["PATH"], "HOME": "/nonexistent"}
+        return subprocess.run([*words, *line.split()], cwd=alice, env=env, capture_output=True, text=True, check=False).stderr
+
+    os.mknod(alice / "set/disk", stat.S_IFBLK | 0o666, os.makedev(8, 0))
+    os.setxattr(alice / "set/secret", "trusted.x", b"1")
+    subprocess.run(["chattr", "+ia", alice / "set/secret"], check=True)
+    ok(ROOT, "snapshot create @ v0", alice)
+    subprocess.run(["chattr", "-ia", alice / "set/secret"], check=True)
+    assert "device node" in in_container("file clone set copy")
+    in_container("snapshot restore . v0 set/secret --to restored")
+    assert (os.listxattr(alice / "restored"), (alice / "restored").stat().st_uid) == ([], ALICE.uid)
+    (alice / "restored").unlink()  # which either flag would forbid
+    ok(ROOT, "file clone @/set @/copy", alice)
+    assert ((alice / "copy/disk").is_block_device(), os.listxattr(alice / "copy/secret")) == (True, ["trusted.x"])
+
+
 def opening(at: Path) -> Callable[[], object]:
     return lambda: os.getxattr(at, ChannelCall(os.urandom(16).hex(), "open").encode()).decode()
 
@@ -419,6 +501,28 @@ def test_a_user_gets_no_more_than_the_mounts_token(cluster: Cluster, here: Path,
     cluster.unmount("pod")
 
 
+def test_a_group_that_the_grant_does_not_list_still_shuts_out(cluster: Cluster, here: Path) -> None:
+    team = make_home(make_home(here / "bob", BOB) / "set/team", User(0, BOB.groups[0]), 0o705)
+    url, token = f"{cluster.url}/{here.name}", cluster.home / "groups.token"
+    cluster.keelfs("token", "create", url, "--out", token, "--users", BOB.uid, "--groups", BOB.gid)
+    bob = cluster.mount("groups", "--token-file", token, url=url) / "bob"
+    for mode, expected in ((0o705, ExitCode.DENIED), (0o750, ExitCode.DENIED), (0o755, 0)):
+        team.chmod(mode)
+        assert [run(BOB, line, bob)[0] for line in ("file summary @/set/team", "file clone @/set @/copy")] == [expected] * 2
+    cluster.unmount("groups")
+
+
+def test_a_command_says_that_it_waits_for_the_servers(cluster: Cluster, alice: Path, tmp_path: Path) -> None:
+    words = [sys.executable, "-c", WITHOUT_RECORD, "file", "summary", str(alice)]
+    cluster.kill("n1")
+    with (tmp_path / "said").open("w") as said, subprocess.Popen(words, stderr=said, env={"HOME": "/nonexistent"}) as command:
+        try:
+            wait_for(lambda: "cannot reach the servers" in (tmp_path / "said").read_text(), "the message")
+        finally:
+            cluster.start_nodes()
+    assert command.returncode == 0
+
+
 def test_an_administrator_turns_commands_off(cluster: Cluster) -> None:
     assert "takes no commands" in run(ALICE, "file summary @", cluster.mount("closed", "--no-user-commands"))[1]
     cluster.unmount("closed")
@@ -434,6 +538,9 @@ def test_commands_cross_a_junction(cluster: Cluster, alice: Path) -> None:
         assert "inner-copy" in ok(ALICE, "watch @ --history --cross-junctions", alice)
         ok(ALICE, "snapshot create @ both --cross-junctions", alice)
         assert os.listdir(alice / "data/.snapshots") == ["both"]
+        with mounted(alice / "data/set", "-t", "tmpfs", "tmpfs"):
+            assert "hides" in run(ALICE, "file summary @/data", alice)[1]
+            assert "secret" in ok(ALICE, "file summary @/data/inner-copy", alice)
         assert "junction" in run(ROOT, "file remove @", alice)[1]
         assert (alice / "data/set/secret").exists()
     finally:

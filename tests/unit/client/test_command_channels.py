@@ -12,6 +12,7 @@ from keelfs.base.errors import FsError, ignoring
 from keelfs.base.tasks import result_of
 from keelfs.client.commands import attributes
 from keelfs.client.commands.attributes import ChannelCall
+from keelfs.client.commands.caller_mounts import MountedTree
 from keelfs.client.commands.channels import CommandChannels
 from keelfs.client.commands.user_session import UserSession
 from keelfs.client.operations import Caller
@@ -27,7 +28,7 @@ async def test_a_channel_that_ends_during_the_attach_leaves_no_session(
 ) -> None:
     attached, session = asyncio.Future[AsyncMock](), AsyncMock(described=Mock())
     monkeypatch.setattr(UserSession, "open", lambda *_: attached)
-    channels = CommandChannels(Mock(), Squash("all"))
+    channels = CommandChannels(Mock(), Squash("all"), MountedTree())
     for name, verbs in (("0", "open put get close"), ("1", "open put get")):
         for verb in verbs.split():
             with ignoring(attributes.NOT_YET):

@@ -133,3 +133,10 @@ def test_an_entry_without_an_id_belongs_to_no_group() -> None:
     """A group of number 2^32-1 is not that of every entry."""
     entries = acl.decode(acl_text.to_bytes("u::rwx,u:1:rwx,g::---,m::rwx,o::---"))
     assert not acl.permits(entries, 4, 9, 5, {0xFFFFFFFF}.__contains__)
+
+
+def test_a_barring_group_takes_permissions_and_gives_none() -> None:
+    rows = (acl.USER_OBJ, 7, 0), (acl.GROUP_OBJ, 4, 0), (acl.GROUP, 3, 8), (acl.MASK, 7, 0), (acl.OTHER, 5, 0)
+    entries = tuple(acl.AclEntry(*row) for row in rows)
+    assert [acl.permits(entries, want, 9, 5, {6}.__contains__, (8,)) for want in (4, 2, 1)] == [False, False, True]
+    assert acl.permits(entries, 4, 9, 5, {5}.__contains__, (8,))
