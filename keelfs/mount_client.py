@@ -32,7 +32,8 @@ _AGAIN_S: Final = 0.2
 _NOT_OFFERED: Final = "it takes no commands, or runs an older release; ask an administrator", ExitCode.DENIED
 _REFUSALS: Final = {
     attributes.NO_CHANNEL: (
-        "it was restarted, or the command was paused for too long; check what has been done, and repeat the command",
+        "it was restarted, a mount inside it was moved, or the command was paused for too long; "
+        "check what has been done, and repeat the command",
         ExitCode.UNAVAILABLE,
     ),
     attributes.TOO_MANY: ("too many commands are running; end some, such as `keelfs watch`", ExitCode.UNAVAILABLE),

@@ -190,6 +190,7 @@ async def start_background(
     attributes, wants_cache = (wrapper or files).attributes, bool(config.cache.limit_bytes)
     await stack.enter_async_context(warming(files, parts.data, attributes, wants_cache=wants_cache, learns=config.prefetch))
     if config.takes_commands:
+        files.names.renames = config.mounted.renames
         files.attributes.virtual += (channels := CommandChannels(meta, config.squash, config.mounted),)
         stack.push_async_callback(channels.close)
     if not read_only:

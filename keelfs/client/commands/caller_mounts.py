@@ -7,18 +7,20 @@ a mount that shows the directory. It then also has the mounts below that one (do
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.base.errors import ClientError, FsError
+from keelfs.base.errors import ClientError, FsError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, MountedAt, parse_mounts, table_lines
 from keelfs.base.user_namespace import id_ranges
 from keelfs.client.attr import Attr
 from keelfs.client.files import permission
+from keelfs.client.files.renames import EntryNames, RenameTracker
 from keelfs.client.junctions.volumes import AttachedVolumes
 from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
@@ -29,6 +31,9 @@ from keelfs.protos import meta_pb2 as pb
 TABLE_BYTES_MAX: Final = 4 << 20
 #: The kernel writes the table line by line, so a reading can miss a mount that the caller moves meanwhile. All must agree.
 _READINGS: Final = 16
+#: The table shows a rename only when the renaming process has run again, after our answer.
+_RENAME_SHOWN_S: Final = 10.0
+_ENTRIES_MAX: Final = 4096
 
 
 class InnerMount(NamedTuple):
@@ -66,6 +71,7 @@ class MountedTree:
     volumes: AttachedVolumes | None = None
     device: str | None = None  # before Linux 6.16, only the process that has mounted knows it
     is_passed: bool = False  # another program has mounted, perhaps in another process namespace
+    renames: RenameTracker = field(default_factory=RenameTracker)
 
     def cannot_see(self, caller: Caller) -> bool:
         """Whether the caller is in a process namespace that our /proc does not show."""
@@ -80,12 +86,35 @@ class MountedTree:
                 client = self.volumes.clients()[0]
                 shown = ino = client.meta.root
                 for name in names:
-                    shown = ino = Attr((await client.meta.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name)))).attr).ino
+                    shown = ino = await _child_of(client.meta, ino, name)
                     if ino in self.volumes.junctions:
                         _, client, ino = await self.volumes.reach(ino)
                 if client.meta is mount and ino == top:
                     return shown
         raise _refusal("the directory was moved or removed, or the grant does not reach it; check it, or mount it again")
+
+    async def ways_to(self, mounts: CallerMounts, place: bytes, read_s: float) -> EntryNames:
+        """The entries that lead to the inner mounts. Renaming one could bring a mount into the directory at `place`.
+        Raises ClientError if that may have happened since the table was read, and FsError."""
+        assert self.volumes is not None
+        if sum(one.place.count("/") for one in mounts.inner) > _ENTRIES_MAX:
+            raise _refusal("too many other mounts are inside this one; unmount some")
+        found: dict[tuple[int, bytes], int] = {}
+        for one in mounts.inner:
+            client = self.volumes.clients()[0]
+            ino, way = client.meta.root, b"/"
+            with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EACCES):  # nobody renames anything there through this mount
+                for name in os.fsencode(one.place).split(b"/")[1:-1]:
+                    if not found.setdefault((ino, name), 0):
+                        found[ino, name] = await _child_of(client.meta, ino, name)
+                    ino, way = found[ino, name], way + name + b"/"
+                    if ino in self.volumes.junctions:
+                        if not place.startswith(way):  # no rename leaves a volume
+                            break
+                        _, client, ino = await self.volumes.reach(ino)
+        if self.renames.may_have_moved(entries := set(found), read_s - _RENAME_SHOWN_S):
+            raise _refusal("a directory that holds another mount has just been renamed; wait 15 s, and repeat the command")
+        return entries
 
     def mounts_of(self, pid: int, fd: int) -> CallerMounts:
         """Read the mounts of a process that waits for our answer, and has the directory open as `fd`. Blocking."""
@@ -132,6 +161,10 @@ class MountedTree:
                 return (url.volume, url.subdir) == (own.volume, own.subdir)
             return True  # a sidecar's mount has no URL
         return self.is_passed and one.fstype == "fuse"
+
+
+async def _child_of(meta: MetaClient, parent: int, name: bytes) -> int:
+    return Attr((await meta.read(pb.Request(lookup=pb.Lookup(parent=parent, name=name)))).attr).ino
 
 
 def descriptor_facts(pid: int | str, fd: int) -> dict[str, str]:

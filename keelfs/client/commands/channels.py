@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import time
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Final
@@ -26,6 +27,7 @@ from keelfs.client.commands.attributes import REPLY_PIECE_BYTES, ChannelCall
 from keelfs.client.commands.caller_mounts import CallerMounts, MountedTree
 from keelfs.client.commands.user_session import UserSession
 from keelfs.client.files import permission
+from keelfs.client.files.renames import EntryNames
 from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.squash import Squash
@@ -63,6 +65,10 @@ class _Channel:
         self._tree = tree
         self._user = user
         self._read_only_part = ""
+        self._began_s = time.monotonic()
+        self._ways: EntryNames = set()  # to the caller's other mounts
+        self._closed = asyncio.Event()
+        tree.renames.begins.subscribe(self._before_rename)
         self._session: UserSession | None = None
         self._opening = asyncio.Lock()
         self._exchanges: dict[int, _Exchange] = {}
@@ -78,9 +84,20 @@ class _Channel:
             await self._opening.acquire()  # a cancelled attach would leave its session open at the servers
         finally:
             self._idle.close()
-            await self._tasks.close()
-            if self._session is not None:
-                await self._session.close()
+            try:
+                await self._tasks.close()
+                if self._session is not None:
+                    await self._session.close()
+            finally:
+                self._tree.renames.begins.unsubscribe(self._before_rename)
+                self._closed.set()
+
+    def _before_rename(self, entries: EntryNames) -> Awaitable[object] | None:
+        """End the session before a rename moves one of the caller's other mounts, perhaps into the session's directory."""
+        if self._ways.isdisjoint(entries):
+            return None
+        self.ended.set()
+        return self._closed.wait()
 
     def abort(self) -> None:
         """End the channel without waiting for an attach."""
@@ -131,6 +148,7 @@ class _Channel:
                 if self.mounts is not None and not self._mount.attachment.snapshot:  # which UserSession refuses
                     ino = await self._tree.require_at(asked.open.place, self._mount, self.top)
                     self._read_only_part = self.mounts.read_only_part(os.fsdecode(asked.open.place), ino)
+                    self._ways = await self._tree.ways_to(self.mounts, asked.open.place, self._began_s)
                 mode = Mode.READ_ONLY if self._read_only_part else self.mode
                 self._session = await UserSession.open(self._mount, self._user, self.top, mode, asked.open)
                 return self._session.described()

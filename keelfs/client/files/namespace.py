@@ -19,6 +19,7 @@ from keelfs.client.attr import Attr, type_of
 from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.files.renames import RenameTracker
 from keelfs.client.operations import Caller, DirItem
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import meta_pb2 as pb
@@ -41,6 +42,7 @@ def cred_of(caller: Caller) -> pb.Cred:
 
 class Namespace:
     def __init__(self, cache: MetadataCache, listings: Listings) -> None:
+        self.renames = RenameTracker()  # a mount that takes commands shares one among its volumes
         self._cache = cache
         self._meta = cache.meta
         self._attrs = cache.attrs
@@ -230,8 +232,11 @@ class Namespace:
     async def _rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None:
         tick = self._attrs.tick
         moving = pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred_of(caller))
-        async with self._cache.late_holds:
+        entries = {(parent, name), (parent2, name2)}
+        async with self._cache.late_holds, self.renames.renaming(entries):
             response, overtaken = await self._change(pb.Request(rename=moving), (parent, name), (parent2, name2))
+            if flags & RENAME_EXCHANGE or type_of(Attr(response.attr)) == DIRECTORY_TYPE:
+                self.renames.note_directory(entries)
         learn = self._cache.learn
         learn(response.parent_attr, tick)
         if response.parent2_attr:

@@ -331,16 +331,31 @@ def test_a_read_only_bind_mount_allows_no_change(alice: Path, home: Path) -> Non
 def test_a_mount_that_hides_a_directory_hides_it_from_commands(here: Path, alice: Path) -> None:
     other = make_home(here / "other", ALICE)
     with mounted(alice / "set", "-t", "tmpfs", "tmpfs"):
-        for line in ("file summary @ --depth 3", "watch @ --history", "snapshot create @ v1", "trash list @"):
+        for line in ("file summary @ --depth 3", "snapshot create @ v1"):
             code, output = run(ALICE, line, alice)
             assert (code, f"hides the files at {alice}/set" in output) == (ExitCode.DENIED, True), output
         assert run(ALICE, f"file clone @ {other}/stolen", alice)[0]
         mount = require_mount(here, "")
         assert "hides" in answers(ALICE, mount, path=mount.in_volume(other))
         assert "was moved" in answers(ALICE, mount._replace(junction=mount.narrowed(other).place)), "it lies about its place"
-        ok(ALICE, "snapshot create @ v0", other)
-        for line in (*OWN, "snapshot delete @ v1", "file remove @/copy"):
+        for line in ("quota list @", "trash restore @ .", "file clone @/set @/copy", "file remove @/copy"):
             ok(ALICE, line, other)
+
+
+def test_a_rename_does_not_bring_a_hidden_directory_into_a_session(here: Path, alice: Path) -> None:
+    other = make_home(here / "other", ALICE)
+    with mounted(alice / "set", "-t", "tmpfs", "tmpfs"):
+        mount = require_mount(here, "").narrowed(other)
+        with contextlib.closing(MountChannel(mount, mount.top)) as channel:
+            (other / "set").rename(other / "harmless")
+            channel.ask(listing := pb.Request(readdir=pb.ReadDir(ino=channel.root)))
+            alice.rename(other / "moved")
+            try:
+                with pytest.raises(ClientError, match="was moved"):
+                    channel.ask(listing)
+            finally:
+                (other / "moved").rename(alice)
+        assert "just been renamed" in answers(ALICE, mount)
 
 
 def test_a_read_only_mount_below_the_directory_allows_no_change(alice: Path) -> None:

@@ -1,0 +1,49 @@
+"""The renames that pass through a mount. Each takes along the other mounts below it, which users' commands must not enter."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from array import array
+from collections.abc import AsyncIterator, Awaitable
+from typing import Final
+
+from keelfs.client.session.events import Event
+
+#: Directory entries, each as its directory's inode and its name.
+EntryNames = set[tuple[int, bytes]]
+
+#: Entries share slots, so that no flood of renames makes the mount forget one.
+_SLOTS: Final = 1 << 18
+
+
+class RenameTracker:
+    """Knows which entries are being renamed, and when they last were."""
+
+    def __init__(self) -> None:
+        #: Asked before a rename: what it must wait for.
+        self.begins: Final[Event[[EntryNames], Awaitable[object] | None]] = Event()
+        self._running: list[EntryNames] = []
+        self._ended_s = array("I")  # empty until it is needed
+
+    @contextlib.asynccontextmanager
+    async def renaming(self, entries: EntryNames) -> AsyncIterator[None]:
+        self._running.append(entries)
+        try:
+            for obstacle in filter(None, self.begins.ask(entries)):
+                await obstacle
+            yield
+        finally:
+            self._running.remove(entries)
+
+    def note_directory(self, entries: EntryNames) -> None:
+        """Record that a rename has moved a directory."""
+        self._ended_s = self._ended_s or array("I", [0]) * _SLOTS
+        for one in entries:
+            self._ended_s[hash(one) % _SLOTS] = int(time.monotonic()) + 1
+
+    def may_have_moved(self, entries: EntryNames, since_s: float) -> bool:
+        """Whether one of the entries is being renamed, or may have been since a time of the monotonic clock."""
+        if any(one & entries for one in self._running):
+            return True
+        return bool(self._ended_s) and any(self._ended_s[hash(one) % _SLOTS] > max(since_s, 0) for one in entries)
