@@ -79,6 +79,8 @@ PLACE: Final = b"1"
 MOVE: Final = b"2"
 JUNCTION: Final = b"3"
 REVOKED_TOKEN: Final = b"4"
+USE_PAGE: Final = b"6"
+CLOCK_STEPS: Final = b"9"
 
 TABLE: Final = (
     KeyKind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -127,7 +129,9 @@ TABLE: Final = (
     KeyKind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),
     KeyKind(LOCK_WAIT, "wait for a lock", "session u64, seq u64", "ino u64, kind u8, owner u64"),
     KeyKind(LOCK_COUNT, "locks of a session", "session u64", "how many it holds or waits for, u64; absent = none"),
-    KeyKind(TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories, levels below it; limits"),
+    KeyKind(
+        TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories, levels below it; last move; limits"
+    ),
     KeyKind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as of a directory, parent 0"),
     KeyKind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
     KeyKind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers kept, next node and batch, origins"),
@@ -181,6 +185,8 @@ TABLE: Final = (
     ),
     KeyKind(JUNCTION, "junction", "volume u32, name of the attached volume", "ino u64"),
     KeyKind(REVOKED_TOKEN, "revoked token", "its ID", "its expiry in seconds u64"),
+    KeyKind(USE_PAGE, "days of the last reads", "volume u32, ino / 256 u64", "version u8, 256 days"),
+    KeyKind(CLOCK_STEPS, "steps of the clock", "volume u32", "version u8; pairs of a steady time and an offset, i64 each"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -282,6 +288,8 @@ changes: Final = partial(_ONE, CHANGED)
 schedule: Final = partial(_LIMITED, SCHEDULE)
 schedules: Final = partial(_VOLUME, SCHEDULE)
 junctions: Final = partial(_VOLUME, JUNCTION)
+use_page: Final = partial(_LIMITED, USE_PAGE)
+clock_steps: Final = partial(_VOLUME, CLOCK_STEPS)
 
 
 def dentry(parent: int, name: bytes) -> bytes:

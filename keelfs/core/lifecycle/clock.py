@@ -1,0 +1,101 @@
+"""Tells which times of files are certainly old, whatever the leaders' clocks have done (docs/concepts/clocks.md).
+
+Files are stamped with the time of day, which can be wrong. So each volume records how far the time of day of its entries was
+ahead of the steady time, which cannot jump. A stamp is certainly 30 days old if it is below every time of day that the volume
+has seen in the last 30 days of steady time.
+
+So a jump forward, or downtime, makes no file older. After a step back, files expire later: by up to the size of the step, or
+by their full period if that is shorter.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+#: Smaller steps are recorded only when they have added up to this.
+STEP_MIN_NS: Final = 10**9
+STEPS_MAX: Final = 32
+_STEP: Final = struct.Struct(">qq")
+_FAR_NS: Final = (1 << 63) - 1
+
+
+class ClockStep(NamedTuple):
+    """From the steady time `since_ns` until the next step, the time of day was `ahead_ns` ahead of the steady time."""
+
+    since_ns: int
+    ahead_ns: int
+
+
+_NO_STEPS: Final = (ClockStep(-_FAR_NS, 0),)
+_UNKNOWN: Final = (ClockStep(-_FAR_NS, -_FAR_NS),)
+
+
+@dataclass(frozen=True, slots=True)
+class Cutoffs:
+    """The clock of a volume at one moment. Without `steps`, it takes the time of day on trust, as find(1) does."""
+
+    wall_ns: int
+    steady_ns: int = 0
+    steps: tuple[ClockStep, ...] = ()
+
+    def before(self, age_ns: int) -> int:
+        """The time of day below which a stamp is at least `age_ns` old."""
+        lowest_ns, start_ns = self.wall_ns - age_ns, self.steady_ns - age_ns
+        for step in reversed(self.steps):
+            lowest_ns = min(lowest_ns, max(step.since_ns, start_ns) + step.ahead_ns)
+            if step.since_ns <= start_ns:
+                break
+        return lowest_ns
+
+    def later(self, by_ns: int) -> Cutoffs:
+        """The cutoffs after both clocks have advanced."""
+        return Cutoffs(self.wall_ns + by_ns, self.steady_ns + by_ns, self.steps)
+
+
+def cutoffs(txn: ReadTxn, volume: int, steady_ns: int, wall_ns: int) -> Cutoffs:
+    """The clock of a volume, given the present times."""
+    return Cutoffs(wall_ns, steady_ns, _steps(txn.get(keys.clock_steps(volume))))
+
+
+def note(txn: WriteTxn, volume: int, steady_ns: int, wall_ns: int) -> None:
+    """Record a step, if the times of a volume's entry show one."""
+    value, ahead_ns = txn.get(keys.clock_steps(volume)), wall_ns - steady_ns
+    last_ns = 0 if value is None else int.from_bytes(value[-8:], signed=True)
+    if -STEP_MIN_NS < ahead_ns - last_ns < STEP_MIN_NS or txn.get(keys.ledger(volume)) is None:
+        return
+    steps = [*_steps(value), ClockStep(steady_ns, ahead_ns)]
+    if len(steps) > STEPS_MAX:
+        # The lower of two offsets is safe for both periods. The last step stays exact, or each entry would add it again.
+        at = min(range(len(steps) - 2), key=lambda at: abs(steps[at].ahead_ns - steps[at + 1].ahead_ns))
+        steps[at : at + 2] = [ClockStep(steps[at].since_ns, min(steps[at].ahead_ns, steps[at + 1].ahead_ns))]
+    txn.put(keys.clock_steps(volume), _encode(steps))
+
+
+def shifted(value: bytes, shift_ns: int) -> bytes:
+    """The record for a Raft group whose steady time is `shift_ns` ahead."""
+    return _encode([ClockStep(step.since_ns + shift_ns, step.ahead_ns - shift_ns) for step in _steps(value)])
+
+
+def decode(value: bytes) -> tuple[ClockStep, ...]:
+    """Decode a volume's steps, the oldest first. Raises CorruptState."""
+    count, rest = divmod(len(value) - 1, _STEP.size)
+    if rest or not 0 < count <= STEPS_MAX or value[0] != codec.VERSION:
+        raise CorruptState(f"steps of the clock: {len(value)} bytes that start with {value[:16].hex()}")
+    return tuple(map(ClockStep._make, _STEP.iter_unpack(value[1:])))
+
+
+def _encode(steps: list[ClockStep]) -> bytes:
+    return codec.MARK + b"".join(_STEP.pack(*(max(-_FAR_NS, min(ns, _FAR_NS)) for ns in step)) for step in steps)
+
+
+def _steps(value: bytes | None) -> tuple[ClockStep, ...]:
+    try:
+        return _NO_STEPS if value is None else decode(value)
+    except CorruptState:  # fsck reports it. It must neither stop the volume nor make any file old
+        return _UNKNOWN

@@ -1,0 +1,138 @@
+"""Policies and their rules, and the one text in which commands, the state, the changelog and Kubernetes give them:
+
+remove unused=30d; remove name=ckpt-* keep=3; move=GLACIER_IR unmodified=90d larger=1M; write=STANDARD_IA
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.core import keys
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.lifecycle.selection import Selection
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn
+
+#: A directory keeps its policy in this extended attribute, which no request can set or list.
+ATTRIBUTE: Final = b"system.keel.policy"
+#: The text of a policy without rules. It exempts a directory from the policy above it.
+EXEMPT: Final = "exempt"
+TEXT_MAX: Final = 1024
+RULES_MAX: Final = 8
+KEEP_MAX: Final = 1000
+
+_ID_MAX: Final = 2**32 - 2
+_CLASS: Final = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,31}")
+_CONDITIONS: Final = ("unused", "unmodified", "keep", "name", "larger", "smaller", "user", "group")
+
+
+@dataclass(frozen=True, slots=True)
+class PolicyRule:
+    """Removes the selected files, or moves their data to `storage_class`. With `keep`, the names select entries, which may be
+    directories, and the other conditions apply to the files of all but the newest entries (due.py)."""
+
+    text: str
+    selection: Selection
+    storage_class: str = ""
+    keep: int = 0
+
+    @property
+    def removes(self) -> bool:
+        return not self.storage_class
+
+
+@dataclass(frozen=True, slots=True)
+class DirectoryPolicy:
+    """The rules for the files below a directory, and the storage class of new data ("": the store's default)."""
+
+    rules: tuple[PolicyRule, ...] = ()
+    write_class: str = ""
+
+    @property
+    def text(self) -> str:
+        written = [f"write={self.write_class}"] if self.write_class else []
+        return "; ".join([rule.text for rule in self.rules] + written) or EXEMPT
+
+
+def of(txn: ReadTxn, directory: Inode) -> DirectoryPolicy | None:
+    """The directory's own policy, if it has one. Raises CorruptState."""
+    value = txn.get(keys.xattr(directory.ino, ATTRIBUTE))
+    try:
+        return None if value is None else parse(value.decode())
+    except (FsError, UnicodeDecodeError) as error:
+        raise CorruptState(f"the policy of directory {directory.ino} cannot be read: {error}") from error
+
+
+def parse(text: str) -> DirectoryPolicy:
+    """Parse a policy. Users and groups must be numbers. Raises FsError (EINVAL), whose text says what to write."""
+    clauses = [clause.split() for clause in text.split(";") if clause.strip()]
+    plain = "; ".join(" ".join(words) for words in clauses)
+    if not 0 < len(clauses) <= RULES_MAX or len(plain) > TEXT_MAX or not plain.isprintable():
+        raise _invalid(f"a policy has 1 to {RULES_MAX} rules, and at most {TEXT_MAX} printable characters")
+    if plain == EXEMPT:
+        return DirectoryPolicy()
+    written = [word for words in clauses if words[0].startswith("write=") for word in words]
+    if len(written) > 1:
+        raise _invalid("write=CLASS applies to all new data; give it once, without conditions")
+    rules = tuple(_rule(words) for words in clauses if words != written)
+    return DirectoryPolicy(rules, _class(written[0]) if written else "")
+
+
+def _rule(words: list[str]) -> PolicyRule:
+    action, given, names = words[0], dict[str, str](), list[bytes]()
+    if action != "remove" and not action.startswith("move="):
+        raise _invalid(f"a rule starts with remove, move=CLASS or write=CLASS, not {action!r}; {EXEMPT} must stand alone")
+    for word in words[1:]:
+        condition, _, value = word.partition("=")
+        if condition not in _CONDITIONS or not value:
+            raise _invalid(f"{word!r} is not a condition; write NAME=VALUE, where NAME is one of {', '.join(_CONDITIONS)}")
+        if condition in given:
+            raise _invalid(f"a rule has {condition}= twice; write two rules")
+        if condition == "name":
+            names.append(value.encode())
+        else:
+            given[condition] = value
+    if not given.keys() & {"unused", "unmodified", "keep"}:
+        raise _invalid(f"{' '.join(words)!r} would apply to new files too; add unused=, unmodified= or keep=")
+    selection = Selection(
+        tuple(names),
+        larger=parse_size(given["larger"], _invalid) if "larger" in given else None,
+        smaller=parse_size(given["smaller"], _invalid) if "smaller" in given else None,
+        uid=_number(given, "user", 0, _ID_MAX),
+        gid=_number(given, "group", 0, _ID_MAX),
+        unmodified_ns=_age_ns(given, "unmodified"),
+        unused_ns=_age_ns(given, "unused"),
+    )
+    storage_class = "" if action == "remove" else _class(action)
+    return PolicyRule(" ".join(words), selection, storage_class, _number(given, "keep", 1, KEEP_MAX) or 0)
+
+
+def _age_ns(given: dict[str, str], condition: str) -> int | None:
+    if (text := given.get(condition)) is None:
+        return None
+    # Who writes 30 or 6m may mean days or months, and would lose everything that is older than a few minutes.
+    if not re.fullmatch(r"[0-9]+[dhs]", text):
+        raise _invalid(f"{condition}={text} needs whole days, hours or seconds; write for example 30d or 12h")
+    return int(parse_duration(text, _invalid)) * 10**9
+
+
+def _number(given: dict[str, str], condition: str, lowest: int, highest: int) -> int | None:
+    if (text := given.get(condition)) is None:
+        return None
+    if not re.fullmatch(r"[0-9]+", text) or not lowest <= int(text) <= highest:
+        raise _invalid(f"{condition}={text} needs a number from {lowest} to {highest}")
+    return int(text)
+
+
+def _class(word: str) -> str:
+    if not _CLASS.fullmatch(name := word.partition("=")[2]):
+        raise _invalid(f"{name!r} is not the name of a storage class; write for example STANDARD_IA")
+    return name
+
+
+def _invalid(why: str) -> FsError:
+    return FsError(errno.EINVAL, why)

@@ -1,0 +1,78 @@
+"""Selects files by name, size, owner and age, for `keelfs find` and for the rules of policies.
+
+A file's age does not depend on its mtime or atime, which programs such as tar(1) set back:
+ - It was *modified* at its ctime, or when a directory above it was moved to another directory, whichever is later.
+ - It was *used* when it was modified or read, whichever is later.
+"""
+
+from __future__ import annotations
+
+import errno
+import fnmatch
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle.clock import Cutoffs
+from keelfs.core.lifecycle.uses import UseMap
+from keelfs.core.model import Inode
+
+PATTERNS_MAX: Final = 8
+PATTERN_BYTES_MAX: Final = 255
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """Conditions that a file must all meet; None stands for no condition. Raises FsError (EINVAL) for too many patterns."""
+
+    names: tuple[bytes, ...] = ()  # patterns as in the shell, of which one must match the whole name
+    larger: int | None = None  # than so many bytes
+    smaller: int | None = None
+    uid: int | None = None
+    gid: int | None = None
+    unmodified_ns: int | None = None
+    unused_ns: int | None = None
+
+    def __post_init__(self) -> None:
+        if len(self.names) > PATTERNS_MAX or not all(0 < len(name) <= PATTERN_BYTES_MAX for name in self.names):
+            raise FsError(errno.EINVAL, f"give at most {PATTERNS_MAX} patterns, each of 1 to {PATTERN_BYTES_MAX} bytes")
+        if any(b"/" in name for name in self.names):
+            raise FsError(errno.EINVAL, "a pattern applies to one name, so it cannot contain a slash")
+
+
+def modified_ns(inode: Inode, moved_ns: int) -> int:
+    """When a file was last modified. `moved_ns`: the last move of a directory above it."""
+    return max(inode.ctime_ns, moved_ns)
+
+
+def used_ns(inode: Inode, moved_ns: int, uses: UseMap) -> int:
+    """When a file was last used. A read counts for the end of its day, which may be in the future."""
+    return max(inode.ctime_ns, moved_ns, uses.read_ns(inode.ino))
+
+
+class FileMatcher:
+    """A selection at one moment."""
+
+    def __init__(self, selection: Selection, cutoffs: Cutoffs, uses: UseMap) -> None:
+        self._selection = selection
+        self._uses = uses
+        patterns = [fnmatch.translate(name.decode(errors="surrogateescape")) for name in selection.names]
+        self._names = re.compile("|".join(patterns)) if patterns else None
+        self._modified_before = None if selection.unmodified_ns is None else cutoffs.before(selection.unmodified_ns)
+        self._used_before = None if selection.unused_ns is None else cutoffs.before(selection.unused_ns)
+
+    def matches_name(self, name: bytes) -> bool:
+        return self._names is None or self._names.match(name.decode(errors="surrogateescape")) is not None
+
+    def matches_inode(self, inode: Inode, moved_ns: int) -> bool:
+        """Whether the file meets all conditions other than those on its name."""
+        wanted = self._selection
+        return (
+            (wanted.uid is None or inode.uid == wanted.uid)
+            and (wanted.gid is None or inode.gid == wanted.gid)
+            and (wanted.larger is None or inode.size > wanted.larger)
+            and (wanted.smaller is None or inode.size < wanted.smaller)
+            and (self._modified_before is None or modified_ns(inode, moved_ns) < self._modified_before)
+            and (self._used_before is None or used_ns(inode, moved_ns, self._uses) < self._used_before)
+        )

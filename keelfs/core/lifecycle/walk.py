@@ -1,0 +1,93 @@
+"""Walks a tree depth first. The caller may pause after any entry, and the state may change meanwhile.
+
+As with find(1), an entry that is renamed during the walk may be missed, or found twice. The walk skips the trash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.inode import ancestors
+from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.model import Inode
+from keelfs.core.paging import Paged
+from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class WalkedDirectory:
+    """A directory that a walk has entered. `moved_ns`: when it, or one above it, was last moved to another directory."""
+
+    inode: Inode
+    moved_ns: int
+    above: WalkedDirectory | None = None  # None for the top
+    name: bytes = b""
+    cookie: int = 0
+
+    @property
+    def path(self) -> bytes:
+        """The path from the top of the walk, with a slash after each name."""
+        names, at = [b""], self
+        while at.above is not None:
+            names.append(at.name)
+            at = at.above
+        return b"/".join(reversed(names))
+
+
+class WalkedEntry(NamedTuple):
+    directory: WalkedDirectory
+    name: bytes
+    cookie: int
+    inode: Inode
+
+    @property
+    def path(self) -> bytes:
+        """The path from the top of the walk."""
+        return self.directory.path + self.name
+
+
+def top(txn: ReadTxn, directory: Inode) -> WalkedDirectory:
+    """Start a walk at an existing directory."""
+    return WalkedDirectory(directory, max(account.moved_ns for _, account in quotas.above(txn, directory.ino)))
+
+
+def enter(txn: ReadTxn, entry: WalkedEntry) -> WalkedDirectory | None:
+    """Enter a subdirectory. Returns None if it was removed, or moved elsewhere."""
+    value, above = txn.get(keys.tree(entry.inode.ino)), entry.directory
+    if value is None or (account := codec.decode_account(value)).parent != above.inode.ino:
+        return None
+    return WalkedDirectory(entry.inode, max(above.moved_ns, account.moved_ns), above, entry.name, entry.cookie)
+
+
+def entries(txn: ReadTxn, directory: WalkedDirectory) -> Iterator[WalkedEntry]:
+    """The entries that a directory had when the walk found it, in the order of their cookies."""
+    for key, listed in Paged(txn).scan(keys.listings(directory.inode.ino)):
+        if (cookie := keys.number_at(key, 9)) >= directory.inode.next_cookie:
+            return  # or a busy writer could keep the walk here forever
+        ino, _, name = codec.decode_listing(listed)
+        if (value := txn.get(keys.inode(ino))) is not None and not (inode := codec.decode_inode(ino, value)).flags & TRASH:
+            yield WalkedEntry(directory, name, cookie, inode)
+
+
+class TreeWalk:
+    """Yields the entries of a directory, and of each subdirectory for which the caller calls `descend`."""
+
+    def __init__(self, txn: ReadTxn, start: WalkedDirectory) -> None:
+        self._txn = txn
+        self._open = [entries(txn, start)]
+
+    def __iter__(self) -> Iterator[WalkedEntry]:
+        while self._open:
+            if (entry := next(self._open[-1], None)) is None:
+                self._open.pop()
+            else:
+                yield entry
+
+    def descend(self, entry: WalkedEntry) -> None:
+        """Continue with the entries of this directory."""
+        if len(self._open) < len(ancestors.LEVELS) and (directory := enter(self._txn, entry)) is not None:
+            self._open.append(entries(self._txn, directory))

@@ -1,0 +1,169 @@
+"""Which files a policy selects."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from keelfs.core import invariants, keys
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle import clock, rules
+from keelfs.core.lifecycle.uses import DAY_NS
+from tests.kit.core.aging_world import AgingWorld
+from tests.kit.core.core_world import DictTxn
+
+PURGE = "remove unused=30d"
+LAST_TWO = "remove name=c-* keep=2"
+
+
+@pytest.fixture
+def world() -> AgingWorld:
+    return AgingWorld()
+
+
+def test_old_files_are_due_but_not_their_directories_or_those_of_a_nearer_policy(world: AgingWorld) -> None:
+    world.make("a/", "a/old", "empty/", "own/", "own/old")
+    world.txn.put(keys.xattr(world.resolve("own"), rules.ATTRIBUTE), b"exempt")
+    world.wait(2)
+    world.make("a/new")
+    world.wait(29)
+    assert world.due(PURGE) == {"a/old": PURGE}
+
+
+@pytest.mark.parametrize(
+    ("condition", "expected"),
+    [
+        ("name=*.tmp", "a.tmp"),
+        ("name=x name=?", "b"),
+        ("larger=1K", "b"),
+        ("smaller=1025", "a.tmp"),
+        ("user=0", "a.tmp"),
+        ("group=7", "b"),
+    ],
+)
+def test_conditions_narrow_a_rule(world: AgingWorld, condition: str, expected: str) -> None:
+    world.make("a.tmp", size=1024)
+    world.make("b", uid=7, size=1025)
+    world.wait(31)
+    assert list(world.due(f"{PURGE} {condition}")) == [expected]
+
+
+def test_a_tree_that_is_moved_in_gets_a_full_period(world: AgingWorld) -> None:
+    world.make("scratch/", "tree/", "tree/deep/", "tree/deep/f")
+    world.wait(100)
+    world.rename("tree", "scratch/tree")
+    world.wait(29)
+    assert not world.due(PURGE, "scratch")
+    assert not world.due(PURGE, "scratch/tree/deep")
+    world.wait(2)
+    assert list(world.due(PURGE, "scratch")) == ["tree/deep/f"]
+
+
+def test_a_removal_wins_and_otherwise_the_last_move(world: AgingWorld) -> None:
+    for name in "abc":
+        world.make(name)
+        world.wait(11)
+    warm, cold = "move=WARM unused=10d", "move=COLD unused=20d"
+    assert world.due(f"{warm}; {PURGE}; {cold}") == {"a": PURGE, "b": cold, "c": warm}
+
+
+def test_the_newest_checkpoints_outlast_a_purge_with_all_their_shards(world: AgingWorld) -> None:
+    world.make("run/", "run/log")
+    for step in "123":
+        world.make(f"run/c-{step}/", *[f"run/c-{step}/c-{shard}" for shard in "abc"])
+    oldest = ["run/c-1/c-a", "run/c-1/c-b", "run/c-1/c-c", "run/c-1"]
+    assert list(world.due(LAST_TWO)) == list(world.due(LAST_TWO, below=(b"run", b"c-1"))) == oldest
+    assert not world.due(LAST_TWO, below=(b"run", b"c-2"))
+    assert not world.due(f"{LAST_TWO} unused=1d")
+    world.wait(31)
+    assert list(world.due(f"{PURGE}; {LAST_TWO}")) == ["run/log", *oldest]
+
+
+def test_neither_a_neighbour_nor_a_failing_job_displaces_a_checkpoint(world: AgingWorld) -> None:
+    world.make("c-1", "c-2")
+    world.make("c-3", "c-4", uid=7)
+    world.make("c-5/", "c-6/", "c-6/f", "c-7", size=0)
+    assert not world.due(LAST_TWO)
+
+
+def test_the_last_checkpoint_stays_if_the_clock_was_behind(world: AgingWorld) -> None:
+    world.make("c-1", "c-2", "c-3")
+    world.ahead_ns = -DAY_NS
+    world.make("c-4")
+    assert list(world.due(LAST_TWO)) == ["c-1"]
+
+
+def test_the_last_checkpoint_stays_if_it_was_moved_here_first(world: AgingWorld) -> None:
+    world.make("to/", "c-1", "c-2", "c-3", "c-4")
+    for step in "4123":
+        world.rename(f"c-{step}", f"to/c-{step}")
+    assert list(world.due(LAST_TWO)) == ["to/c-1"]
+
+
+@pytest.mark.parametrize("days", [-365, 365])
+@pytest.mark.parametrize("is_corrected", [False, True])
+def test_a_wrong_clock_makes_no_file_old(world: AgingWorld, days: int, is_corrected: bool) -> None:
+    world.make("before")
+    world.ahead_ns = days * DAY_NS
+    assert not world.due(PURGE)
+    world.make("during")
+    world.ahead_ns *= not is_corrected
+    world.make("after")
+    world.wait(29)
+    assert not world.due(PURGE)
+    world.wait(2)
+    assert "after" in world.due(PURGE)
+    invariants.check(world.txn)
+
+
+@given(st.lists(st.tuples(st.integers(0, 9), st.integers(-99, 99)), min_size=clock.STEPS_MAX + 9, max_size=60))
+def test_no_recent_stamp_is_below_the_cutoff_after_any_number_of_steps(steps: list[tuple[int, int]]) -> None:
+    txn, now, stamps = DictTxn(), 1000, []
+    txn.put(keys.ledger(1), b"")
+    for passed, ahead in steps:
+        now += passed
+        stamps.append((now, now + ahead))
+        clock.note(txn, 1, now * DAY_NS, (now + ahead) * DAY_NS)
+    for age in range(0, 300, 10):
+        lowest = min(stamp for at, stamp in stamps if at >= now - age and (at > now - age or stamp == stamps[-1][1]))
+        assert clock.cutoffs(txn, 1, now * DAY_NS, 9999 * DAY_NS).before(age * DAY_NS) <= lowest * DAY_NS
+
+
+def test_a_damaged_record_of_the_clock_delays_expiry_by_one_period(world: AgingWorld) -> None:
+    world.make("f")
+    world.wait(31)
+    world.txn.put(keys.clock_steps(world.volume), b"damaged")
+    world.make("d/")
+    assert not world.due(PURGE)
+    world.wait(31)
+    assert list(world.due(PURGE)) == ["f"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "remove",
+        "remove name=*",
+        "remove unused=30",
+        "remove unused=6m",
+        "remove keep=0",
+        "remove keep=1 keep=2",
+        "purge keep=1",
+        "remove keep=1 name=a/b",
+        "remove keep=1 nmae=a",
+        "move= keep=1",
+        "write=A keep=1",
+        "write=A; write=A",
+        "exempt; remove keep=1",
+    ],
+)
+def test_a_doubtful_policy_is_refused(text: str) -> None:
+    with pytest.raises(FsError):
+        rules.parse(text)
+
+
+@pytest.mark.parametrize("text", ["exempt", f"{PURGE}; {LAST_TWO}; move=COLD unmodified=12h larger=1M; write=WARM"])
+def test_a_policy_keeps_its_text(text: str) -> None:
+    assert rules.parse(f" {text};").text == text
