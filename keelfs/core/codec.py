@@ -66,12 +66,12 @@ _LOCK_WAIT: Final = struct.Struct(">BQBQ")
 _CLONE: Final = struct.Struct(">BIQQQ")
 _NAMES: Final = struct.Struct(">BIQ")
 _BACKLOG: Final = struct.Struct(">BQ?")
-_ACCOUNT: Final = struct.Struct(">BQQQQI")
+_ACCOUNT: Final = struct.Struct(">BQQQQIq")
 _ACCOUNT_BYTES: Final = _ACCOUNT.size
 _account_pack: Final = _ACCOUNT.pack
 _account_unpack: Final = _ACCOUNT.unpack
 #: With limits: the fields of Limits, since when a soft one is exceeded, whether they are the default ones.
-_ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQIQQQQIQQqB")
+_ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQIqQQQQIQQqB")
 
 
 class DeleteQueueEntry(NamedTuple):
@@ -128,6 +128,7 @@ class KeptAccount(NamedTuple):
     since_ns: int  # since when a soft limit is exceeded; 0 = none is
     inherited: bool  # the limits are the volume's default ones
     height: int = 0  # of a directory: an upper bound of the levels of directories below it
+    moved_ns: int = 0  # of a directory: the time of day at which it was moved to its parent; 0 if it was created there
 
 
 class ChargedNames(NamedTuple):
@@ -460,16 +461,16 @@ def decode_clone(value: bytes) -> KeptClone:
     return KeptClone._make(_unpack(_CLONE, value, "copy without a place"))
 
 
-def encode_usage(parent: int, used: int, files: int, dirs: int, height: int) -> bytes:
+def encode_usage(parent: int, used: int, files: int, dirs: int, height: int, moved_ns: int = 0) -> bytes:
     """An account without limits."""
-    return _account_pack(VERSION, parent, used, files, dirs, height)
+    return _account_pack(VERSION, parent, used, files, dirs, height, moved_ns)
 
 
 def encode_account(account: KeptAccount) -> bytes:
-    parent, used, files, dirs, limits, since_ns, inherited, height = account
+    parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns = account
     if limits is None:
-        return encode_usage(parent, used, files, dirs, height)
-    return _ACCOUNT_LIMITED.pack(VERSION, parent, used, files, dirs, height, *limits, since_ns, inherited)
+        return encode_usage(parent, used, files, dirs, height, moved_ns)
+    return _ACCOUNT_LIMITED.pack(VERSION, parent, used, files, dirs, height, moved_ns, *limits, since_ns, inherited)
 
 
 def parent_of_account(value: bytes) -> int:
@@ -480,19 +481,19 @@ def parent_of_account(value: bytes) -> int:
 
 
 def decode_account(value: bytes) -> KeptAccount:
-    parent, used, files, dirs, height, limits, since_ns, inherited = account_fields(value)
-    return tuple.__new__(KeptAccount, (parent, used, files, dirs, limits, since_ns, inherited, height))  # saves a call
+    parent, used, files, dirs, height, moved_ns, limits, since_ns, inherited = account_fields(value)
+    return tuple.__new__(KeptAccount, (parent, used, files, dirs, limits, since_ns, inherited, height, moved_ns))  # faster
 
 
-#: The fields of a KeptAccount in the order in which they are stored: `height` follows `dirs`.
-AccountFields = tuple[int, int, int, int, int, Limits | None, int, bool]
+#: The fields of a KeptAccount in the order in which they are stored: `height` and `moved_ns` follow `dirs`.
+AccountFields = tuple[int, int, int, int, int, int, Limits | None, int, bool]
 
 
 def account_fields(value: bytes) -> AccountFields:
     if len(value) == _ACCOUNT_BYTES and value[0] == VERSION:
         return _account_unpack(value)[1:] + (None, 0, False)  # noqa: RUF005  # faster than unpacking
-    parent, used, files, dirs, height, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
-    return parent, used, files, dirs, height, Limits(*limits), since_ns, bool(inherited)
+    parent, used, files, dirs, height, moved_ns, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
+    return parent, used, files, dirs, height, moved_ns, Limits(*limits), since_ns, bool(inherited)
 
 
 # --- records with text ------------------------------------------------------------------------------------------------

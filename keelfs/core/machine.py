@@ -33,6 +33,7 @@ from keelfs.core.context import Context, journal_time
 from keelfs.core.declaration import Declaration, Despite, DiskUse, Does
 from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
+from keelfs.core.lifecycle import clock
 from keelfs.core.snapshots import preserving
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -111,7 +112,10 @@ def _dispatch(txn: WriteTxn, entry: Entry, fence: _Fence) -> Iterable[Result | N
         return _while_frozen(txn, entry)
     if entry.volume and txn.get(keys.quarantine(entry.volume)) is not None:
         return _singly(txn, entry, fence, quarantine.find(txn, entry.volume))
-    return _together(txn, entry.index + succession.versions_ahead(txn), _tick(txn, entry), entry, fence, None)
+    times = _tick(txn, entry)
+    if entry.volume:
+        clock.note(txn, entry.volume, *times)
+    return _together(txn, entry.index + succession.versions_ahead(txn), times, entry, fence, None)
 
 
 def _together(

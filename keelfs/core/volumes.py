@@ -164,6 +164,8 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.VOLUME_NAME: lambda txn, key, value: codec.decode_count(value),
     keys.VOLUME: _volumes,
     keys.LEDGER: _volumes,
+    keys.USE_PAGE: _volumes,
+    keys.CLOCK_STEPS: _volumes,
     keys.OWNER: _volumes,
     keys.LIMITED: _volumes,
     keys.JUNCTION: _volumes,

@@ -10,6 +10,7 @@ from keelfs.core import codec, keys, volumes
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH
+from keelfs.core.lifecycle import clock
 from keelfs.core.model import Volume
 from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog, history
@@ -96,4 +97,5 @@ _SHIFTS: Final[dict[bytes, Callable[[Volume, bytes, int], bytes]]] = {
     keys.TREE: _account,
     keys.OWNER: _account,
     keys.SNAPSHOT: _snapshot,
+    keys.CLOCK_STEPS: lambda _, value, shift_ns: clock.shifted(value, shift_ns),
 }

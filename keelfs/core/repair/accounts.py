@@ -70,7 +70,7 @@ def _with(held: KeptAccount, parent: int, cost: usage.Cost, planned: PlannedChan
     """The account with its actual usage. If that exceeds a soft limit, the grace period starts now."""
     exceeds = usage.exceeds_soft(held.limits, cost.bytes, cost.files + cost.dirs)
     since = (held.since_ns or now_of(planned)) if exceeds else 0
-    return KeptAccount(parent, *cost, held.limits, since, held.inherited)
+    return KeptAccount(parent, *cost, held.limits, since, held.inherited, moved_ns=held.moved_ns)
 
 
 def now_of(planned: PlannedChanges) -> int:

@@ -360,18 +360,18 @@ class UsageAccounting:
     def open_trees(self, opened: Sequence[tuple[int, int]]) -> None:
         """Create the accounts of new directories. `opened`: each with its parent, from the top down."""
         for ino, parent in opened:
-            self.accounts.trees[ino] = Account((parent, 0, 0, 0, 0, None, 0, False), changed=True)
+            self.accounts.trees[ino] = Account((parent, 0, 0, 0, 0, 0, None, 0, False), changed=True)
         for ino, _ in reversed(opened):
             self.accounts.raise_heights(self.accounts.trees[ino])
 
-    def move_tree(self, ino: int, parent: int) -> None:
+    def move_tree(self, ino: int, parent: int, wall_ns: int) -> None:
         """Move a directory's account to another parent, after the caller has moved its usage."""
         account = self.accounts.tree(ino)
         if account.dirs or ino in self.trash_places.values():
             self.accounts.paths.clear()
             self.trash_places.clear()
         self.accounts.paths.pop(ino, None)
-        account.parent = parent
+        account.parent, account.moved_ns = parent, wall_ns
         account.changed = True
         self.accounts.raise_heights(account)
 

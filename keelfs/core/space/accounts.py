@@ -32,10 +32,11 @@ _PATHS_MAX: Final = 64  # per entry; each is as long as its directory is deep
 class Account:
     """An account of a directory, user or group while an entry is applied."""
 
-    __slots__ = ("bytes", "changed", "dirs", "files", "height", "inherited", "limits", "parent", "since_ns")
+    __slots__ = ("bytes", "changed", "dirs", "files", "height", "inherited", "limits", "moved_ns", "parent", "since_ns")
 
     def __init__(self, fields: codec.AccountFields, changed: bool = False) -> None:
-        self.parent, self.bytes, self.files, self.dirs, self.height, self.limits, self.since_ns, self.inherited = fields
+        self.parent, self.bytes, self.files, self.dirs, self.height, self.moved_ns = fields[:6]
+        self.limits, self.since_ns, self.inherited = fields[6:]
         self.changed = changed
 
     def kept(self, now_ns: int) -> KeptAccount:
@@ -43,7 +44,9 @@ class Account:
         limits, since = self.limits, 0
         if limits is not None and exceeds_soft(limits, self.bytes, self.files + self.dirs):
             since = self.since_ns or now_ns
-        return KeptAccount(self.parent, self.bytes, self.files, self.dirs, limits, since, self.inherited, self.height)
+        return KeptAccount(
+            self.parent, self.bytes, self.files, self.dirs, limits, since, self.inherited, self.height, self.moved_ns
+        )
 
 
 def add(accounts: Iterable[Account], cost: Cost, sign: int) -> None:
@@ -113,7 +116,7 @@ class OpenAccounts:
                 found = Account(codec.account_fields(value))
             else:
                 limits = self.owner(volume, prefix, DEFAULT_ID).limits if number != DEFAULT_ID else None
-                found = Account((0, 0, 0, 0, 0, limits, 0, limits is not None))
+                found = Account((0, 0, 0, 0, 0, 0, limits, 0, limits is not None))
             self._owners[key] = found
         return found
 
@@ -196,6 +199,7 @@ class OpenAccounts:
         for key in [key for key, _ in self._txn.scan(keys.owners(number))]:
             self._txn.delete(key)
         self._txn.delete(keys.ledger(number))
+        self._txn.delete(keys.clock_steps(number))
         if self._txn.get(budget := keys.budget(keys.ledger(number))) is not None:
             self._txn.delete(budget)
 
@@ -248,7 +252,9 @@ class OpenAccounts:
 
     def _write(self, key: bytes, account: Account) -> None:
         if account.limits is None:
-            value = codec.encode_usage(account.parent, account.bytes, account.files, account.dirs, account.height)
+            value = codec.encode_usage(
+                account.parent, account.bytes, account.files, account.dirs, account.height, account.moved_ns
+            )
             account.changed = False
         else:
             value = codec.encode_account(account.kept(self._now_ns))

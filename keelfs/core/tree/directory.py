@@ -194,7 +194,7 @@ def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: in
     accounting.add_to_directory(source, cost := accounting.cost_with_contents(inode), -1)
     accounting.add_to_directory(target, cost)
     if inode.is_dir:
-        accounting.move_tree(inode.ino, target)
+        accounting.move_tree(inode.ino, target, ctx.ctime_ns())
     return _named(ctx, inode, inode.nlink, target)
 
 

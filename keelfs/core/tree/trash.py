@@ -210,7 +210,7 @@ def switch(txn: WriteTxn, ctx: Context, root: Inode, days: int) -> Arrivals:
         run = OpenRun(txn, ctx)
         kept = codec.Trash(_make_own(run, run.open(root.ino), NAME, 0, 0o755, IMMUTABLE | TRASH, arrivals), days)
         run.flush()
-        ctx.accounting.move_tree(kept.ino, 0)
+        ctx.accounting.move_tree(kept.ino, 0, ctx.wall_ns)
     txn.put(keys.trash(root.volume), codec.encode_trash(kept.ino, days))
     return tuple(arrivals)
 

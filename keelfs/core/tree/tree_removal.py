@@ -57,7 +57,7 @@ def detach(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
     accounting = ctx.accounting
     accounting.add_to_directory(inode.parent, accounting.cost_with_contents(inode), -1)
     inode = accounting.removals.abandon(inode, inode.parent, Stage.LEAVING)
-    accounting.move_tree(inode.ino, 0)
+    accounting.move_tree(inode.ino, 0, ctx.wall_ns)
     txn.put(keys.detached(inode.volume, inode.ino), codec.encode_ranges([]))
     return inode._replace(parent=0, ctime_ns=ctx.ctime_ns(), version=ctx.version)
 

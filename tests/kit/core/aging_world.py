@@ -42,7 +42,7 @@ class AgingWorld(World):
                 self.inode_of(e.MkDir(*self.place(path[:-1]), 0o777, 0, cred))
             else:
                 made = self.inode_of(e.Create(*self.place(path), 0o644, 0, True, cred))
-                assert not size or not self.do(e.Fallocate(made.ino, 0, 0, size, cred)).errno
+                assert not size or not self.do(e.Fallocate(made.ino, 0, 0, size)).errno
 
     def rename(self, old: str, new: str) -> None:
         assert not self.do(e.Rename(*self.place(old), *self.place(new), 0, ROOT)).errno

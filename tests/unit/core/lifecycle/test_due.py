@@ -114,7 +114,7 @@ def test_a_wrong_clock_makes_no_file_old(world: AgingWorld, days: int, is_correc
     assert not world.due(PURGE)
     world.wait(2)
     assert "after" in world.due(PURGE)
-    invariants.check(world.txn)
+    assert not invariants.check(world.txn)
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(-99, 99)), min_size=clock.STEPS_MAX + 9, max_size=60))
