@@ -71,7 +71,9 @@ class Budgets:
         return self._named(f"{caller.name}/", caller) if own.is_admin and caller.limit is not None else own
 
     def throttle_of(self, caller: RemoteCaller, session: int) -> Throttle:
-        client = session if caller.insecure else (caller.name, owner_of(caller), caller.address)
+        """The client's throttle. All its streams must have the same share, because a result wakes only the lanes of its own
+        share. The name is not enough for that: an administrator has two shares."""
+        client = session if caller.insecure else (self._of_identity(caller).share, owner_of(caller), caller.address)
         first_max = math.inf if caller.insecure else CHANGES_FIRST
         return self._throttles.setdefault(client, Throttle(changes_max=first_max, first_max=first_max))
 
@@ -149,7 +151,8 @@ class Budgets:
             if seconds <= ORDINARY_S * (changes := change_count(items[at].op)):
                 continue  # a run of ordinary steps, which would lower the average of the costly changes
             if (session := self.sessions.get(items[at].session)) is not None and session.permit is not None:
-                throttle = self.throttle_of(session.permit.caller, session.id)
+                stream = session.stream  # it keeps its share and throttle when the identity gets another role
+                throttle = self.throttle_of(session.permit.caller, session.id) if stream is None else stream.lane.throttle
                 count, before_s = clients.get(throttle, (0, 0.0))
                 clients[throttle] = count + changes, before_s + seconds
         for throttle, (count, seconds) in clients.items():

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import itertools
 import math
@@ -15,6 +16,7 @@ from keelfs.admin.node.cluster_view import stall_warnings
 from keelfs.cli.commands import status
 from keelfs.core import entry as ops
 from keelfs.core import machine
+from keelfs.core.access.grant import Role
 from keelfs.metaserver.limits import throttle, watchdog
 from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
@@ -156,6 +158,38 @@ async def test_the_steps_of_a_run_count_as_changes_under_way(site: Site, monkeyp
     steps = [pb.Request(mkdir=pb.MkDir(parent=peer.root, name=b"%d" % at)) for at in range(20)]
     assert not (await peer.change(run=pb.Run(steps=steps))).errno
     assert (max(counts), own.changes) == (20, 0)
+
+
+async def test_a_change_through_a_mirror_is_answered_after_the_same_administrator_has_filled_its_throttle(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The two mounts had one throttle but two shares. The results woke only one share, so the other mount waited forever."""
+    await site.grant("mirror", Role.MIRROR)
+    direct, writes, held = await site.admin.peer(), site.server.leader_state.writes, []
+    same = pb.OnBehalf(identity="admin", address="127.0.0.1", grant_json=direct.attached.grant_json)
+    relayed = await site.client("mirror").peer(relayed=True, on_behalf=same)
+    lane = live(site, relayed).stream.lane
+    steps = [pb.Request(mkdir=pb.MkDir(parent=direct.root, name=b"%d" % at)) for at in range(20)]
+    with monkeypatch.context() as patch:
+        patch.setattr(writes, "submit", lambda *given: held.append(given))
+        await direct.send_requests(pb.Request(id=1, seq=1, run=pb.Run(steps=steps)))
+        await until(lambda: held, "the run")
+        created = asyncio.create_task(relayed.create(b"f"))
+        await until(lambda: len(held) == 2 or (lane.is_write_blocked and not lane.share.is_due), "the second change")
+    for given in held:
+        writes.submit(*given)
+    ino_of(await created)
+
+
+async def test_streams_from_before_and_after_a_new_role_have_no_throttle_in_common(site: Site) -> None:
+    before = live(site, await claim(site, "a"))
+    await site.grant("team", Role.ADMIN)
+    old, new = before.stream.lane, live(site, await claim(site, "a")).stream.lane
+    assert old.share is not new.share
+    assert old.throttle is not new.throttle
+    item = ops.Item(before.id, 1, 0, ops.RmDir(before.root, b"d", ops.ROOT))
+    site.server.leader_state.tables.budgets.applied([item, item], {0: 0.05, 1: 0.05})
+    assert old.throttle.paced_max == 1
 
 
 async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
