@@ -5,6 +5,7 @@ time, while links between the sites are cut and nodes are killed on both sides.
  - A mirror has what the source had at the end of a fault within 5 s.
  - After the death of the source, a mount at a mirror writes again within 10 s of its promotion.
 
+Only the soak checks the two times, because a busy machine can miss them.
 KEELFS_NETWORK_SEED repeats the faults of a run, though not their moments.
 """
 
@@ -27,7 +28,7 @@ from keelfs.core.access.grant import NODE, Grant, Role, encode
 from keelfs.tls.certificates import make_node
 from tests.kit.real.cluster import keelfs
 from tests.kit.real.network_lab import NetworkCluster
-from tests.kit.waiting import let_pass, wait_for
+from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
 from tests.system.cluster.steady_writer import SteadyWriter
 
 CATCH_UP_S = 5.0
@@ -54,7 +55,8 @@ class Site(NetworkCluster):
             make_node(plan.certs, node.name, [self.lab.address[node.name], "127.0.0.1"])
         options = ["--source", self._source.plan.nodes[0].listen, "--data", plan.data(first), "--name", first.name]
         options += ["--listen", first.listen, "--peer", first.peer, "--certs", plan.certs]
-        keelfs("mirror", "create", *options, network=self.lab.file(first.name))
+        # All labs have the same addresses, so the certificates that this user has noted for them may be another test's.
+        keelfs("mirror", "create", *options, env=self._source.env, network=self.lab.file(first.name))
         start_and_join(plan, self.nodes, self.connect)
         with self._source.admin(self._source.leader()) as source:
             for node in plan.nodes[1:]:  # `keelfs cluster add` would do this
@@ -135,7 +137,7 @@ def break_and_mend(chance: random.Random, source: NetworkCluster, copies: Sequen
     return time.monotonic() - healed
 
 
-def faults(home: Path, rounds: int, *mirrors: Sequence[str]) -> None:
+def faults(home: Path, rounds: int, *mirrors: Sequence[str], catch_up_s: float, promotion_s: float) -> None:
     seed = int(os.environ.get("KEELFS_NETWORK_SEED") or random.SystemRandom().randrange(10**6))
     print(f"KEELFS_NETWORK_SEED={seed}")
     chance = random.Random(seed)
@@ -153,7 +155,7 @@ def faults(home: Path, rounds: int, *mirrors: Sequence[str]) -> None:
                 for writer in writers:
                     writer.more(5)
         print(f"caught up after {max(took):.2f} s at most; files by site: {[len(writer.done) for writer in writers]}")
-        assert max(took) <= CATCH_UP_S
+        assert max(took) <= catch_up_s
         sync_directory(tops[0] / "site0", strict=True)  # changes under a lease reach the changelog with their write-back
         wanted = last_index(source)
         for copy in copies:
@@ -164,10 +166,11 @@ def faults(home: Path, rounds: int, *mirrors: Sequence[str]) -> None:
         assert len(first) >= sum(len(writer.done) for writer in writers)
         for top in tops[1:]:
             assert everything(top) == first
-        promote(source, copies[0])
+        assert promote(source, copies[0]) <= promotion_s
 
 
-def promote(source: NetworkCluster, copy: Site) -> None:
+def promote(source: NetworkCluster, copy: Site) -> float:
+    """Replace the source. Returns the seconds until a mount has written again."""
     source.kill(*source.nodes)
     began = time.monotonic()
     with copy.admin(copy.leader()) as leader:
@@ -175,13 +178,13 @@ def promote(source: NetworkCluster, copy: Site) -> None:
     (copy.home / "mnt" / "after the end").write_text("it goes on")
     took = time.monotonic() - began
     print(f"a mount wrote {took:.2f} s after the promotion was asked for")
-    assert took <= PROMOTION_S
+    return took
 
 
 def test_sites_through_a_few_faults(home: Path) -> None:
-    faults(home, 3, ["m1"])
+    faults(home, 3, ["m1"], catch_up_s=DEADLINE_S, promotion_s=DEADLINE_S)
 
 
 @pytest.mark.soak
 def test_sites_through_sixty_faults(home: Path) -> None:
-    faults(home, 60, ["m1"], ["k1", "k2", "k3"])
+    faults(home, 60, ["m1"], ["k1", "k2", "k3"], catch_up_s=CATCH_UP_S, promotion_s=PROMOTION_S)
