@@ -65,11 +65,12 @@ test-fast: setup-dev
 	.ci/test -q --durations=5 -m "not (soak or fuse or hypothesis)" $(shell $(BIN)/python -m tests.groups) \
 	tests/unit $(addprefix tests/repository/test_,tidy.py docs_architecture.py example_runner.py)
 
-# Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests.
+# Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests, unless only tests fail.
 test: setup-dev  ## everything that must pass; 14 to 20 minutes on 2 cores
 	@mkdir -p build
 	nice -n 19 $(MAKE) -k lint docs >build/lint.log 2>&1 & \
-	$(MAKE) compile-tests && .ci/test; tests=$$?; wait $$!; lint=$$?; cat build/lint.log; exit $$((tests ? tests : lint))
+	$(MAKE) compile-tests && .ci/test; tests=$$?; wait $$!; lint=$$?; \
+	if [ $$tests = 0 ] || [ $$lint != 0 ]; then cat build/lint.log; fi; exit $$((tests ? tests : lint))
 
 # Otherwise all workers compile the tests at the same time.
 compile-tests: setup-dev

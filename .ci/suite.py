@@ -12,11 +12,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
+import time
+from collections import Counter
 from pathlib import Path
 from typing import Final
 
@@ -27,9 +30,12 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 WORKERS: Final = min(2 * len(os.sched_getaffinity(0)) + 1, 12)
 #: The run is stuck when no worker has reported anything for longer than any test's own time limit.
 STUCK_S: Final = 1500
+#: CI may show only the end of the output, so each stack is one line, and only so many are printed of each kind.
+_STACKS_MAX: Final = 8
+_FRAMES_MAX: Final = 12
 
 _OPTIONS: Final = (
-    *("-m", "not soak", "-p", "tests.own_mounts", "--hypothesis-profile=ci", "--durations=15"),
+    *("-m", "not soak", "-p", "tests.own_mounts", "-p", "tests.worker_stacks", "--hypothesis-profile=ci", "--durations=15"),
     *(f"--numprocesses={WORKERS}", "--dist=loadgroup", "--no-loadscope-reorder", "--max-worker-restart=0"),
 )
 
@@ -41,11 +47,44 @@ class Watchdog:
     """
 
     def __init__(self, folder: Path) -> None:
-        signal.signal(signal.SIGALRM, lambda *_: sweep(folder, f"no progress for {STUCK_S} s"))
+        self.stacks: list[str] = []  # of the stuck workers
+        self._folder = folder
+        signal.signal(signal.SIGALRM, self._end_run)
+
+    def _end_run(self, *_: object) -> None:
+        for dump in self._folder.glob("*.stacks"):
+            if int(dump.stem) != os.getpid():
+                with contextlib.suppress(OSError):  # it has ended
+                    self.stacks += stacks_of(int(dump.stem), dump)
+        sweep(self._folder, f"no progress for {STUCK_S} s")
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if hasattr(report, "node"):  # from a worker; without workers, the timer belongs to pytest-timeout
             signal.alarm(STUCK_S)
+
+
+def stacks_of(pid: int, dump: Path) -> list[str]:
+    """Lines that say where a worker's threads are. `dump`: its file of tests/worker_stacks.py."""
+    threads = list(Path(f"/proc/{pid}/task").iterdir())
+    kernel = []
+    for thread in threads:
+        with contextlib.suppress(OSError):  # only root may read it
+            kernel.append(re.findall(r"\] ([\w.]+)", (thread / "stack").read_text()))
+    for thread in threads:  # one that waits for a mount handles no signal
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(int(thread.name), signal.SIGPWR)
+        time.sleep(0.5)
+        if dump.stat().st_size:
+            break
+    python = [
+        [f"{file}:{line} {function}" for file, line, function in re.findall(r'([^/"]+)", line (\d+) in (.+)', stack)]
+        for stack in reversed(dump.read_text().split("\n\n"))
+    ]
+    lines = [f"stuck worker {pid}; the main thread and the innermost calls come first:"]
+    for kind, stacks in (("Python", python), ("kernel", kernel)):
+        counts = Counter(" < ".join(frames[:_FRAMES_MAX]) for frames in stacks if frames)
+        lines += [f"  {kind}, {count}x: {stack}" for stack, count in counts.items()][:_STACKS_MAX]
+    return lines
 
 
 def sweep(folder: Path, reason: str) -> None:
@@ -82,12 +121,15 @@ def main(arguments: list[str]) -> int:
     folder.chmod(0o755)  # other users walk through it in the permission tests
     os.environ["KEELFS_TEST_DIR"] = str(folder)
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # every worker would compile every test
+    watchdog = Watchdog(folder)
     try:
-        return pytest.main([*_OPTIONS, f"--basetemp={folder}/t", *arguments], [Watchdog(folder)])
+        return pytest.main([*_OPTIONS, f"--basetemp={folder}/t", *arguments], [watchdog])
     finally:
         signal.alarm(0)
         sweep(folder, "left behind")
         shutil.rmtree(folder, ignore_errors=True)
+        for line in watchdog.stacks:
+            print(line)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from hypothesis import HealthCheck, settings
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server or a command
-from tests import groups, shards
+from tests import groups, shards, time_limits
 from tests.kit.real.cluster import DURABILITY, SUITE_SETTINGS, Cluster
 from tests.kit.real.zygote import REAL, zygote
 
@@ -97,6 +97,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
     grpc.insecure_channel("127.0.0.1:1").close()
     del os.environ["GRPC_ENABLE_FORK_SUPPORT"]
+    config.pluginmanager.register(time_limits)
     if config.getoption("--record-seconds") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(shards.Recorder())
 

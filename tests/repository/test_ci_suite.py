@@ -32,6 +32,27 @@ def test_endless():
     Path({told!r}).write_text(str(child.pid))
     time.sleep(1000)
 """
+#: Waits for a mount that has read the request and never answers. Its clean-up and its fixture's never end either.
+UNANSWERED = """
+import ctypes, os, struct, threading, pytest
+
+@pytest.fixture
+def mount(tmp_path):
+    fd = os.open("/dev/fuse", os.O_RDWR)
+    assert not ctypes.CDLL(None).mount(b"x", bytes(tmp_path), b"fuse", 0, b"fd=%d,rootmode=40000,user_id=0,group_id=0" % fd)
+    os.write(fd, struct.pack("Ii8sII56x", 80, 0, os.read(fd, 1 << 20)[8:16], 7, 31))  # the answer to INIT
+    threading.Thread(target=os.read, args=(fd, 1 << 20), daemon=True).start()
+    yield tmp_path
+    threading.Event().wait()
+
+@pytest.mark.fuse
+@pytest.mark.timeout(1.5)
+def test_unanswered(mount):
+    try:
+        os.stat(mount / "file")
+    finally:
+        threading.Event().wait()
+"""
 
 
 def has_ended(pid: str) -> bool:
@@ -119,7 +140,24 @@ def test_a_stuck_run_is_ended_and_its_test_is_named(suite: Callable[..., subproc
     assert running.returncode == pytest.ExitCode.TESTS_FAILED
     assert "crashed while running" in said
     assert "::test_endless" in said
+    end = "\n".join(said.splitlines()[-20:])
+    assert " test_endless < " in end
+    assert "kernel, 1x: " in end or not os.access("/proc/self/stack", os.R_OK) or os.geteuid() != 0
     wait_for(lambda: has_ended(told.read_text()), "the end of what was started")
+
+
+@pytest.mark.fuse
+def test_the_time_limit_ends_a_wait_for_a_mount_and_every_wait_after_it(
+    suite: Callable[..., subprocess.Popen[str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTEST_ADDOPTS", "-p tests.time_limits --tb=native")
+    running = suite(UNANSWERED)
+    try:
+        said, _ = running.communicate(timeout=120)
+    finally:
+        running.send_signal(signal.SIGALRM)
+    assert 'os.stat(mount / "file")' in said
+    assert "ERROR at teardown of test_unanswered" in said
 
 
 def test_the_groups_name_tests_that_exist() -> None:
