@@ -379,12 +379,15 @@ class Chunk(_message.Message):
     EXTENTS_FIELD_NUMBER: _builtins.int
     AGAIN_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
+    CLASSES_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     extents: _builtins.bytes
     @_builtins.property
     def again(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___Digests]: ...
+    @_builtins.property
+    def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredClass]: ...
     def __init__(
         self,
         *,
@@ -392,14 +395,40 @@ class Chunk(_message.Message):
         extents: _builtins.bytes = ...,
         again: _abc.Iterable[_builtins.int] | None = ...,
         digests: _abc.Iterable[Global___Digests] | None = ...,
+        classes: _abc.Iterable[Global___StoredClass] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "digests", b"digests", "extents", b"extents", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "classes", b"classes", "digests", b"digests", "extents", b"extents", "index", b"index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Chunk: _TypeAlias = Chunk  # noqa: Y015
+
+@_typing.final
+class StoredClass(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLICE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SINCE_NS_FIELD_NUMBER: _builtins.int
+    slice: _builtins.int
+    name: _builtins.str
+    since_ns: _builtins.int
+    def __init__(
+        self,
+        *,
+        slice: _builtins.int = ...,
+        name: _builtins.str = ...,
+        since_ns: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "since_ns", b"since_ns", "slice", b"slice"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoredClass: _TypeAlias = StoredClass  # noqa: Y015
 
 @_typing.final
 class Digests(_message.Message):

@@ -35,6 +35,8 @@ ORPHAN: Final = b"O"
 DELETE_QUEUE: Final = b"D"
 SLICE_REFS: Final = b"K"
 DIGESTS: Final = b"h"
+SLICE_CLASS: Final = b"7"
+CLASS_CHANGE: Final = b"8"
 SESSION: Final = b"S"
 SESSION_ACKED: Final = b"A"
 RESULT: Final = b"R"
@@ -98,6 +100,8 @@ TABLE: Final = (
     KeyKind(DELETE_QUEUE, "delete queue", "slice u64", "size, volume, time queued"),
     KeyKind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
     KeyKind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
+    KeyKind(SLICE_CLASS, "storage class of a slice", "slice u64", "volume, its store, since when, the class; absent = default"),
+    KeyKind(CLASS_CHANGE, "change of a slice's class", "volume u32, slice u64", "size, the new class"),
     KeyKind(SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened"),
     KeyKind(
         SESSION_ACKED,
@@ -248,6 +252,9 @@ orphan: Final = partial(_ONE, ORPHAN)
 pending_deletion: Final = partial(_ONE, DELETE_QUEUE)
 slice_refs: Final = partial(_ONE, SLICE_REFS)
 digests: Final = partial(_ONE, DIGESTS)
+slice_class: Final = partial(_ONE, SLICE_CLASS)
+class_change: Final = partial(_LIMITED, CLASS_CHANGE)
+class_changes: Final = partial(_VOLUME, CLASS_CHANGE)
 session: Final = partial(_ONE, SESSION)
 session_acked: Final = partial(_ONE, SESSION_ACKED)
 result: Final = partial(_TWO, RESULT)

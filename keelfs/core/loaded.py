@@ -15,6 +15,7 @@ class LoadedChunk(NamedTuple):
     extents: bytes
     again: tuple[int, ...]
     digests: tuple[tuple[int, bytes], ...] = ()  # slices and their digests
+    classes: tuple[tuple[int, str, int], ...] = ()  # slices, their storage classes, and since when
 
 
 class LoadedNode(NamedTuple):

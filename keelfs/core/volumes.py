@@ -18,6 +18,7 @@ from keelfs.core import codec, keys, numbers
 from keelfs.core import entry as ops
 from keelfs.core.data import extents, slice_uses
 from keelfs.core.errors import CorruptState
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.snapshots import history
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -160,6 +161,8 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.SESSION_ACKED: lambda txn, key, value: codec.decode_acked(value).volume,
     keys.ACL_NUMBER: lambda txn, key, value: of_key(txn, keys.acl(codec.decode_counter(value))),
     keys.ACL: _acl,
+    keys.CLASS_CHANGE: _volumes,
+    keys.SLICE_CLASS: lambda txn, key, value: slice_classes.decode(value).volume,
     keys.DELETE_QUEUE: lambda txn, key, value: codec.decode_pending_deletion(value).volume,
     keys.VOLUME_NAME: lambda txn, key, value: codec.decode_count(value),
     keys.VOLUME: _volumes,

@@ -82,7 +82,8 @@ def _limits(m: dump_pb2.Limits | raft_pb2.SetQuota, there: bool) -> Limits | Non
 
 def _loaded_chunk(m: dump_pb2.Chunk) -> LoadedChunk:
     digests = tuple([(one.slice, one.digests) for one in m.digests])
-    return LoadedChunk(m.index, m.extents, tuple(m.again), digests)
+    classes = tuple([(one.slice, one.name, one.since_ns) for one in m.classes])
+    return LoadedChunk(m.index, m.extents, tuple(m.again), digests, classes)
 
 
 def _loaded_node(m: dump_pb2.Node) -> LoadedNode:

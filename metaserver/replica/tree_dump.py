@@ -22,6 +22,7 @@ from keelfs.core.data import digests, extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import acl_store
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.model import Inode, Volume
 from keelfs.core.numbers import counter
 from keelfs.core.space import quotas
@@ -126,6 +127,7 @@ class TreeWalk:
         self._root = root
         self._numbers: dict[int, int] = {}  # inodes with several names -> their numbers
         self._shares = next(iter(txn.scan(keys.SLICE_REFS)), None) is not None
+        self._has_classes = slice_classes.has_any(txn)
         self._has_digests = next(iter(txn.scan(keys.DIGESTS)), None) is not None
         self._shared: set[int] = set()  # slices with several owners that were dumped already
         self._size = 0
@@ -264,13 +266,16 @@ class TreeWalk:
         chunk = Chunk(index=index, extents=value[1:])
         self._size += _CHUNK_BYTES + _RECORD_BYTES * extents.check(value)
         digests_bytes = 0
-        if self._shares or self._has_digests or len(value) != _ONE_EXTENT or value[_INLINE_AT] & 0x80:
+        if self._shares or self._has_digests or self._has_classes or len(value) != _ONE_EXTENT or value[_INLINE_AT] & 0x80:
             for held in extents.slices(value):
                 if self._shares and self._txn.get(keys.slice_refs(held.slice)) is not None:
                     if held.slice in self._shared:
                         chunk.again.append(held.slice)
                         continue
                     self._shared.add(held.slice)
+                if self._has_classes and (stored := slice_classes.find(self._txn, held.slice)) and stored.name:
+                    chunk.classes.add(slice=held.slice, name=stored.name, since_ns=stored.since_ns)
+                    self._size += _RECORD_BYTES + len(stored.name)
                 if held.inline:
                     data = self._txn.get(keys.inline(held.slice))
                     if data is None:

@@ -37,6 +37,7 @@ from keelfs.core.cluster.chosen import Coverage
 from keelfs.core.context import Context
 from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorSource, MirrorStore, Result, TurnMirror
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.volumes import CLUSTER, set_counters
@@ -377,11 +378,14 @@ def _move_in(txn: WriteTxn, op: EndMirror) -> None:
     """Move the volumes to another store. Data that was not copied is read from the previous one."""
     for key, value in list(txn.scan(keys.VOLUME)):
         volume = codec.decode_volume(keys.short_at(key, 1), value)
-        before = json.loads(volume.settings_json or "{}").get("store", "")
+        old = json.loads(volume.settings_json or "{}")
+        before = old.get("store", "")
         part = chosen.of_volume(op.only, volume.name)
         if before != op.store and part is not Coverage.NONE and (before or not volume.away):
             # A volume that is between two Raft groups is served later with this record. Neither group has copied its last data.
             is_whole = op.whole and part is Coverage.ALL and not volume.away
-            moving = {} if is_whole else {"far_store": before, "store_since": numbers.counter(txn, keys.NEXT_SLICE)}
-            settings = _changed(volume.settings_json, store=op.store, **moving)
+            moving = {"far_store": before, "store_since": numbers.counter(txn, keys.NEXT_SLICE)}
+            settings = _changed(
+                volume.settings_json, store=op.store, **(slice_classes.leaving_store(old) if is_whole else moving)
+            )
             txn.put(key, codec.encode_volume(volume._replace(settings_json=settings)))

@@ -21,7 +21,7 @@ from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent
 _INLINE = 1 << 31
 _KIND = (1 << 32) - 1
 _INO = (1 << 64) - 1
-_OF_SLICES = (keys.SLICE_REFS, keys.DELETE_QUEUE, keys.INLINE, keys.DIGESTS)
+_OF_SLICES = (keys.SLICE_REFS, keys.DELETE_QUEUE, keys.INLINE, keys.DIGESTS, keys.SLICE_CLASS)
 _CHUNK_KEY = struct.Struct(">xQI")
 _ONE_EXTENT = struct.Struct(">xIIQII")
 
@@ -33,6 +33,9 @@ def check(state: State) -> Iterator[Violation]:
     parts = ranges(record >> 96 for record in held.splits())
     yield from state.check("checking slices", partial(_slices, state, held), parts)
     yield from _counters(state, held)
+    for key, _ in state.pairs(keys.CLASS_CHANGE):
+        if state.txn.get(keys.slice_class(number := keys.number_at(key, 5))) is None:
+            yield Violation(13, f"slice {number} has a change of its storage class, and no class")
 
 
 def _saved(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
@@ -124,11 +127,11 @@ def _uses(records: Iterator[int]) -> Iterator[tuple[int, int, bool]]:
 
 
 def _slices(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
-    further, queued, inline, digests = kept = [_Numbers(state, prefix, numbers) for prefix in _OF_SLICES]
+    further, queued, inline, digests, classes = kept = [_Numbers(state, prefix, numbers) for prefix in _OF_SLICES]
     for first, owners, alike in _uses(held.between(numbers.start << 96, numbers.stop << 96)):
         number, ino, size, is_inline = first >> 96, first >> 32 & _INO, first & _INLINE - 1, first & _INLINE
-        if further.number < number or queued.number < number or inline.number < number or digests.number < number:
-            yield from _strays(kept, number)
+        if min(further.number, queued.number, inline.number, digests.number, classes.number) < number:
+            yield from _strays(state, kept, number)
         if not alike:
             yield Violation(12, f"slice {number} of inode {ino} has another size or kind elsewhere", ino=ino)
         counted = codec.decode_counter(further.take()) if further.number == number else None
@@ -138,18 +141,20 @@ def _slices(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
             yield Violation(12, f"slice {number} is in use by inode {ino} and in the delete queue", ino=ino)
         if digests.number == number and not is_inline:  # those of an inline slice are strays
             digests.take()
+        if classes.number == number and not is_inline:
+            classes.take()
         there = len(inline.take()) if inline.number == number else None
         if is_inline and there != size:
             text = f"inline slice {number} of inode {ino}: {size} bytes in use, {'none' if there is None else there} kept"
             yield Violation(13, text, ino=ino)
         elif there is not None and not is_inline:
             yield Violation(13, f"slice {number} of inode {ino} is in objects, and {there} inline bytes are kept", ino=ino)
-    yield from _strays(kept, numbers.stop)
+    yield from _strays(state, kept, numbers.stop)
 
 
-def _strays(kept: list[_Numbers], stop: int) -> Iterator[Violation]:
+def _strays(state: State, kept: list[_Numbers], stop: int) -> Iterator[Violation]:
     """Pass over the keys of slices below `stop`, which no chunk holds."""
-    further, queued, inline, digests = kept
+    further, queued, inline, digests, classes = kept
     for stray, _ in further.before(stop):
         yield Violation(12, f"slice {stray} has further owners and none at all")
     while queued.number < stop:
@@ -158,6 +163,9 @@ def _strays(kept: list[_Numbers], stop: int) -> Iterator[Violation]:
         yield Violation(13, f"inline slice {stray}: {len(data)} bytes kept, none in use")
     for stray, _ in digests.before(stop):
         yield Violation(13, f"slice {stray} has digests, and no objects in use")
+    for stray, _ in classes.before(stop):
+        if state.txn.get(keys.pending_deletion(stray)) is None:
+            yield Violation(13, f"slice {stray} has a storage class, and no objects")
 
 
 def _counters(state: State, held: Sorted) -> Iterator[Violation]:

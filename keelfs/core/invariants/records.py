@@ -15,6 +15,7 @@ from keelfs.core.cluster import backups, formats, mirror, moves, positions, succ
 from keelfs.core.cluster import catalog as groups
 from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lock import locks
 from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
 from keelfs.core.snapshots import catalog, history, schedule
@@ -128,6 +129,8 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.DELETE_QUEUE: _exactly(_U64, _value(codec.decode_pending_deletion)),
     keys.SLICE_REFS: _exactly(_U64, _value(codec.decode_counter)),
     keys.DIGESTS: _exactly(_U64, _value(digests.decode)),
+    keys.SLICE_CLASS: _exactly(_U64, _value(slice_classes.decode)),
+    keys.CLASS_CHANGE: _exactly(_U32 + _U64, slice_classes.decode_change),
     keys.SESSION: _exactly(_U64, _session),
     keys.SESSION_ACKED: _exactly(_U64, _value(codec.decode_acked)),
     keys.RESULT: _exactly(2 * _U64, _value(codec.decode_result)),

@@ -6,10 +6,11 @@ In a volume with presigned URLs only the service deletes, so all slices of a ses
 
 from __future__ import annotations
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, volumes
 from keelfs.core.context import Context, load_volume
 from keelfs.core.data import slice_uses
 from keelfs.core.entry import FinishDeletes, Result
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.settings import parse_object
 from keelfs.core.txn import WriteTxn
 
@@ -22,6 +23,7 @@ def apply(txn: WriteTxn, ctx: Context, op: FinishDeletes) -> Result:
         return Result()
     known = [key for key in map(keys.pending_deletion, dict.fromkeys(op.slices)) if _is_known(txn, ctx, key)]
     for key in known:
+        slice_classes.forget(txn, volumes.of_key(txn, key), keys.number_at(key))
         txn.delete(key)
     slice_uses.close_packs(txn, set(map(keys.number_at, known)))
     return Result(count=len(known))

@@ -20,6 +20,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
 from keelfs.core.inode.inode_flags import IMMUTABLE, JUNCTION, TRASH, TRASHED
 from keelfs.core.inode.usage import Cost
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
 from keelfs.core.model import (
     CHUNK_BYTES,
@@ -346,18 +347,21 @@ class _Batch:
             covered += extents.allocated(number, value)
             if len(row) > 1 or row[0].inline or chunk.again:  # not in most files
                 self._own(chunk, extents.slices(value), inline)
-            if chunk.digests:
-                self._put_digests(chunk, row)
+            if chunk.digests or chunk.classes:
+                self._describe_slices(chunk, row)
             self._txn.put(keys.chunk(ino, number), value)
         if inline:
             raise FsError(errno.EINVAL, f"the dump has bytes of slice {next(iter(inline))}, which no extent wants")
         return covered
 
-    def _put_digests(self, chunk: LoadedChunk, row: list[Extent]) -> None:
+    def _describe_slices(self, chunk: LoadedChunk, row: list[Extent]) -> None:
         sizes = {one.slice: one.size for one in row if not one.inline}
         for number, given in chunk.digests:
             slice_id = self._slice(number)
             digests.keep(self._txn, self._volume, slice_id, sizes.get(slice_id, 0), given)
+        for number, name, since_ns in chunk.classes:
+            if (slice_id := self._slice(number)) in sizes and slice_id != ZEROS:
+                slice_classes.keep(self._txn, self._volume, slice_id, name, since_ns)
 
     def _has_chunks(self, ino: int, first: int) -> bool:
         """Whether an earlier record of the dump gave the file this chunk or a later one."""

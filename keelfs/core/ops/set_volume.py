@@ -22,6 +22,7 @@ from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.data import encoding, sources
 from keelfs.core.entry import Arrivals, Result, SetVolume
 from keelfs.core.errors import FsError
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.settings import parse_object, parse_settings
 from keelfs.core.tree import trash
 from keelfs.core.txn import WriteTxn
@@ -52,6 +53,8 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
         changes = encoding.changed(old, changes, numbers.counter(txn, keys.NEXT_SLICE))
     if changes.get("far_store"):
         changes["store_since"] = numbers.counter(txn, keys.NEXT_SLICE)
+    elif "far_store" in changes and old.get("far_store"):
+        changes |= slice_classes.leaving_store(old)
     text = json.dumps(sources.checked(old | changes), sort_keys=True, separators=(",", ":"))
     settings = parse_settings(text)
     arrivals: Arrivals = ()

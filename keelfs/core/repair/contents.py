@@ -58,6 +58,7 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
             kinds.setdefault(held.slice, (held.size, held.inline))
     _repair_inodes(planned, state, covered, sizes, notes)
     _repair_slices(planned, state, kinds, owners)
+    _repair_classes(planned, state, kinds)
 
 
 def _agreed_sizes(state: State) -> dict[int, int]:
@@ -131,4 +132,15 @@ def _repair_slices(planned: PlannedChanges, state: State, kinds: dict[int, tuple
             planned.delete(key)
     for key, _ in state.pairs(keys.INLINE):
         if not kinds.get(keys.number_at(key), (0, False))[1]:
+            planned.delete(key)
+
+
+def _repair_classes(planned: PlannedChanges, state: State, kinds: dict[int, tuple[int, bool]]) -> None:
+    for key, _ in state.pairs(keys.SLICE_CLASS):
+        number = keys.number_at(key)
+        is_in_use = number in kinds and not kinds[number][1]
+        if not is_in_use and planned.get(keys.pending_deletion(number)) is None:
+            planned.delete(key)
+    for key, _ in state.pairs(keys.CLASS_CHANGE):
+        if planned.get(keys.slice_class(keys.number_at(key, 5))) is None:
             planned.delete(key)

@@ -1,0 +1,147 @@
+"""The storage class of each slice, and the changes of class that are under way.
+
+Rules
+ - A slice without a record is in the store's default class, whose name here is "". A recalled slice has a record with that name.
+ - A record lasts as long as the objects: until its slice leaves the delete queue.
+ - Only the store knows the class for certain. A restored state, for example, lacks the later moves. So records serve reports
+   and save requests, but no read and no recall relies on them.
+ - Copies in another store start in its default class. So the setting `stores_left` counts the stores that a volume has left, and
+   a record from an earlier store means nothing.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.paging import Paged
+from keelfs.core.settings import parse_object
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+STORES_LEFT: Final = "stores_left"
+CLASS_NAME: Final = re.compile(r"[A-Za-z0-9_-]{0,32}")
+
+_RECORD: Final = struct.Struct(">BIHq")
+_CHANGE: Final = struct.Struct(">BI")
+_STORES: Final = 1 << 16
+
+
+class SliceClass(NamedTuple):
+    """A slice has been in the class `name` since the time of day `since_ns`; 0 if its first change has not ended."""
+
+    volume: int
+    stores_left: int
+    since_ns: int
+    name: str
+
+
+class ClassChange(NamedTuple):
+    """A slice of `size` bytes is on its way to the class `name`. Meanwhile its blocks may be in different classes."""
+
+    slice: int
+    size: int
+    name: str
+
+
+def class_of(txn: ReadTxn, slice_id: int) -> str:
+    """The class of a slice; "" for the store's default. Raises CorruptState."""
+    found = find(txn, slice_id)
+    return "" if found is None else found.name
+
+
+def find(txn: ReadTxn, slice_id: int) -> SliceClass | None:
+    """The record of a slice in the present store, if it has one. Raises CorruptState."""
+    if (value := txn.get(keys.slice_class(slice_id))) is None:
+        return None
+    found = decode(value)
+    return found if found.stores_left == _stores_left(txn.get(keys.volume(found.volume))) else None
+
+
+def has_any(txn: ReadTxn) -> bool:
+    """Whether any slice has a record. If not, a long walk can save its lookups."""
+    return next(iter(txn.scan(keys.SLICE_CLASS)), None) is not None
+
+
+def keep(txn: WriteTxn, volume: int, slice_id: int, name: str, now_ns: int) -> None:
+    """Record the class of a new slice that is stored in objects. The default class and invalid names are ignored."""
+    if name and CLASS_NAME.fullmatch(name):
+        record(txn, volume, slice_id, name, now_ns)
+
+
+def record(txn: WriteTxn, volume: int, slice_id: int, name: str, since_ns: int) -> None:
+    """Replace the record of a slice."""
+    if (value := txn.get(keys.volume(volume))) is not None:  # a leaseholder has no volume record, and needs no classes
+        txn.put(keys.slice_class(slice_id), _RECORD.pack(codec.VERSION, volume, _stores_left(value), since_ns) + name.encode())
+
+
+def forget(txn: WriteTxn, volume: int, slice_id: int) -> None:
+    """Delete the record of a slice, and its change."""
+    if txn.get(keys.slice_class(slice_id)) is not None:
+        txn.delete(keys.slice_class(slice_id))
+        txn.delete(keys.class_change(volume, slice_id))
+
+
+def decode(value: bytes) -> SliceClass:
+    """Decode the record of a slice. Raises CorruptState."""
+    name = _name(value, _RECORD.size)
+    return SliceClass._make((*_RECORD.unpack_from(value)[1:], name))
+
+
+# --- changes ------------------------------------------------------------------------------------------------------------
+
+
+def change_of(txn: ReadTxn, volume: int, slice_id: int) -> ClassChange | None:
+    """The change of a slice that is under way, if any. Raises CorruptState."""
+    value = txn.get(key := keys.class_change(volume, slice_id))
+    return None if value is None else decode_change(key, value)
+
+
+def changes(txn: ReadTxn, volume: int) -> Iterator[ClassChange]:
+    """The changes of a volume that are under way. The caller may pause. Raises CorruptState."""
+    return (decode_change(key, value) for key, value in Paged(txn).scan(keys.class_changes(volume)))
+
+
+def begin(txn: WriteTxn, volume: int, change: ClassChange) -> None:
+    """Record a change, in place of any other of its slice."""
+    if txn.get(keys.slice_class(change.slice)) is None:
+        record(txn, volume, change.slice, "", 0)
+    txn.put(keys.class_change(volume, change.slice), _CHANGE.pack(codec.VERSION, change.size) + change.name.encode())
+
+
+def decode_change(key: bytes, value: bytes) -> ClassChange:
+    """Decode a change. Raises CorruptState."""
+    name = _name(value, _CHANGE.size)
+    return ClassChange(keys.number_at(key, 5), _CHANGE.unpack_from(value)[1], name)
+
+
+def _name(value: bytes, start: int) -> str:
+    name = value[start:].decode(errors="replace")
+    if len(value) < start or value[0] != codec.VERSION or not CLASS_NAME.fullmatch(name):
+        raise CorruptState(f"class of a slice: {len(value)} bytes that start with {value[:16].hex()}")
+    return name
+
+
+# --- other stores -------------------------------------------------------------------------------------------------------
+
+
+def leaving_store(settings: Mapping[str, object]) -> dict[str, int]:
+    """The change of a volume's settings when it no longer reads from its previous store."""
+    return {STORES_LEFT: _count(settings) + 1}
+
+
+@lru_cache(64)
+def _stores_left(volume: bytes | None) -> int:
+    try:
+        return 0 if volume is None else _count(parse_object(codec.decode_volume(0, volume).settings_json))
+    except FsError:  # fsck reports damaged settings
+        return 0
+
+
+def _count(settings: Mapping[str, object]) -> int:
+    count = settings.get(STORES_LEFT)
+    return count % _STORES if isinstance(count, int) else 0
