@@ -1,12 +1,12 @@
 """The storage class of each slice, and the changes of class that are under way.
 
 Rules
- - A slice without a record is in the store's default class, whose name here is "". A recalled slice has a record with that name.
+ - A slice without a record is in the store's default class, which is called "" here. A recall leaves a record of that.
  - A record lasts as long as the objects: until its slice leaves the delete queue.
  - Only the store knows the class for certain. A restored state, for example, lacks the later moves. So records serve reports
    and save requests, but no read and no recall relies on them.
- - Copies in another store start in its default class. So the setting `stores_left` counts the stores that a volume has left, and
-   a record from an earlier store means nothing.
+ - Copies in another store start in its default class. So the setting `stores_left` counts the stores that a volume has left,
+   and a record from an earlier store means nothing.
 """
 
 from __future__ import annotations
