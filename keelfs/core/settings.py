@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import json
+import re
 from typing import Final
 
 from keelfs.core.errors import FsError
@@ -16,6 +17,9 @@ from keelfs.core.model import DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX, StateSet
 
 SETTINGS_MAX: Final = 64 << 10
 _BRACKETS_MAX: Final = 256
+CLASS_NAME: Final = re.compile(r"[\w.-]{1,64}", re.ASCII)
+_PRICES_MAX: Final = 64
+_PRICE_MAX: Final = 10**9
 
 #: Field of settings_json -> (default, maximum).
 _FIELDS: Final = {
@@ -39,6 +43,7 @@ def parse_settings(text: str) -> StateSettings:
         raise FsError(errno.EINVAL, f"settings_json: durability is one of {', '.join(DURABILITIES)}")
     for name, bounds in _OTHERS.items():
         _field(fields, name, *bounds)
+    prices_in(fields)
     trash_days = _field(fields, "trash_days", 0, TRASH_DAYS_MAX)
     limits = [_field(fields, name, *bounds) for name, bounds in _FIELDS.items()]
     return StateSettings._make([*limits, has_acl, trash_days, _field(fields, "slices_min", 0, 2**63 - 1)])
@@ -47,6 +52,17 @@ def parse_settings(text: str) -> StateSettings:
 def user_snapshots(text: str) -> int:
     """How many snapshots these settings allow each user other than root."""
     return _field(parse_object(text), "user_snapshots", *USER_SNAPSHOTS)
+
+
+def prices_in(fields: dict[str, object]) -> dict[str, float]:
+    """The administrator's prices per GiB and month, by storage class; EINVAL if they are not valid."""
+    prices = fields.get("prices", {})
+    if not isinstance(prices, dict) or len(prices) > _PRICES_MAX:
+        raise FsError(errno.EINVAL, f"settings_json: prices is an object with at most {_PRICES_MAX} storage classes")
+    for name, price in prices.items():
+        if not CLASS_NAME.fullmatch(name) or type(price) not in (int, float) or not 0 <= price <= _PRICE_MAX:
+            raise FsError(errno.EINVAL, f"a price needs the name of a storage class, and a number from 0 to {_PRICE_MAX}")
+    return prices
 
 
 def parse_object(text: str) -> dict[str, object]:

@@ -7,6 +7,7 @@ are written once and never change. The contract suite in tests/unit/objects runs
 from __future__ import annotations
 
 import contextlib
+import enum
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
@@ -48,6 +49,14 @@ class ObjectMissing(ObjectStoreError):
 
     def __init__(self, key: str) -> None:
         super().__init__(f"no object {key}", transient=False)
+        self.key = key
+
+
+class ObjectArchived(ObjectStoreError):
+    """The object exists, but it is in an archive class, and cannot be read until it is restored. The store itself works."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"{key} is archived", transient=False)
         self.key = key
 
 
@@ -102,6 +111,22 @@ class ObjectInfo(NamedTuple):
     modified_s: float
 
 
+class Availability(enum.Enum):
+    ONLINE = "online"
+    ARCHIVED = "archived"
+    RESTORING = "being restored"
+    RESTORED = "restored"  # still in its archive class, but readable for some days
+
+
+class ObjectState(NamedTuple):
+    storage_class: str  # as the store calls it, also if it is the default class
+    availability: Availability
+
+    @property
+    def is_readable(self) -> bool:
+        return self.availability in (Availability.ONLINE, Availability.RESTORED)
+
+
 class ObjectStore(Protocol):
     @property
     def url(self) -> str:
@@ -112,7 +137,7 @@ class ObjectStore(Protocol):
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         """Read the object, or `length` bytes of it from `offset` (fewer at its end). A negative offset counts from the end, as
-        in a slice of Python. The result may be a view of a library's own buffer. Raises ObjectMissing."""
+        in a slice of Python. The result may be a view of a library's own buffer. Raises ObjectMissing, ObjectArchived."""
 
     def size(self, key: str) -> int:
         """Size of the object in bytes. Raises ObjectMissing."""
@@ -161,6 +186,22 @@ class InPlaceReads(Protocol):
 
     def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> Buffer | None:
         """Bytes of a block's payload, or None if its object is not a reference. Without `look`, only if that is known."""
+
+
+@runtime_checkable
+class ObjectClasses(Protocol):
+    """Optional interface of stores with storage classes. All calls may be repeated, and raise ObjectMissing."""
+
+    def state_of(self, key: str) -> ObjectState:
+        """Ask for an object's class, and whether it can be read."""
+
+    def change_class(self, key: str, name: str) -> None:
+        """Move an object to a class ("" = the store's default) inside the store, unless it is there already. Raises
+        ObjectArchived if it must be restored first. In a versioned bucket, the old version stays until the bucket expires it."""
+
+    def restore(self, key: str) -> None:
+        """Begin to restore an object if it is archived. Hours later it is RESTORED, and `change_class` can move it for good.
+        In Azure it becomes ONLINE in the default class instead."""
 
 
 def once(call: Callable[[], T]) -> T:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -37,8 +38,10 @@ from keelfs.cli.commands.volume_options import DataAccessOption, DurabilityOptio
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses, volume_of
+from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.model import implied_inodes
 from keelfs.core.numbers import GROUPS_MAX
+from keelfs.core.settings import prices_in
 from keelfs.objects.compression import Compression
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
@@ -87,6 +90,8 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
     if encryption := flat.get("encryption"):
         data_keys = counted(len(encryption["data_keys"]), "data key", "data keys")
         flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
+    if "prices" in flat:
+        flat["prices"] = " ".join(f"{name}={price:g}" for name, price in flat["prices"].items())
     if "sources" in flat:
         flat["sources"] = " ".join(flat["sources"])
     flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
@@ -196,6 +201,10 @@ _InodesOption = Annotated[
 _UserSnapshotsOption = Annotated[
     int | None, typer.Option(min=0, help="Number of snapshots that each user but root may have.", rich_help_panel=_LIMITS)
 ]
+_PriceOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="CLASS=PRICE", help="Price of a storage class per GiB and month; CLASS= removes it. Repeatable."),
+]
 
 
 def set_volume(
@@ -214,6 +223,7 @@ def set_volume(
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
     compression: CompressionOption = None,
+    price: _PriceOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store, or give the store's new address.")] = "",
     force: Annotated[bool, typer.Option("--force", help="With --store: even if files or backups would lack data.")] = False,
     add_source: Annotated[
@@ -249,12 +259,14 @@ def set_volume(
         "compression": compression,
     }
     changes: dict[str, object] = {name: value for name, value in wanted.items() if value is not None}
-    if not (changes or store or add_source or remove_source):
+    if not (changes or store or price or add_source or remove_source):
         raise ClientError("nothing to change; give an option such as --no-acl (see --help)", exit_code=ExitCode.USAGE)
     with asked(target, admin_at) as client:
         name = volume_of(target).volume
         if add_source or remove_source:
             changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
+        if price:
+            changes["prices"] = _prices(client.volume(name), price)
         changed = client.set_volume(name, json.dumps(changes)) if changes else None
         if store:
             configure_logs("warning", settings().log_format)
@@ -267,6 +279,22 @@ def set_volume(
         if remove_source:
             say(f"files that still use a removed source give EIO until you add it again; see: {command('fsck', target)}")
     _show(changed, as_json)
+
+
+def _prices(volume: admin_pb2.Volume, given: list[str]) -> dict[str, float]:
+    """The volume's prices after the changes that --price asks for."""
+    prices, known = prices_in(json.loads(volume.settings_json)), StoreClasses.of(volume.settings_json).known
+    for one in given:
+        if (found := re.fullmatch(r"([^=]+)=(\d*\.?\d+)?", one)) is None:
+            raise ClientError(f"--price {one} is not CLASS=PRICE, such as STANDARD=0.023", exit_code=ExitCode.USAGE)
+        name, price = found.groups()
+        if not price:
+            prices.pop(name, None)
+            continue
+        if name not in known:
+            say(f"{name} is a new class; the known classes of this store are {', '.join(known)}")
+        prices[name] = float(price)
+    return prices
 
 
 def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> list[str]:

@@ -28,7 +28,7 @@ from keelfs.core.txn import WriteTxn
 
 CHANGEABLE: Final = frozenset(
     {"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "data_access", "durability", "trash_days"}
-    | {"user_snapshots"}
+    | {"prices", "user_snapshots"}
 )
 #: What commands record in the volume's settings: where its data is (keelfs/admin/stores/moving.py).
 NOTED: Final = frozenset({"store", "far_store", "slices_min", "store_lost"})

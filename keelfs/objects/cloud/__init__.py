@@ -1,6 +1,7 @@
 """Buckets in Amazon S3, Google Cloud Storage and Azure Blob Storage (docs/guides/clouds.md). Each row uses those below it.
 
     store.py, url_client.py        the ObjectStore in a bucket; requests to presigned URLs
+    storage_classes.py             the classes of objects, and restores from archives
     listing.py, native.py          listings; transfers through obstore
     bucket_api.py                  the configuration of an S3 bucket, through boto3
     connection.py                  signed requests, with the present credentials, region and time

@@ -32,6 +32,11 @@ class BucketRequest(NamedTuple):
     headers: Mapping[str, str] = {}
     body: Sequence[Buffer] = ()
 
+    @property
+    def is_copy(self) -> bool:
+        """Whether the store takes the object from another one, and answers with a document."""
+        return any(name.endswith("-copy-source") for name in self.headers)
+
 
 class CloudAccount(Protocol):
     """One search for the credentials of a bucket. Methods may block, and raise ObjectStoreError.

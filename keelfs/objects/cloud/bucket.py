@@ -25,6 +25,11 @@ class Cloud:
     url_limits: Mapping[str, str] = field(default_factory=dict)
     why_no_urls: str = ""
     has_suffix_ranges: bool = True
+    standard_class: str = "STANDARD"
+
+    @property
+    def class_header(self) -> str:
+        return self.upload_options["storage_class"]
 
 
 CLOUDS: Final = {
@@ -67,6 +72,7 @@ CLOUDS: Final = {
         upload_options={"encryption_scope": "x-ms-encryption-scope", "storage_class": "x-ms-access-tier"},
         why_no_urls="a signed URL of Azure cannot limit the size of an upload",
         has_suffix_ranges=False,
+        standard_class="Hot",
     ),
 }
 #: Storage classes whose objects must be restored before they can be read. Azure alone writes "Archive" like this.
@@ -121,6 +127,14 @@ class BucketUrl(NamedTuple):
     @property
     def cloud(self) -> Cloud:
         return CLOUDS[self.scheme]
+
+    @property
+    def default_class(self) -> str:
+        return dict(self.upload_headers).get(self.cloud.class_header, self.cloud.standard_class)
+
+    def headers_for(self, storage_class: str) -> dict[str, str]:
+        """The headers of an upload into this class; "" = the store's default."""
+        return dict(self.upload_headers) | ({self.cloud.class_header: storage_class} if storage_class else {})
 
     def name(self, key: str) -> str:
         """The URL of an object, for messages. `key` includes the prefix."""

@@ -130,9 +130,9 @@ class BucketConnection:
             ahead_s, (account, secret) = self._ahead_s, self.login()
             url, headers = account.authorize(request, account.base + target, secret, time.time() + ahead_s)
             send = partial(self._exchange, request, url, doing, headers, most)
-            is_upload = request.method == "PUT" and request.key and self.bucket.scheme == "s3"
+            is_upload = request.method == "PUT" and request.key and self.bucket.scheme == "s3" and not request.is_copy
             answer = self.md5.upload(send, request.body) if is_upload else send({})
-            faults.require_store(answer, request.method, doing, is_for_object=bool(request.key))
+            faults.require_store(answer, request.method, doing, is_for_object=bool(request.key) and not request.is_copy)
             self._has_answered = True
             self._note_time(answer)
             if answer.status < 300 or answer.status == 404:

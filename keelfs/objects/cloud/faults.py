@@ -12,6 +12,7 @@ from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.objects.cloud.http import HttpResponse, Unreachable
 from keelfs.objects.object_store import (
     KeysRefused,
+    ObjectArchived,
     ObjectDenied,
     ObjectMissing,
     ObjectStoreError,
@@ -22,6 +23,7 @@ from keelfs.objects.object_store import (
 T = TypeVar("T")
 
 MISSING: Final = frozenset({"NoSuchKey", "NoSuchVersion", "NoSuchUpload", "BlobNotFound", "NotFound", "404"})
+ARCHIVED: Final = frozenset({"InvalidObjectState", "ObjectNotInActiveTierError", "BlobArchived", "BlobBeingRehydrated"})
 DAMAGED: Final = frozenset({"BadDigest", "Md5Mismatch", "XAmzContentChecksumMismatch", "XAmzContentSHA256Mismatch"})
 _NO_BUCKET: Final = frozenset({"NoSuchBucket", "ContainerNotFound"})
 _KEYS_REFUSED: Final = frozenset(
@@ -81,6 +83,8 @@ def refusal(answer: HttpResponse, doing: str, key: str | None, *, is_secret: boo
         return ObjectStoreError(f"cannot {doing}: there is no such bucket", transient=False)
     if key is not None and code in MISSING:
         return ObjectMissing(key)
+    if code in ARCHIVED:
+        return ObjectArchived(key or "the object")
     message = None if is_secret else _MESSAGE.search(answer.body)
     text = f"cannot {doing}: {code} {message[1].decode() if message else ''}".rstrip()
     if advice := _NEEDS_TLS if code == "400" and b"HTTPS" in bytes(answer.body) else _ADVICE.get(code):

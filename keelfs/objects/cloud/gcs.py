@@ -51,7 +51,7 @@ class GcsAccount:
     def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
         # Without gzip, the store would unpack an object with that Content-Encoding, and ignore ranges.
         headers = {**request.headers, "authorization": f"Bearer {secret['token']}", "accept-encoding": "gzip"}
-        if not request.key or request.method == "POST":
+        if not request.key or request.method == "POST" or request.is_copy:
             del headers["accept-encoding"]  # the answer is not an object
         elif request.method == "PUT":
             checksum = 0

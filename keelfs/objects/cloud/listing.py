@@ -61,7 +61,7 @@ def pages(connection: BucketConnection, prefix: str, doing: str, after: str = ""
         position = following
 
 
-def document(answer: HttpResponse, root: str, doing: str) -> ElementTree.Element:
+def document(answer: HttpResponse, root: str, doing: str, key: str | None = None) -> ElementTree.Element:
     """The XML of an answer, without its namespaces. Raises ObjectStoreError: S3 can report an error with the status 200."""
     try:
         found = ElementTree.fromstring(bytes(answer.body).lstrip())
@@ -70,7 +70,7 @@ def document(answer: HttpResponse, root: str, doing: str) -> ElementTree.Element
     for element in found.iter():
         element.tag = element.tag.rpartition("}")[2]
     if found.tag == "Error":
-        raise faults.refusal(answer, doing, None)
+        raise faults.refusal(answer, doing, key)
     if found.tag != root:
         raise ObjectStoreError(f"cannot {doing}: the answer is not that of a store; check the endpoint", transient=False)
     return found

@@ -21,7 +21,7 @@ from keelfs.base.log import get_logger
 from keelfs.objects.cloud import faults, http
 from keelfs.objects.cloud.account import CloudAccount, Secret
 from keelfs.objects.cloud.connection import BucketConnection
-from keelfs.objects.object_store import ObjectMissing
+from keelfs.objects.object_store import ObjectArchived, ObjectMissing
 
 T = TypeVar("T")
 
@@ -30,6 +30,7 @@ _FAILURES_MAX: Final = 3
 _TRIAL: Final = 32
 _FORKED_WITHOUT_EXEC: Final = 0x40  # among the flags in proc_pid_stat(5)
 _MISSING: Final = re.compile(f"<Code>({'|'.join(faults.MISSING)})</Code>")
+_ARCHIVED: Final = re.compile(f"<Code>({'|'.join(faults.ARCHIVED)})</Code>")
 _NOWHERE: Final = "http://127.0.0.1:0"  # redirects to other hosts end here. A search domain could resolve a name
 _QUERY: Final = re.compile(r"\?\S*")
 
@@ -73,9 +74,11 @@ class Native:
         def call(client: Any) -> Got:
             try:
                 answer = client.get(key, options=options)
-            except FileNotFoundError as error:
-                if _MISSING.search(str(error)):  # and not the bucket
+            except Exception as error:
+                if isinstance(error, FileNotFoundError) and _MISSING.search(str(error)):  # and not the bucket
                     raise ObjectMissing(name) from None
+                if _ARCHIVED.search(str(error)):
+                    raise ObjectArchived(name) from None
                 raise
             start, end = answer.range
             if end - start > http.ANSWER_BYTES_MAX or len(data := memoryview(answer.bytes())) != end - start:
@@ -121,7 +124,7 @@ class Native:
                 return None
         try:
             result = call(self._client(settings, headers))
-        except (ObjectMissing, KeyboardInterrupt, SystemExit):
+        except (ObjectMissing, ObjectArchived, KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:  # a panic of Rust is not an Exception
             self._misses[kind] += 1

@@ -15,7 +15,7 @@ from typing import Final
 from urllib.parse import urlencode
 
 from keelfs.base.buffers import Buffer
-from keelfs.objects.cloud import faults, listing
+from keelfs.objects.cloud import faults, listing, storage_classes
 from keelfs.objects.cloud.account import BucketRequest
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.connection import BucketConnection
@@ -23,7 +23,7 @@ from keelfs.objects.cloud.http import BEYOND_END, range_header, range_of
 from keelfs.objects.cloud.native import Native
 from keelfs.objects.cloud.receipts import require_stored
 from keelfs.objects.cloud.signing import Signer
-from keelfs.objects.object_store import Keys, ObjectInfo, ObjectMissing, ObjectStoreError, once, probe
+from keelfs.objects.object_store import Keys, ObjectInfo, ObjectMissing, ObjectState, ObjectStoreError, once, probe
 
 _DELETE_BATCH: Final = 1000
 _ASK_REGION_S: Final = 60.0
@@ -35,7 +35,7 @@ _SHA256_HEADER: Final = {**_SHA256, "checksum_algorithm": "sha256"}  # an object
 
 
 class CloudStore:
-    """An ObjectStore in a bucket. Thread-safe. `keys` replace the credentials of this process."""
+    """An ObjectStore in a bucket, with ObjectClasses. Thread-safe. `keys` replace the credentials of this process."""
 
     def __init__(self, bucket: BucketUrl, *, keys: Keys = ()) -> None:
         self.bucket = bucket
@@ -106,6 +106,15 @@ class CloudStore:
             for one in page:
                 if not after or one.key > top + after:
                     yield ObjectInfo(one.key[len(top) :], one.size, one.modified_s)
+
+    def state_of(self, key: str) -> ObjectState:
+        return storage_classes.state_of(self.connection, key)
+
+    def change_class(self, key: str, name: str) -> None:
+        storage_classes.change_class(self.connection, key, name)
+
+    def restore(self, key: str) -> None:
+        storage_classes.restore(self.connection, key)
 
     def probe(self, reading: str = "") -> None:
         probe(self, reading)

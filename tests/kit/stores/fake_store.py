@@ -25,7 +25,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from bench.s3_server import Answer, Bucket
+from bench.s3_server import Answer
+from tests.kit.stores.class_bucket import ClassBucket
 
 _PEM = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
 
@@ -102,7 +103,7 @@ class FakeStore(ThreadingHTTPServer):
         self.now: Callable[[], float] = time.time
         self.seen: list[tuple[str, str, bool, dict[str, str]]] = []
         self.tokens = 0
-        self.bucket = Bucket()
+        self.bucket = ClassBucket()
         self.port = self.server_port
         self.endpoint = f"{'https' if certificate else 'http'}://127.0.0.1:{self.port}"
         if certificate:
@@ -112,7 +113,8 @@ class FakeStore(ThreadingHTTPServer):
 
     def answer(self, call: Call) -> None:
         """A download has no ETag, as from the simplest servers."""
-        call.relay(self.bucket.answer(call.command, call.path, {"range": call.headers.get("Range", "")}, call.body))
+        headers = {name: value for name, value in call.fields.items() if name.startswith(("range", "x-amz-"))}
+        call.relay(self.bucket.answer(call.command, call.path, headers, call.body))
 
     def handle_error(self, *request: Any) -> None:
         """Print the error, unless a client has hung up, as in many tests."""

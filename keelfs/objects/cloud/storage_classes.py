@@ -1,0 +1,89 @@
+"""Reads and changes the storage class of an object in a bucket. No data passes through this machine.
+
+S3 and Google Cloud Storage copy the object onto itself, which is atomic; Azure sets its tier. Some stores accept a class and
+ignore it, and a proxy may answer in the store's place, so a change counts only when the store shows it afterwards.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from urllib.parse import quote
+
+from keelfs.objects.cloud import faults, listing
+from keelfs.objects.cloud.account import BucketRequest
+from keelfs.objects.cloud.bucket import OFFLINE
+from keelfs.objects.cloud.connection import BucketConnection
+from keelfs.objects.object_store import Availability, ObjectArchived, ObjectState, ObjectStoreError, once
+
+#: For so long S3 keeps a restored copy. A recall must move the object out of its archive within this time.
+RESTORED_DAYS: Final = 7
+_ANSWER_BYTES_MAX: Final = 64 << 10
+_UNDER_WAY: Final = ("RestoreAlreadyInProgress", "BlobBeingRehydrated")
+
+
+def state_of(connection: BucketConnection, key: str) -> ObjectState:
+    """Implement `ObjectClasses.state_of`."""
+    bucket = connection.bucket
+    headers = connection.ask(BucketRequest("HEAD", bucket.prefix + key), f"look at {key}", key).headers
+    name = headers.get(bucket.cloud.class_header, bucket.cloud.standard_class)[:64]
+    restoring = headers.get("x-amz-restore", "")
+    if 'ongoing-request="true"' in restoring or "x-ms-archive-status" in headers:
+        return ObjectState(name, Availability.RESTORING)
+    if name not in OFFLINE and "x-amz-archive-status" not in headers:  # the header: an archive tier of Intelligent-Tiering
+        return ObjectState(name, Availability.ONLINE)
+    return ObjectState(name, Availability.RESTORED if 'ongoing-request="false"' in restoring else Availability.ARCHIVED)
+
+
+def change_class(connection: BucketConnection, key: str, name: str) -> None:
+    """Implement `ObjectClasses.change_class`."""
+    name = name or connection.bucket.default_class
+    doing = f"move {key} to the class {name}"
+
+    def attempt() -> None:
+        # Each attempt looks first: a second copy would be billed as an early deletion, or fail in an archive.
+        before = state_of(connection, key)
+        if before.storage_class == name:
+            return
+        if not before.is_readable:  # Azure would begin to restore it
+            raise ObjectArchived(key)
+        if connection.bucket.scheme == "az":
+            connection.send(_set_tier(connection, key, name), doing, key, most=_ANSWER_BYTES_MAX)
+        else:
+            answer = connection.send(_copy(connection, key, name), doing, key, most=_ANSWER_BYTES_MAX)
+            listing.document(answer, "CopyObjectResult", doing, key)
+        if (found := state_of(connection, key).storage_class) != name:
+            why = f"the store accepted the request, but left the object in {found}; check that the store has this class"
+            raise ObjectStoreError(f"cannot {doing}: {why}", transient=False)
+
+    connection.retried(lambda: once(attempt))
+
+
+def restore(connection: BucketConnection, key: str) -> None:
+    """Implement `ObjectClasses.restore`."""
+    bucket, state, doing = connection.bucket, state_of(connection, key), f"restore {key}"
+    if state.availability is not Availability.ARCHIVED:
+        return
+    if bucket.scheme == "az":
+        request = _set_tier(connection, key, bucket.default_class)
+    else:
+        days = f"<Days>{RESTORED_DAYS}</Days>" if state.storage_class in OFFLINE else ""  # Intelligent-Tiering refuses it
+        body = f'<RestoreRequest xmlns="http://s3.amazonaws.com/doc/2006-03-01/">{days}</RestoreRequest>'
+        request = BucketRequest("POST", bucket.prefix + key, {"restore": ""}, body=[body.encode()])
+    answer = connection.ask(request, doing, key, expected=(409,))
+    if answer.status == 409 and faults.code_of(answer) not in _UNDER_WAY:
+        raise faults.refusal(answer, doing, key, is_secret=True)
+
+
+def _set_tier(connection: BucketConnection, key: str, name: str) -> BucketRequest:
+    bucket = connection.bucket
+    return BucketRequest("PUT", bucket.prefix + key, {"comp": "tier"}, {bucket.cloud.class_header: name})
+
+
+def _copy(connection: BucketConnection, key: str, name: str) -> BucketRequest:
+    """The request that copies an object onto itself. A copy inherits no encryption, so it has the headers of an upload."""
+    bucket = connection.bucket
+    copying = {
+        f"{bucket.cloud.headers}copy-source": quote(f"/{bucket.bucket}/{bucket.prefix}{key}"),
+        f"{bucket.cloud.headers}metadata-directive": "REPLACE",  # Google requires it
+    }
+    return BucketRequest("PUT", bucket.prefix + key, headers=bucket.headers_for(name) | copying)
