@@ -39,6 +39,7 @@ from keelfs.protos import (
     admin_pb2_grpc,
     changelog_pb2,
     changelog_pb2_grpc,
+    policy_pb2,
     raft_pb2,
     referral,
 )
@@ -359,6 +360,12 @@ class AdminClient(FileCalls):
     def set_junction(self, volume: str, path: bytes, target: str) -> None:
         """Attach the volume `target` at a path. An empty `target` detaches."""
         self._call("SetJunction", admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target))
+
+    def set_policy(self, volume: str, path: bytes, policy: str, ino: int = 0) -> None:
+        self._call("SetPolicy", policy_pb2.SetPolicyRequest(volume=volume, path=path, policy=policy, ino=ino))
+
+    def run_policies(self, volume: str, path: bytes) -> None:
+        self._call("RunPolicies", policy_pb2.RunPoliciesRequest(volume=volume, path=path), math.inf, reads=True)
 
     # grants
 

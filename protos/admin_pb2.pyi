@@ -822,6 +822,7 @@ class StatusReply(_message.Message):
     SOFT_EXCEEDED_FIELD_NUMBER: _builtins.int
     QUARANTINES_FIELD_NUMBER: _builtins.int
     STALLS_FIELD_NUMBER: _builtins.int
+    POLICIES_FAILING_FIELD_NUMBER: _builtins.int
     SCHEDULES_OVERDUE_FIELD_NUMBER: _builtins.int
     STORES_LOST_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
@@ -905,6 +906,10 @@ class StatusReply(_message.Message):
         """of the last hour, as far as this node has heard"""
 
     @_builtins.property
+    def policies_failing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """at the leader, for each volume with failing policies: how many, and why"""
+
+    @_builtins.property
     def schedules_overdue(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """at the leader, for each volume with failing schedules of snapshots: the oldest, and why"""
 
@@ -968,6 +973,7 @@ class StatusReply(_message.Message):
         soft_exceeded: _abc.Iterable[Global___Quota] | None = ...,
         quarantines: _abc.Iterable[Global___Quarantine] | None = ...,
         stalls: _abc.Iterable[Global___RecentStall] | None = ...,
+        policies_failing: _abc.Iterable[_builtins.str] | None = ...,
         schedules_overdue: _abc.Iterable[_builtins.str] | None = ...,
         stores_lost: _abc.Iterable[_builtins.str] | None = ...,
         format: _builtins.int = ...,
@@ -995,7 +1001,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_pending_deletion", b"slices_pending_deletion", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "policies_failing", b"policies_failing", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_pending_deletion", b"slices_pending_deletion", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

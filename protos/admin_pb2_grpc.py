@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from keelfs.protos import admin_pb2 as keelfs_dot_protos_dot_admin__pb2
+from keelfs.protos import policy_pb2 as keelfs_dot_protos_dot_policy__pb2
 from keelfs.protos import raft_pb2 as keelfs_dot_protos_dot_raft__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -149,6 +150,26 @@ class AdminStub:
                 '/keelfs.admin.v1.Admin/SlicesInUse',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.FromString,
+                _registered_method=True)
+        self.SetPolicy = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/SetPolicy',
+                request_serializer=keelfs_dot_protos_dot_policy__pb2.SetPolicyRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_policy__pb2.SetPolicyReply.FromString,
+                _registered_method=True)
+        self.RunPolicies = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/RunPolicies',
+                request_serializer=keelfs_dot_protos_dot_policy__pb2.RunPoliciesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_policy__pb2.RunPoliciesReply.FromString,
+                _registered_method=True)
+        self.ListPolicies = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/ListPolicies',
+                request_serializer=keelfs_dot_protos_dot_policy__pb2.ListPoliciesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_policy__pb2.PolicyPage.FromString,
+                _registered_method=True)
+        self.PreviewPolicy = channel.unary_stream(
+                '/keelfs.admin.v1.Admin/PreviewPolicy',
+                request_serializer=keelfs_dot_protos_dot_policy__pb2.PreviewRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_policy__pb2.PreviewPage.FromString,
                 _registered_method=True)
         self.AddGrant = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/AddGrant',
@@ -453,6 +474,30 @@ class AdminServicer:
     def SlicesInUse(self, request, context):
         """of all volumes, as of one moment after the call
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetPolicy(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RunPolicies(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPolicies(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewPolicy(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -792,6 +837,26 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.SlicesInUse,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.SerializeToString,
+            ),
+            'SetPolicy': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetPolicy,
+                    request_deserializer=keelfs_dot_protos_dot_policy__pb2.SetPolicyRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_policy__pb2.SetPolicyReply.SerializeToString,
+            ),
+            'RunPolicies': grpc.unary_unary_rpc_method_handler(
+                    servicer.RunPolicies,
+                    request_deserializer=keelfs_dot_protos_dot_policy__pb2.RunPoliciesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_policy__pb2.RunPoliciesReply.SerializeToString,
+            ),
+            'ListPolicies': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPolicies,
+                    request_deserializer=keelfs_dot_protos_dot_policy__pb2.ListPoliciesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_policy__pb2.PolicyPage.SerializeToString,
+            ),
+            'PreviewPolicy': grpc.unary_stream_rpc_method_handler(
+                    servicer.PreviewPolicy,
+                    request_deserializer=keelfs_dot_protos_dot_policy__pb2.PreviewRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_policy__pb2.PreviewPage.SerializeToString,
             ),
             'AddGrant': grpc.unary_unary_rpc_method_handler(
                     servicer.AddGrant,
@@ -1575,6 +1640,114 @@ class Admin:
             '/keelfs.admin.v1.Admin/SlicesInUse',
             keelfs_dot_protos_dot_admin__pb2.SlicesInUseRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.SlicesInUsePiece.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetPolicy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/SetPolicy',
+            keelfs_dot_protos_dot_policy__pb2.SetPolicyRequest.SerializeToString,
+            keelfs_dot_protos_dot_policy__pb2.SetPolicyReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunPolicies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/RunPolicies',
+            keelfs_dot_protos_dot_policy__pb2.RunPoliciesRequest.SerializeToString,
+            keelfs_dot_protos_dot_policy__pb2.RunPoliciesReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPolicies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/ListPolicies',
+            keelfs_dot_protos_dot_policy__pb2.ListPoliciesRequest.SerializeToString,
+            keelfs_dot_protos_dot_policy__pb2.PolicyPage.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewPolicy(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/PreviewPolicy',
+            keelfs_dot_protos_dot_policy__pb2.PreviewRequest.SerializeToString,
+            keelfs_dot_protos_dot_policy__pb2.PreviewPage.FromString,
             options,
             channel_credentials,
             insecure,

@@ -6,6 +6,7 @@ Administration: unary calls, on the admin port. Errors: gRPC status + google.rpc
 from collections import abc as _abc
 from grpc import aio as _aio
 from keelfs.protos import admin_pb2 as _admin_pb2
+from keelfs.protos import policy_pb2 as _policy_pb2
 from keelfs.protos import raft_pb2 as _raft_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -59,6 +60,10 @@ class AdminStub:
     """from a node to the others"""
     SlicesInUse: _grpc.UnaryStreamMultiCallable[_admin_pb2.SlicesInUseRequest, _admin_pb2.SlicesInUsePiece]
     """of all volumes, as of one moment after the call"""
+    SetPolicy: _grpc.UnaryUnaryMultiCallable[_policy_pb2.SetPolicyRequest, _policy_pb2.SetPolicyReply]
+    RunPolicies: _grpc.UnaryUnaryMultiCallable[_policy_pb2.RunPoliciesRequest, _policy_pb2.RunPoliciesReply]
+    ListPolicies: _grpc.UnaryUnaryMultiCallable[_policy_pb2.ListPoliciesRequest, _policy_pb2.PolicyPage]
+    PreviewPolicy: _grpc.UnaryStreamMultiCallable[_policy_pb2.PreviewRequest, _policy_pb2.PreviewPage]
     AddGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AddGrantRequest, _admin_pb2.AddGrantReply]
     """Grants (docs/concepts/grants.md). `grant_json` is as in keelfs/core/access/grant.py.
     replaces a grant with the same name, role, volume and path
@@ -153,6 +158,10 @@ class AdminAsyncStub(AdminStub):
     """from a node to the others"""
     SlicesInUse: _aio.UnaryStreamMultiCallable[_admin_pb2.SlicesInUseRequest, _admin_pb2.SlicesInUsePiece]  # type: ignore[assignment]
     """of all volumes, as of one moment after the call"""
+    SetPolicy: _aio.UnaryUnaryMultiCallable[_policy_pb2.SetPolicyRequest, _policy_pb2.SetPolicyReply]  # type: ignore[assignment]
+    RunPolicies: _aio.UnaryUnaryMultiCallable[_policy_pb2.RunPoliciesRequest, _policy_pb2.RunPoliciesReply]  # type: ignore[assignment]
+    ListPolicies: _aio.UnaryUnaryMultiCallable[_policy_pb2.ListPoliciesRequest, _policy_pb2.PolicyPage]  # type: ignore[assignment]
+    PreviewPolicy: _aio.UnaryStreamMultiCallable[_policy_pb2.PreviewRequest, _policy_pb2.PreviewPage]  # type: ignore[assignment]
     AddGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.AddGrantRequest, _admin_pb2.AddGrantReply]  # type: ignore[assignment]
     """Grants (docs/concepts/grants.md). `grant_json` is as in keelfs/core/access/grant.py.
     replaces a grant with the same name, role, volume and path
@@ -382,6 +391,34 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.SlicesInUsePiece], _abc.AsyncIterator[_admin_pb2.SlicesInUsePiece]]:
         """of all volumes, as of one moment after the call"""
+
+    @_abc_1.abstractmethod
+    def SetPolicy(
+        self,
+        request: _policy_pb2.SetPolicyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_policy_pb2.SetPolicyReply, _abc.Awaitable[_policy_pb2.SetPolicyReply]]: ...
+
+    @_abc_1.abstractmethod
+    def RunPolicies(
+        self,
+        request: _policy_pb2.RunPoliciesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_policy_pb2.RunPoliciesReply, _abc.Awaitable[_policy_pb2.RunPoliciesReply]]: ...
+
+    @_abc_1.abstractmethod
+    def ListPolicies(
+        self,
+        request: _policy_pb2.ListPoliciesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_policy_pb2.PolicyPage, _abc.Awaitable[_policy_pb2.PolicyPage]]: ...
+
+    @_abc_1.abstractmethod
+    def PreviewPolicy(
+        self,
+        request: _policy_pb2.PreviewRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_policy_pb2.PreviewPage], _abc.AsyncIterator[_policy_pb2.PreviewPage]]: ...
 
     @_abc_1.abstractmethod
     def AddGrant(

@@ -88,6 +88,8 @@ class Item(_message.Message):
     MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
     REMOVE_TREE_FIELD_NUMBER: _builtins.int
     SWEEP_FIELD_NUMBER: _builtins.int
+    SET_POLICY_FIELD_NUMBER: _builtins.int
+    EXPIRE_FIELD_NUMBER: _builtins.int
     ADD_GRANT_FIELD_NUMBER: _builtins.int
     REVOKE_GRANT_FIELD_NUMBER: _builtins.int
     REVOKE_TOKEN_FIELD_NUMBER: _builtins.int
@@ -161,6 +163,10 @@ class Item(_message.Message):
     @_builtins.property
     def sweep(self) -> Global___Sweep: ...
     @_builtins.property
+    def set_policy(self) -> Global___SetPolicy: ...
+    @_builtins.property
+    def expire(self) -> Global___Expire: ...
+    @_builtins.property
     def add_grant(self) -> Global___AddGrant: ...
     @_builtins.property
     def revoke_grant(self) -> Global___RevokeGrant: ...
@@ -220,6 +226,8 @@ class Item(_message.Message):
         mirror_source: Global___MirrorSource | None = ...,
         remove_tree: Global___RemoveTree | None = ...,
         sweep: Global___Sweep | None = ...,
+        set_policy: Global___SetPolicy | None = ...,
+        expire: Global___Expire | None = ...,
         add_grant: Global___AddGrant | None = ...,
         revoke_grant: Global___RevokeGrant | None = ...,
         revoke_token: Global___RevokeToken | None = ...,
@@ -235,11 +243,11 @@ class Item(_message.Message):
         raise_numbers: Global___RaiseNumbers | None = ...,
         set_junction: Global___SetJunction | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "mirror_source", "remove_tree", "sweep", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "set_junction"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "mirror_source", "remove_tree", "sweep", "set_policy", "expire", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "set_junction"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -652,6 +660,64 @@ class SetJunction(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetJunction: _TypeAlias = SetJunction  # noqa: Y015
+
+@_typing.final
+class SetPolicy(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    policy: _builtins.str
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        policy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "policy", b"policy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetPolicy: _TypeAlias = SetPolicy  # noqa: Y015
+
+@_typing.final
+class Expire(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARENT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    RULE_FIELD_NUMBER: _builtins.int
+    WAY_FIELD_NUMBER: _builtins.int
+    NEWER_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    parent: _builtins.int
+    name: _builtins.bytes
+    rule: _builtins.str
+    digest: _builtins.bytes
+    @_builtins.property
+    def way(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def newer(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        parent: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        rule: _builtins.str = ...,
+        way: _abc.Iterable[_builtins.int] | None = ...,
+        newer: _abc.Iterable[_builtins.int] | None = ...,
+        digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name", "newer", b"newer", "parent", b"parent", "rule", b"rule", "way", b"way"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Expire: _TypeAlias = Expire  # noqa: Y015
 
 @_typing.final
 class SetQuota(_message.Message):

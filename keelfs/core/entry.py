@@ -46,6 +46,8 @@ from keelfs.core.declaration import (
     value,
 )
 from keelfs.core.declaration import Op as Op
+from keelfs.core.lifecycle_entry import Expire as Expire
+from keelfs.core.lifecycle_entry import SetPolicy as SetPolicy
 from keelfs.core.loaded import LoadedNode, LoadedOwner, LoadOrigin
 from keelfs.core.model import RENAME_EXCHANGE as RENAME_EXCHANGE
 from keelfs.core.model import RENAME_NOREPLACE as RENAME_NOREPLACE

@@ -79,6 +79,7 @@ PLACE: Final = b"1"
 MOVE: Final = b"2"
 JUNCTION: Final = b"3"
 REVOKED_TOKEN: Final = b"4"
+POLICY: Final = b"5"
 USE_PAGE: Final = b"6"
 CLOCK_STEPS: Final = b"9"
 
@@ -185,6 +186,7 @@ TABLE: Final = (
     ),
     KeyKind(JUNCTION, "junction", "volume u32, name of the attached volume", "ino u64"),
     KeyKind(REVOKED_TOKEN, "revoked token", "its ID", "its expiry in seconds u64"),
+    KeyKind(POLICY, "directory with a policy", "volume u32, ino u64", "version u8"),
     KeyKind(USE_PAGE, "days of the last reads", "volume u32, ino / 256 u64", "version u8, 256 days"),
     KeyKind(CLOCK_STEPS, "steps of the clock", "volume u32", "version u8; pairs of a steady time and an offset, i64 each"),
 )
@@ -287,6 +289,8 @@ history: Final = partial(_ONE, HISTORY)
 changes: Final = partial(_ONE, CHANGED)
 schedule: Final = partial(_LIMITED, SCHEDULE)
 schedules: Final = partial(_VOLUME, SCHEDULE)
+policy: Final = partial(_LIMITED, POLICY)
+policies: Final = partial(_VOLUME, POLICY)
 junctions: Final = partial(_VOLUME, JUNCTION)
 use_page: Final = partial(_LIMITED, USE_PAGE)
 clock_steps: Final = partial(_VOLUME, CLOCK_STEPS)

@@ -243,7 +243,7 @@ def getxattr(txn: ReadTxn, ino: int, name: bytes, cred: Cred = ROOT) -> bytes:
     """The value; ENODATA if the attribute does not exist."""
     if name in (junctions.TARGET, junctions.ANY):
         return _about_junctions(txn, load(txn, ino), name)
-    space = xattrs.require_name(name)
+    space = xattrs.SYSTEM if name == xattrs.POLICY else xattrs.require_name(name)
     inode = load(txn, ino)
     xattrs.require_sight(txn, inode, space, cred)
     if name in acl.NAMES:
@@ -272,7 +272,7 @@ def listxattr(txn: ReadTxn, ino: int) -> list[bytes]:
     inode = load(txn, ino)
     if not inode.xattr_bytes:
         return []
-    names = [key[9:] for key, _ in txn.scan(keys.xattrs(ino)) if key[9:] != junctions.TARGET]
+    names = [key[9:] for key, _ in txn.scan(keys.xattrs(ino)) if key[9:] not in (junctions.TARGET, xattrs.POLICY)]
     lists = [name for name in acl.NAMES if acl_change.number_of(inode, name)]
     return sorted(names + lists) if lists and usage.ledger(txn, inode.volume).settings.acl else names
 

@@ -51,11 +51,11 @@ def named(txn: ReadTxn, op: ops.CreateVolume | ops.BeginLoad) -> int:
     return NEW if value is None else codec.decode_count(value)
 
 
-def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CreateSnapshot) -> int:
+def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CreateSnapshot | ops.SetPolicy) -> int:
     return _of_inode(txn, op.ino)
 
 
-def of_parent(txn: ReadTxn, op: ops.RemoveTree | ops.Rename | ops.SetJunction) -> int:
+def of_parent(txn: ReadTxn, op: ops.RemoveTree | ops.Rename | ops.SetJunction | ops.Expire) -> int:
     return _of_inode(txn, op.parent)
 
 
@@ -165,6 +165,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.VOLUME: _volumes,
     keys.LEDGER: _volumes,
     keys.OWNER: _volumes,
+    keys.POLICY: _volumes,
     keys.LIMITED: _volumes,
     keys.JUNCTION: _volumes,
     keys.LOAD: _volumes,

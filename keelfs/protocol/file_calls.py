@@ -7,10 +7,12 @@ import math
 from collections.abc import Iterator
 from typing import Any, Final
 
-from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos import admin_pb2, changelog_pb2, policy_pb2
 
 #: The type of each call's replies.
 REPLIES: Final[dict[str, Any]] = {
+    "ListPolicies": policy_pb2.PolicyPage,
+    "PreviewPolicy": policy_pb2.PreviewPage,
     "GetQuota": admin_pb2.Quota,
     "ListQuotas": admin_pb2.QuotaPage,
     "Summary": admin_pb2.SummaryReply,
@@ -28,6 +30,19 @@ class FileCalls(abc.ABC):
         """Describe an inode. Only with `at_leader` does that include who has it open or holds it exclusively."""
         request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino, at_leader=at_leader)
         return self._call("InodeInfo", request, reads=True)  # type: ignore[no-any-return]
+
+    def policies(self, volume: str, path: bytes, *, nearest: bool = False) -> list[policy_pb2.PolicyInfo]:
+        """The policies at and below a directory, by path; or the `nearest` one at or above a path."""
+        request, found = policy_pb2.ListPoliciesRequest(volume=volume, path=path, nearest=nearest), []
+        while True:
+            page: policy_pb2.PolicyPage = self._call("ListPolicies", request, reads=True)
+            found += list(page.policies)
+            if not page.after:
+                return sorted(found, key=lambda one: one.path)
+            request.after = page.after
+
+    def preview_policy(self, request: policy_pb2.PreviewRequest) -> Iterator[policy_pb2.PreviewPage]:
+        return self._pieces("PreviewPolicy", request)
 
     def quota(self, whose: admin_pb2.QuotaRequest) -> admin_pb2.Quota:
         return self._call("GetQuota", whose, reads=True)  # type: ignore[no-any-return]

@@ -140,6 +140,8 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Admin", "Summary ListJunctions GetQuota ListQuotas ReadSnapshots SetQuota", CallRule(_MOUNT)),
     **_rows("Admin", "RemoveTree ChangeSnapshots", CallRule(_MOUNT, shows=True)),
     **_rows("Activity", "Overview Mounts History Timeline NearlyFull", CallRule(_OPERATOR)),  # an operator gets no paths
+    **_rows("Admin", "SetPolicy RunPolicies", CallRule(_MOUNT, logged=True, shows=True)),
+    **_rows("Admin", "ListPolicies PreviewPolicy", CallRule(_MOUNT)),
     "Changelog.Follow": CallRule(_MIRROR),
     "Changelog.Watch": CallRule(_MOUNT),
     "Changelog.Stat": CallRule(_MIRROR + _OPERATOR + _MOUNT),
@@ -160,7 +162,7 @@ OF_CATALOG: Final = frozenset(
     _rows("Admin", "AddGrant RevokeGrant RevokeToken ListGroups SetGroup ReadCatalog SetPlace SetBackups", CallRule())
 )
 #: Besides streams, these read a volume for long, and change nothing.
-LONG_READS: Final = frozenset(_rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo", CallRule()))
+LONG_READS: Final = frozenset(_rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo ListPolicies", CallRule()))
 _OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume", CallRule()))
 
 #: The calls that a dashboard may make for a visitor: for its pages, and for its actions.

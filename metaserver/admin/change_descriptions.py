@@ -21,7 +21,7 @@ from keelfs.core.access.grant import components
 from keelfs.core.declaration import Does
 from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, SetAttrValid
 from keelfs.core.errors import FsError
-from keelfs.core.operations import OPERATIONS, changes_that
+from keelfs.core.operations import OPERATIONS, types_that
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.changelog.block import Damaged
@@ -32,7 +32,7 @@ from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
 #: Shown elsewhere in a Change, or internal.
 _HIDDEN: Final = frozenset(
     {"parent", "name", "parent2", "name2", "ino", "ino2", "cred", "secret", "data", "value", "volume_id", "session", "client"}
-    | {"digest", "digests", "payload", "identity"}
+    | {"digest", "digests", "payload", "identity", "way", "newer"}
 )
 _DETAIL_MAX: Final = 1024
 #: Two fields in the message, one in the details: nanoseconds since the epoch, without a limit.
@@ -41,7 +41,7 @@ _WIDE_TIMES: Final = ("atime", "mtime")
 #: Operations without an effect that programs could see in the files.
 _HOUSEKEEPING: Final = frozenset(kind for kind, op in OPERATIONS.items() if not op.declared.visible)
 
-_REMOVING: Final = changes_that(Does.REMOVE_NAME) - changes_that(Does.ADD_NAME)
+_REMOVING: Final = {op.declared.kind for op in types_that(Does.REMOVE_NAME) - types_that(Does.ADD_NAME)}
 
 
 class ChangeFilter(NamedTuple):

@@ -25,7 +25,7 @@ from keelfs.metaserver.admin.changelog_service import ChangelogService
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.admin_calls import EncodedReplies
-from keelfs.protos import admin_pb2, changelog_pb2, decoding
+from keelfs.protos import admin_pb2, changelog_pb2, decoding, policy_pb2
 
 _log = get_logger(__name__)
 
@@ -35,6 +35,8 @@ def methods(
 ) -> dict[str, Callable[[Permit, bytes], EncodedReplies]]:
     """The calls, by the names that protocol/file_calls.py uses."""
     handlers: dict[str, tuple[Any, type[Message]]] = {
+        "ListPolicies": (admin.ListPolicies, policy_pb2.ListPoliciesRequest),
+        "PreviewPolicy": (admin.PreviewPolicy, policy_pb2.PreviewRequest),
         "GetQuota": (admin.GetQuota, admin_pb2.QuotaRequest),
         "ListQuotas": (admin.ListQuotas, admin_pb2.ListQuotasRequest),
         "Summary": (admin.Summary, admin_pb2.SummaryRequest),

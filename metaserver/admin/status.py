@@ -186,6 +186,9 @@ async def _add_leader(
         if overdue := leader_state.overdue_schedules.get(volume.id):
             ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
             told.schedules_overdue.append(f"{len(overdue)} in volume {volume.name}, such as that of inode {ino}: {first.why}")
+        if failing := leader_state.failing_policies(volume.id):
+            ino, why = min(failing.items())
+            told.policies_failing.append(f"{len(failing)} in volume {volume.name}, such as that of inode {ino}: {why}")
     told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
     for quota in told.soft_exceeded:
         quota.since_ns = resources.time.shown_ns(quota.since_ns)

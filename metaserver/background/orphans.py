@@ -63,6 +63,10 @@ class Orphans:
         """Remove nothing from a volume that has arrived, until `end_grace`."""
         self._arrived.add(volume)
 
+    def is_in_grace(self, volume: int) -> bool:
+        """Whether earlier sessions of the volume may have open files that they have not reported yet."""
+        return self._grace or volume in self._arrived
+
     def may_remove(self, volume: int) -> bool:
         """Whether a move still lets this leader know the volume's open files."""
         return volume not in self._arrived and not moves.is_frozen(self._txn, volume)

@@ -122,7 +122,7 @@ class PathHistory:
                 steps = enumerate(zip(op.steps, result.parts, strict=True))
                 moving = [(at, step, part) for at, (step, part) in steps if type(step) in _NOTED and _has_directory(part)]
                 return [fact for at, step, part in moving for fact in self._learn(when._replace(step=at), step, part)]
-            case ops.RmDir() | ops.RemoveTree() if result.inode is not None and result.inode.is_dir:
+            case ops.RmDir() | ops.RemoveTree() | ops.Expire() if result.inode is not None and result.inode.is_dir:
                 return [_left(when, result.inode.ino, op.parent, op.name)]
             case ops.Rename():
                 sides = ((result.inode, op.parent, op.name), (result.other, op.parent2, op.name2))

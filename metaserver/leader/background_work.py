@@ -24,6 +24,9 @@ from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
+from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lifecycle.expiry import Expirer
+from keelfs.metaserver.lifecycle.runner import PolicyRunner
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.delete_assignments import Deletes
@@ -53,6 +56,7 @@ class BackgroundWork:
         stores: StoreWatch,
         backups: VolumeBackups,
         leader: DataOwner,
+        admission: Admission,
     ) -> None:
         store = resources.store
         self._resources = resources
@@ -68,6 +72,8 @@ class BackgroundWork:
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
         self.schedules: Final = Schedules(store, writes, leases, resources.time)
+        expirer = Expirer(resources, writes, leases, admission, tables.open_files, self.orphans)
+        self.policies: Final = PolicyRunner(resources, expirer)
 
     def start(self, tasks: LeaderTasks, objects: ObjectRequests) -> None:
         store, writes = self._resources.store, self._writes
@@ -78,6 +84,7 @@ class BackgroundWork:
         tasks.start("recharger", partial(recharger.run, store, writes, self._leases))
         tasks.start("deleter", Deleter(store, self.deletes, writes, objects.objects).run)
         tasks.start("snapshot schedules", self.schedules.run)
+        tasks.start("policies", self.policies.run)
         tasks.start("steady time", self._log_time)
         tasks.start("unfinished clones", self.clones.clear)
         tasks.start("unused snapshots", self.task_snapshots.run)

@@ -88,6 +88,10 @@ class ElectedState(ServingState, abc.ABC):
         """By volume, and then by directory."""
         return {}
 
+    def failing_policies(self, volume: int) -> Mapping[int, str]:
+        """Why their last passes have failed, by directory."""
+        return {}
+
     def cpu_share(self) -> float:
         return self.activity.cpu_share()
 

@@ -64,7 +64,9 @@ class LeaderState(ElectedState, WriteConditions):
         )
         self.archiver: Final = Archiver(resources)
         self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases)
-        self.background = BackgroundWork(resources, tables, writes, self.stores, self.volume_backups, self)
+        self.background = BackgroundWork(
+            resources, tables, writes, self.stores, self.volume_backups, self, self.leasing.admission
+        )
         self._serve_as(self._leader_role())
         self.downlinks: Final = (
             Downlinks(resources, self.stream_handler, tables, self.leases, self.barrier) if self.barrier is not None else None
@@ -102,6 +104,9 @@ class LeaderState(ElectedState, WriteConditions):
     @property
     def overdue_schedules(self) -> Mapping[int, Mapping[int, Overdue]]:
         return self.background.schedules.overdue
+
+    def failing_policies(self, volume: int) -> Mapping[int, str]:
+        return self.background.policies.failures(volume)
 
     def copied_ns(self) -> int | None:
         """The steady time up to which the mirrors and the backups have all entries; None if none of them lacks any."""

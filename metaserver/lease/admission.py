@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections import Counter
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -383,6 +383,15 @@ class Admission:
         self.growth.drop_session(session)
         for key in [key for key in self._changes if key[0] == session]:
             self.end(*key)
+
+    @contextlib.contextmanager
+    def changing(self, inodes: Collection[int]) -> Iterator[None]:
+        """Register a change by the service itself, so that these inodes get no new leases in this context."""
+        self._count(change := _Change(0, [*inodes], [], [], _FREE, []), 1)
+        try:
+            yield
+        finally:
+            self._count(change, -1)
 
     def is_changing(self, ino: int, parent: int = 0) -> bool:
         """Whether a change in progress may affect an inode. `parent`: of a directory, which may be renamed or removed."""

@@ -470,7 +470,7 @@ def _invalidation(op: type[Op]) -> _Touch | None:
         if Does.SET_ATTRIBUTES in does:  # the name may exist already, as that of a junction
             return _attached
         return _made if does & (Does.MAKE_INODE | Does.COPY_TREE) else _linked
-    if op.declared.sent is None:
+    if op.declared.sent is None and Does.SET_ATTRIBUTES not in does:
         return None
     return _changed if does & (Does.WRITE | Does.SET_ATTRIBUTES | Does.RESIZE | Does.ADD_SLICES) else _nothing
 

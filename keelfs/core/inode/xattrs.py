@@ -30,6 +30,8 @@ TRUSTED: Final = b"trusted."
 SECURITY: Final = b"security."
 SYSTEM: Final = b"system."
 CAPABILITY: Final = b"security.capability"
+#: The policy of a directory (lifecycle/rules.py). Requests can read it, but neither set nor list it.
+POLICY: Final = b"system.keel.policy"
 
 
 def require_name(name: bytes) -> bytes:

@@ -19,6 +19,7 @@ from keelfs.core.invariants import (
     junctions,
     namespace,
     numbers,
+    policies,
     removals,
     snapshots,
     succession,
@@ -78,6 +79,7 @@ RULES: Final[dict[int, str]] = {
     50: "A saved version has a snapshot, a history with a saved inode, and a key in the list of changes; "
     "a listed key has a version.",
     60: "A junction is an immutable directory that names a volume, and exactly the junctions are listed.",
+    61: "A policy is valid and belongs to a directory, and exactly these directories are listed.",
 }
 
 
@@ -101,6 +103,7 @@ GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
     succession.check,
     attributes.check,
     junctions.check,
+    policies.check,
 )
 
 

@@ -147,6 +147,7 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.TREE: _exactly(_U64, _value(codec.decode_account)),
     keys.OWNER: _exactly(2 * _U32 + 1, _value(codec.decode_account)),
     keys.LIMITED: _exactly(_U32 + _U64, _mark),
+    keys.POLICY: _exactly(_U32 + _U64, _mark),
     keys.SLICE_ALLOCATION: _exactly(_U64, _value(codec.decode_ranges)),
     keys.SLICE_USES: _exactly(_U64, _value(slice_uses.session_of)),
     keys.TRASH: _exactly(_U32 + _U64, _trash),

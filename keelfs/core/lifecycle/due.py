@@ -120,6 +120,11 @@ def holds_data(txn: ReadTxn, inode: Inode) -> bool:
     return value is not None and (account := codec.decode_account(value)).files > 0 and account.bytes > 0
 
 
+def as_judged(inode: Inode) -> Inode:
+    """The inode with the ctime that rules look at. That of a directory also changes when its files expire."""
+    return inode._replace(ctime_ns=max(inode.btime_ns, inode.mtime_ns)) if inode.is_dir else inode
+
+
 class _Judge:
     """Applies the rules of one policy to entries."""
 
@@ -151,16 +156,15 @@ class _Judge:
 
     def due_for(self, entry: WalkedEntry, verdicts: dict[int, _Verdict]) -> DueEntry | None:
         """The rule that wins for an entry, if any is due."""
-        inode = entry.inode
-        if inode.is_dir:  # the expiry of its files has changed its ctime
-            inode = inode._replace(ctime_ns=max(inode.btime_ns, inode.mtime_ns))
+        inode = as_judged(entry.inode)
         spared = {self._rules[at].removes for at, verdict in verdicts.items() if verdict is _Standing.KEPT}
         for at in self._order:
             rule, matcher, verdict = self._rules[at], self._matchers[at], verdicts.get(at)
             if rule.removes in spared or not (rule.removes or inode.is_reg):
                 continue
-            newer = verdict if isinstance(verdict, tuple) else ()
-            is_named = bool(newer) if rule.keep else not inode.is_dir and matcher.matches_name(entry.name)
+            is_named = isinstance(verdict, tuple) if rule.keep else not inode.is_dir and matcher.matches_name(entry.name)
             if is_named and matcher.matches_inode(inode, entry.directory.moved_ns):
-                return DueEntry(entry, rule, newer)
+                # Without its newer entries, any rule with keep=N would spare this one.
+                newer = [one for each in verdicts.values() if isinstance(each, tuple) for one in each]
+                return DueEntry(entry, rule, tuple(newer))
         return None

@@ -13,12 +13,13 @@ from typing import Final
 from keelfs.base.quantity import parse_duration, parse_size
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import xattrs
 from keelfs.core.lifecycle.selection import Selection
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 
 #: A directory keeps its policy in this extended attribute, which no request can set or list.
-ATTRIBUTE: Final = b"system.keel.policy"
+ATTRIBUTE: Final = xattrs.POLICY
 #: The text of a policy without rules. It exempts a directory from the policy above it.
 EXEMPT: Final = "exempt"
 TEXT_MAX: Final = 1024
@@ -80,6 +81,11 @@ def parse(text: str) -> DirectoryPolicy:
         raise _invalid("write=CLASS applies to all new data; give it once, without conditions")
     rules = tuple(_rule(words) for words in clauses if words != written)
     return DirectoryPolicy(rules, _class(written[0]) if written else "")
+
+
+def moves_data(text: str) -> bool:
+    """Whether the text of a stored policy has a rule with move=. This is much faster than `parse`."""
+    return "; move=" in f"; {text}"
 
 
 def _rule(words: list[str]) -> PolicyRule:

@@ -20,6 +20,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
 from keelfs.core.inode.inode_flags import IMMUTABLE, JUNCTION, TRASH, TRASHED
 from keelfs.core.inode.usage import Cost
+from keelfs.core.invariants import policies
 from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
 from keelfs.core.model import (
     CHUNK_BYTES,
@@ -311,7 +312,10 @@ class _Batch:
         for name, value in node.xattrs:
             before = self._txn.get(keys.xattr(ino, name[:XATTR_NAME_MAX]))
             if name != junctions.TARGET or before != value:  # only `_add_junction` writes that one
-                xattrs.require_name(name)
+                if name == xattrs.POLICY and node.mode >> 12 == _DIR and policies.is_valid(value):
+                    self._txn.put(keys.policy(self._volume, ino), codec.MARK)
+                else:
+                    xattrs.require_name(name)
                 if name in acl.NAMES or len(value) > XATTR_VALUE_MAX or before is not None:
                     raise FsError(errno.EINVAL, f"the attribute {name!r} of {len(value)} bytes cannot be")
                 self._txn.put(keys.xattr(ino, name), value)

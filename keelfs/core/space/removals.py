@@ -54,6 +54,17 @@ class Removals:
         limits = [(key, one.limits) for key in accounts if (one := self._accounts.by_key(key)) is not None]
         return all(one is None or budgets.takes(budgets.of_account(self._txn, key), one, weight) for key, one in limits)
 
+    def require_room(self, inode: Inode, parent: int) -> None:
+        """Check that the trash takes an inode from `parent` without evicting anything: EDQUOT if not now, EFBIG if never."""
+        weight = self._weight(inode)
+        for key in self.limited_above(inode.volume, parent) + self.limited_owners(inode):
+            if (account := self._accounts.by_key(key)) is None or account.limits is None:
+                continue
+            if any(budgets.excess(weight, account.limits.budget)):
+                raise FsError(errno.EFBIG, f"inode {inode.ino} is larger than a budget of the trash")
+            if any(budgets.excess(budgets.plus(budgets.of_account(self._txn, key).kept, weight), account.limits.budget)):
+                raise FsError(errno.EDQUOT, "a budget of the trash is full")
+
     def is_overdrawn(self, key: bytes) -> bool:
         """Whether what a directory's orphans and snapshots keep takes it beyond its quota."""
         account = self._accounts.by_key(key)

@@ -141,7 +141,7 @@ def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterato
         if key[:1] == keys.CHUNK:
             chunks.append((keys.short_at(key, 9), value))
             size += _weight(value)
-        elif key[9:] != junctions.TARGET and (cred.uid == 0 or not key[9:].startswith(_ROOTS_OWN)):
+        elif key[9:] not in (junctions.TARGET, xattrs.POLICY) and (cred.uid == 0 or not key[9:].startswith(_ROOTS_OWN)):
             attributes.append((key[9:], value))
             size += _WORK_BYTES + len(value)
         # A piece must fit into a log entry. Further pieces carry only the inode's number and more of its contents.

@@ -9,7 +9,7 @@ from keelfs.core import keys
 from keelfs.core.context import Context
 from keelfs.core.data import extents
 from keelfs.core.data.slices import release
-from keelfs.core.inode import acl_store, junctions
+from keelfs.core.inode import acl_store, junctions, xattrs
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.lock import lock_table
 from keelfs.core.model import Inode
@@ -75,6 +75,8 @@ def _remove(txn: WriteTxn, inode: Inode, *, locked: bool) -> int:
             junctions.unlist(txn, inode)
         for key in [key for key, _ in txn.scan(keys.xattrs(inode.ino))]:
             txn.delete(key)
+            if key[9:] == xattrs.POLICY:
+                txn.delete(keys.policy(inode.volume, inode.ino))
             work += 1
         acl_store.disuse_all(txn, inode)
     if inode.is_symlink:

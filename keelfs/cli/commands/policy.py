@@ -1,0 +1,255 @@
+"""`keelfs policy`: rules that remove the old files of a directory, or move them to another storage class."""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import closing
+from typing import Annotated, Any, Final
+
+import typer
+
+from keelfs.base.console import (
+    age_text,
+    confirm,
+    counted,
+    emit_fields,
+    emit_json,
+    emit_table,
+    say,
+    second_text,
+    show,
+    size_text,
+)
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.owner_names import GROUPS, USERS
+from keelfs.base.printable import plain
+from keelfs.base.quantity import parse_duration
+from keelfs.cli.commands import junction
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption
+from keelfs.config.target import volume_path
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle import rules
+from keelfs.mount_client import calls_for
+from keelfs.protocol.file_calls import FileCalls
+from keelfs.protos import policy_pb2
+
+_EXAMPLES: Final = 10
+_WITHIN_MAX_S: Final = 2**32 - 1
+_DELAY_SHOWN_S: Final = 3600
+
+_PathArgument = Annotated[str, typer.Argument(metavar="PATH|URL", help="A path on a mount, or keel://host[:port]/volume/path.")]
+_YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
+_DryRunOption = Annotated[bool, typer.Option("--dry-run", help="List all files that would be due, and change nothing.")]
+
+
+def set_policy(
+    target: _PathArgument,
+    words: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="RULE...",
+            help="remove or move=CLASS, with the conditions unused=, unmodified=, keep=, name=, larger=, smaller=, user= and "
+            "group=; write=CLASS; or exempt. For example: remove unused=30d",
+        ),
+    ],
+    yes: _YesOption = False,
+    dry_run: _DryRunOption = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Set or replace the policy of a directory, after showing what it would do."""
+    _change(target, policy_text(words), admin_at, yes=yes, dry_run=dry_run, as_json=as_json)
+
+
+def remove_policy(
+    target: _PathArgument,
+    yes: _YesOption = False,
+    dry_run: _DryRunOption = False,
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Remove the policy of a directory, after showing what the policy above would do there."""
+    _change(target, "", admin_at, yes=yes, dry_run=dry_run, as_json=as_json)
+
+
+def show_policy(target: _PathArgument = ".", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
+    """Show the policy that applies to a path, and its last pass."""
+    url, path = volume_path(target)
+    with closing(calls_for(target, admin_at)) as client:
+        found = client.policies(url.volume, path, nearest=True)
+    if as_json:
+        emit_json(_described(found[0]) if found else None)
+    elif found:
+        emit_fields(_fields(found[0]))
+    else:
+        show(f"no policy applies to {target}")
+
+
+def list_policies(target: _PathArgument = ".", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
+    """List the policies at and below a directory."""
+    url, path = volume_path(target)
+    with closing(calls_for(target, admin_at)) as client:
+        found = client.policies(url.volume, path)
+        _say_junctions(client, url.volume, path)
+    if as_json:
+        emit_json([_described(one) for one in found])
+        return
+    rows = [(_path(one.path), one.policy, "failed" if one.last_pass.failure else _ended(one)) for one in found]
+    emit_table("", ("directory", "policy", "last pass"), rows)
+
+
+def run_policies(target: _PathArgument, admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
+    """Run the policies at and below a directory now, and wait for them."""
+    from keelfs.admin_client import asked  # slow to import
+
+    url, path = volume_path(target)
+    with asked(str(url), admin_at, target) as client:
+        client.run_policies(url.volume, path)
+        found = client.policies(url.volume, path)
+        above = [one.path for one in client.policies(url.volume, path, nearest=True)]
+        _say_junctions(client, url.volume, path)
+    if above and above[0] not in [one.path for one in found]:
+        say(f"the policy of {_path(above[0])} applies here too, but has not run; name that directory to run it")
+    if not found:
+        raise ClientError(f"no policy is set at or below {target}")
+    if as_json:
+        emit_json([_described(one) for one in found])
+    else:
+        emit_fields(field for one in found for field in _fields(one))
+    if failed := sum(bool(one.last_pass.failure) or not one.HasField("last_pass") for one in found):
+        why = f"{counted(failed, 'policy has', 'policies have')} not finished; `keelfs policy show` has the last pass"
+        raise ClientError(why, exit_code=ExitCode.PARTIAL)
+
+
+def expiring(
+    target: _PathArgument = ".",
+    within: Annotated[str, typer.Option(metavar="DURATION", help="How far to look ahead.")] = "7d",
+    user: Annotated[str, typer.Option(metavar="USER", help="Only the files of this user.", show_default="all")] = "",
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List the files that policies will remove soon, unless somebody uses or changes them."""
+    if within.isdigit() and int(within):
+        raise ClientError(f"--within {within} has no unit; write for example {within}d", exit_code=ExitCode.USAGE)
+    url, path = volume_path(target)
+    uid = USERS.number(user) if user else None
+    request = policy_pb2.PreviewRequest(volume=url.volume, path=path, within_s=min(int(parse_duration(within)), _WITHIN_MAX_S))
+    listed, count, size = [], 0, 0
+    with closing(calls_for(target, admin_at)) as client:
+        for file in (one for page in client.preview_policy(request) for one in page.files if uid in (None, one.uid)):
+            count, size = count + 1, size + file.size
+            if as_json:
+                listed.append(_file(file))
+            else:
+                show(_line(file))
+        _say_junctions(client, url.volume, path)
+    if as_json:
+        emit_json(listed)
+    else:
+        say(f"{counted(count, 'file', 'files')} ({size_text(size)}) will expire within {within}")
+
+
+def policy_text(words: list[str]) -> str:
+    """Turn arguments into a policy, with numbers for users and groups. Each action starts a rule. Raises ClientError."""
+
+    def numbered(found: re.Match[str]) -> str:
+        return f"{found[1]}={(USERS if found[1] == 'user' else GROUPS).number(found[2])}"
+
+    text = re.sub(r"\s(?=remove\b|exempt\b|move=|write=)", ";", " ".join(words))
+    try:
+        return rules.parse(re.sub(r"(?<=\s)(user|group)=([^\s;]+)", numbered, text)).text
+    except FsError as error:
+        raise ClientError(error.detail, exit_code=ExitCode.USAGE) from error
+
+
+def _change(target: str, text: str, admin_at: str, *, yes: bool, dry_run: bool, as_json: bool) -> None:
+    """Show what a new policy, or none, would do, and set it."""
+    from keelfs.admin_client import asked  # slow to import
+
+    url, path = volume_path(target)
+    request = policy_pb2.PreviewRequest(volume=url.volume, path=path, policy=text, files_max=None if dry_run else _EXAMPLES)
+    listed, last = [], policy_pb2.PreviewPage()
+    with asked(str(url), admin_at, target) as client:
+        for old in client.policies(url.volume, path, nearest=True):
+            say(f"so far, the policy of {_path(old.path)} applies: {old.policy}")
+        for last in client.preview_policy(request):
+            for file in last.files:
+                if as_json:
+                    listed.append(_file(file))
+                else:
+                    show(_line(file))
+        _say_totals(last, is_cut=not dry_run)
+        _say_junctions(client, url.volume, path)
+        if not dry_run:
+            if not yes and (text or last.totals):
+                confirm(f"Set this policy on {target}: {text}?" if text else f"Apply these rules from above to {target}?")
+            client.set_policy(url.volume, path, text, last.ino)
+            say(f"the policy of {target} is {'set' if text else 'removed'}")
+    if as_json:
+        totals = [{"rule": one.rule, "files": one.files, "bytes": one.bytes} for one in last.totals]
+        emit_json({"policy": text or None, "changed": not dry_run, "due": totals, "files": listed})
+
+
+def _say_totals(last: policy_pb2.PreviewPage, *, is_cut: bool) -> None:
+    if is_cut and (more := sum(one.files for one in last.totals) - _EXAMPLES) > 0:
+        say(f"and {more} more; --dry-run lists all")
+    for one in last.totals:
+        say(f"{one.rule}: due now for {counted(one.files, 'file', 'files')} ({size_text(one.bytes)})")
+    if last.nearer:
+        say(f"this leaves out {counted(last.nearer, 'directory', 'directories')} with other policies; see `keelfs policy list`")
+
+
+def _say_junctions(client: FileCalls, volume: str, path: bytes) -> None:
+    if attached := junction.below(client, volume, path, cross=False):
+        say(f"this leaves out {counted(len(attached), 'attached volume', 'attached volumes')}; see `keelfs volume junctions`")
+
+
+def _path(path: bytes) -> str:
+    return plain(os.fsdecode(path))
+
+
+def _line(file: policy_pb2.DueFile) -> str:
+    when = f"in {age_text(file.in_s)}" if file.in_s else "now"
+    return f"{when:<14}  {USERS.name(file.uid):<8}  {size_text(file.size):>10}  {_path(file.path)}  ({file.rule})"
+
+
+def _file(file: policy_pb2.DueFile) -> dict[str, Any]:
+    return {"path": file.path, "uid": file.uid, "size": file.size, "rule": file.rule, "in_s": file.in_s}
+
+
+def _ended(info: policy_pb2.PolicyInfo) -> str:
+    ended = second_text(info.last_pass.ended_ns // 10**9) if info.HasField("last_pass") else "none by this leader"
+    return f"{ended}; one is running" if info.running else ended
+
+
+def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
+    last = info.last_pass
+    delay = f"by up to {age_text(info.delay_s)}, because the cluster was down or its clock has jumped"
+    fields = {
+        "directory": _path(info.path),
+        "policy": info.policy,
+        "delayed": delay if info.delay_s >= _DELAY_SHOWN_S else "",
+        "last pass": _ended(info),
+        "removed": f"{last.removed} ({size_text(last.removed_bytes)})" if last.has_counts else "",
+        "due to move": str(last.due_to_move or ""),
+        "skipped": ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(last.skipped.items())),
+        "failure": last.failure,
+    }
+    return [(name, value) for name, value in fields.items() if value]
+
+
+def _described(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
+    """A policy as JSON (schema in docs/reference/json.md)."""
+    last = info.last_pass
+    counts = {name: getattr(last, name) for name in ("removed", "removed_bytes", "due_to_move")}
+    counts["skipped"] = dict(sorted(last.skipped.items()))
+    passed = {"ended_ns": last.ended_ns, "failure": last.failure} | (counts if last.has_counts else dict.fromkeys(counts))
+    return {
+        "path": info.path,
+        "policy": info.policy,
+        "delay_s": info.delay_s,
+        "running": info.running,
+        "last_pass": passed if info.HasField("last_pass") else None,
+    }

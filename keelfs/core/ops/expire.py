@@ -1,0 +1,127 @@
+"""expire: remove a name for which a rule of a policy is due. Result: as of unlink and rmdir.
+
+The leader has walked the tree some time ago, so the operation checks again all that the decision rests on (ESTALE). Only the
+leader knows which files are open.
+
+It differs from unlink and rmdir in three ways:
+ - It deletes nothing permanently, and pushes nothing out of the trash. ENOTSUP: there is no trash. EDQUOT: a budget is full.
+   EFBIG: the file is larger than a budget.
+ - The directory keeps its mtime, by which keep=N orders entries.
+ - A file with other names keeps its ctime, or each name would take a whole period to expire.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+from collections.abc import Sequence
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context, load, load_known
+from keelfs.core.entry import ROOT, Expire, Result
+from keelfs.core.errors import FsError
+from keelfs.core.inode import permission
+from keelfs.core.inode.ancestors import has_links
+from keelfs.core.lifecycle import clock, due, policy_index, rules, walk
+from keelfs.core.lifecycle.due import DueEntry
+from keelfs.core.lifecycle.rules import DirectoryPolicy
+from keelfs.core.lifecycle.selection import FileMatcher
+from keelfs.core.lifecycle.uses import UseMap
+from keelfs.core.lifecycle.walk import WalkedDirectory, WalkedEntry
+from keelfs.core.model import Inode
+from keelfs.core.space.accounting import UsageAccounting
+from keelfs.core.tree import directory, trash
+from keelfs.core.tree.open_run import OpenRun, RunOfOne
+from keelfs.core.txn import ReadTxn
+
+
+def proposal(policy: DirectoryPolicy, found: DueEntry) -> Expire:
+    """The operation that removes an entry."""
+    way = way_to(found.entry)
+    levels = {step.directory.inode.ino: level for level, step in enumerate(way)}
+    newer = tuple(number for one in found.newer for number in (levels[one.directory.inode.ino], one.cookie))
+    cookies, digest = tuple(step.cookie for step in way), _digest(policy, way, found.newer)
+    return Expire(found.entry.directory.inode.ino, found.entry.name, found.rule.text, cookies, newer, digest)
+
+
+def way_to(entry: WalkedEntry) -> list[WalkedEntry]:
+    """The entries from the top of a walk down to this one."""
+    way, at = [entry], entry.directory
+    while at.above is not None:
+        way.append(WalkedEntry(at.above, at.name, at.cookie, at.inode))
+        at = at.above
+    return way[::-1]
+
+
+@RunOfOne
+def apply(run: OpenRun, op: Expire) -> Result:
+    txn, ctx, place = run.txn, run.ctx, run.enter(op.parent, ROOT)
+    ctx.accounting.settle()  # the checks read accounts that earlier operations of the entry may have changed
+    entry, mtime_ns = _still_due(txn, ctx, op, place.inode.volume), place.inode.mtime_ns
+    inode = require_removable(txn, ctx.accounting, op.parent, entry.inode.ino)
+    if has_links(inode):
+        lost: trash.Lost | None = trash.Lost(directory.lose_name(txn, ctx, inode, op.parent)._replace(ctime_ns=inode.ctime_ns))
+    else:
+        lost = trash.keep(run, inode, place, op.name)
+    if lost is None:  # not raised, because the run must store the directories that the trash may have made
+        return Result(errno.EDQUOT, "the trash has no room in this hour")
+    directory.delete_entry(txn, op.parent, op.name, entry.cookie)
+    run.store(lost.inode)
+    place.inode = run.touch(place, -inode.is_dir)._replace(mtime_ns=mtime_ns)
+    return Result(0, "", lost.inode, place.inode, arrivals=lost.arrivals)
+
+
+def require_removable(txn: ReadTxn, accounting: UsageAccounting, parent: int, ino: int) -> Inode:
+    """Return the inode if a policy may take its name in `parent`. The leader asks first, so that it logs few refusals."""
+    inode, above = load(txn, ino), load(txn, parent)
+    if not inode.nlink or not above.nlink:
+        raise _changed()
+    permission.require_removal(txn, above, inode, ROOT)
+    if inode.is_dir and not directory.is_empty(txn, ino):
+        raise FsError(errno.ENOTEMPTY, f"directory {ino} is not empty")
+    if not accounting.settings(inode.volume).trash_days or trash.of_volume(txn, inode.volume) is None:
+        raise FsError(errno.ENOTSUP, "the volume has no trash")
+    if not has_links(inode):
+        accounting.removals.require_room(inode, parent)
+    return inode
+
+
+def _still_due(txn: ReadTxn, ctx: Context, op: Expire, volume: int) -> WalkedEntry:
+    """Follow the leader's way again, and return the entry at its end."""
+    top = policy_index.nearest(txn, volume, op.parent)
+    if not top or not op.way or (policy := rules.of(txn, start := load_known(txn, top))) is None:
+        raise _changed()
+    way = [_entry(txn, walk.top(txn, start), op.way[0])]
+    for cookie in op.way[1:]:
+        way.append(_entry(txn, walk.enter(txn, way[-1]), cookie))
+    places = zip(op.newer[::2], op.newer[1::2], strict=False)
+    entry, newer = way[-1], [_entry(txn, way[level].directory, cookie) for level, cookie in places if level < len(way)]
+    rule = next((one for one in policy.rules if one.text == op.rule), None)
+    if rule is None or proposal(policy, DueEntry(entry, rule, tuple(newer))) != op:
+        raise _changed()
+    if any(rules.of(txn, step.inode) is not None for step in way) or not all(due.holds_data(txn, one.inode) for one in newer):
+        raise _changed()
+    matcher = FileMatcher(rule.selection, clock.cutoffs(txn, volume, ctx.entry_ns, ctx.wall_ns), UseMap(txn, volume))
+    if not matcher.matches_inode(due.as_judged(entry.inode), entry.directory.moved_ns):
+        raise _changed()
+    return entry
+
+
+def _entry(txn: ReadTxn, parent: WalkedDirectory | None, cookie: int) -> WalkedEntry:
+    if parent is None or (listed := txn.get(keys.listing(parent.inode.ino, cookie))) is None:
+        raise _changed()
+    ino, _, name = codec.decode_listing(listed)
+    return WalkedEntry(parent, name, cookie, load_known(txn, ino))
+
+
+def _digest(policy: DirectoryPolicy, way: Sequence[WalkedEntry], newer: Sequence[WalkedEntry]) -> bytes:
+    """Sum up what must not change. That excludes the times of newer entries, which a job may still be writing."""
+    compared, last = {one.directory.inode.ino for one in newer}, due.as_judged(way[-1].inode)
+    parts = [policy.text.encode(), b"%d %d" % (last.ctime_ns, last.data_version)]
+    parts += [b"%d %d %s" % (one.inode.ino, one.inode.uid, one.name) for one in (*way, *newer)]
+    parts += [b"%d" % one.inode.mtime_ns for one in way if one.directory.inode.ino in compared]
+    return hashlib.sha256(b"\0".join(parts)).digest()[:16]
+
+
+def _changed() -> FsError:
+    return FsError(errno.ESTALE, "the file, its place or its policy has changed since it was found")

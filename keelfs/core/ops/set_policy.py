@@ -1,0 +1,48 @@
+"""set_policy: set, replace or remove the policy of a directory (lifecycle/rules.py). Result: inode.
+
+No quota refuses a policy, because a full directory needs one most.
+"""
+
+from __future__ import annotations
+
+import errno
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context, load_volume
+from keelfs.core.entry import ROOT, Result, SetPolicy
+from keelfs.core.errors import FsError
+from keelfs.core.inode import usage, xattrs
+from keelfs.core.inode.inode_flags import require_no_junction
+from keelfs.core.lifecycle import rules
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+
+def apply(txn: WriteTxn, ctx: Context, op: SetPolicy) -> Result:
+    before, key = directory.enter(txn, ctx, op.ino, ROOT), keys.xattr(op.ino, xattrs.POLICY)
+    load_volume(txn, before.volume)
+    require_no_junction(before)
+    if not before.nlink or directory.is_removed(txn, before.volume, ctx.accounting.above(op.ino)):
+        raise FsError(errno.ENOENT, f"directory {op.ino} was removed")
+    ctx.accounting.settle()
+    text = checked(txn, before.volume, op.policy).text.encode() if op.policy else None
+    after = xattrs.changed(before, xattrs.POLICY, txn.get(key), text)._replace(ctime_ns=ctx.now_ns, version=ctx.version)
+    if text is None:
+        txn.delete(key)
+        txn.delete(keys.policy(before.volume, op.ino))
+    else:
+        xattrs.require_capacity(txn, before, after)
+        txn.put(key, text)
+        txn.put(keys.policy(before.volume, op.ino), codec.MARK)
+    ctx.accounting.change_inode(before, after)
+    directory.store(txn, after)
+    return Result(inode=after)
+
+
+def checked(txn: ReadTxn, volume: int, text: str) -> rules.DirectoryPolicy:
+    """Parse a new policy for a volume. Raises FsError (EINVAL)."""
+    policy = rules.parse(text)
+    if any(rule.removes for rule in policy.rules) and not usage.ledger(txn, volume).settings.trash_days:
+        why = "a policy removes files only into the trash, which is off; run `keelfs volume set --trash-days 1` first"
+        raise FsError(errno.EINVAL, why)
+    return policy

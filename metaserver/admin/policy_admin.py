@@ -1,0 +1,193 @@
+"""The admin calls about the policies of directories."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import AsyncGenerator, Iterable
+from typing import Final, NamedTuple
+
+from keelfs.base.paced import paced
+from keelfs.core import entry as ops
+from keelfs.core import footprint, keys, reads
+from keelfs.core.access.grant import Mode, components
+from keelfs.core.errors import FsError
+from keelfs.core.inode import xattrs
+from keelfs.core.lifecycle import clock, policy_index, rules
+from keelfs.core.lifecycle.rules import DirectoryPolicy
+from keelfs.core.model import Inode
+from keelfs.core.ops import set_policy
+from keelfs.core.txn import ReadTxn
+from keelfs.core.write_buffer import WriteBuffer
+from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.admin.base_service import AdminPortService, answering, streaming
+from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.admin.policy_preview import PolicyPreview
+from keelfs.metaserver.admin.tenant import GrantScope
+from keelfs.metaserver.errors import require_success
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
+from keelfs.protos import admin_pb2, policy_pb2
+
+#: Of one volume. The leader keeps a report for each.
+POLICIES_MAX: Final = 20_000
+PAGE: Final = 100
+
+
+class _Target(NamedTuple):
+    """What a request names. `directory`: the inode itself, or the one in which its path ends."""
+
+    inode: Inode
+    directory: int
+    names: tuple[bytes, ...]
+    scope: GrantScope | None
+
+
+class _Found(NamedTuple):
+    """A directory with a policy. `below`: the names from there to the target, if that is inside."""
+
+    top: Inode
+    path: bytes
+    policy: DirectoryPolicy
+    below: tuple[bytes, ...] = ()
+
+
+class PolicyAdmin(AdminPortService):
+    @answering
+    async def SetPolicy(self, request: policy_pb2.SetPolicyRequest, call: Call) -> policy_pb2.SetPolicyReply:
+        leader_state = self._owner_state()
+        await self._reported(request.volume, call)
+        inode = self._to_change(request.volume, request.path, call).inode  # a refused call must recall no leases
+        text = request.policy and set_policy.checked(self._txn, inode.volume, request.policy).text
+        others = [1 async for ino in paced(policy_index.of_volume(self._txn, inode.volume)) if ino != inode.ino]
+        if text and len(others) >= POLICIES_MAX:
+            raise FsError(errno.ENOSPC, f"a volume has at most {POLICIES_MAX} policies; set one on a directory further up")
+        async with leader_state.leasing.suspended(inode.volume, tops=[inode.ino]):
+            if {request.ino or inode.ino, self._to_change(request.volume, request.path, call).inode.ino} != {inode.ino}:
+                raise FsError(errno.ESTALE, "the path now leads to another directory; repeat the command")
+            require_success(await leader_state.writes.call(ops.SetPolicy(inode.ino, text), by=call.identity))
+        return policy_pb2.SetPolicyReply()
+
+    @answering
+    async def RunPolicies(self, request: policy_pb2.RunPoliciesRequest, call: Call) -> policy_pb2.RunPoliciesReply:
+        runner = self._owner_state().background.policies
+        await self._reported(request.volume, call)
+        top = self._to_change(request.volume, request.path, call).inode
+        await runner.run_now(top.volume, set(await self._inside(top, policy_index.of_volume(self._txn, top.volume))))
+        return policy_pb2.RunPoliciesReply()
+
+    @answering
+    async def ListPolicies(self, request: policy_pb2.ListPoliciesRequest, call: Call) -> policy_pb2.PolicyPage:
+        if call.tenant is None or not call.tenant.session_top:
+            self._leader_state()  # only it knows the passes. A session cannot follow it to another node
+        await self._reported(request.volume, call)
+        target = self._target(request.volume, request.path, call)
+        if request.nearest:
+            return policy_pb2.PolicyPage(policies=[self._info(one, target.scope) for one in _nearest(self._txn, target)])
+        inside = await self._inside(target.inode, policy_index.of_volume(self._txn, target.inode.volume, request.after))
+        page = inside[:PAGE]
+        found = [self._info(one, target.scope) async for one in paced(await self._visible(page, target.scope))]
+        return policy_pb2.PolicyPage(policies=found, after=page[-1] if len(inside) > PAGE else 0)
+
+    @streaming
+    async def PreviewPolicy(
+        self, request: policy_pb2.PreviewRequest, call: Call
+    ) -> AsyncGenerator[policy_pb2.PreviewPage, None]:
+        await self._reported(request.volume, call)
+        is_change = request.HasField("policy")
+        target = (self._to_change if is_change else self._target)(request.volume, request.path, call)
+        inode, txn = target.inode, self._after(target.inode, request.policy) if is_change else self._txn
+        if target.scope is not None:
+            target.scope.require_usage_shown(inode)
+        found = _nearest(txn, target)
+        inside = await self._inside(inode, policy_index.of_volume(self._txn, inode.volume))
+        nearer = await self._visible([ino for ino in inside if ino != inode.ino], target.scope)
+        preview = PolicyPreview(txn, request, self._cutoffs(inode.volume), target.scope)
+        for one in found if is_change else found + nearer:
+            if policy_index.live_above(txn, inode.volume, one.top.ino):  # it may have been removed meanwhile
+                async for page in preview.pages(*one):
+                    yield page
+        yield policy_pb2.PreviewPage(totals=preview.totals.values(), nearer=len(nearer), ino=inode.ino)
+
+    def _after(self, directory: Inode, text: str) -> ReadTxn:
+        """The state as it would be with this policy; without one, if `text` is empty."""
+        txn, key = WriteBuffer(self._txn), keys.xattr(directory.ino, xattrs.POLICY)
+        if text:
+            txn.put(key, set_policy.checked(txn, directory.volume, text).text.encode())
+        elif txn.get(key) is None:
+            raise FsError(errno.EINVAL, "the directory has no policy of its own; `keelfs policy show` finds the nearest one")
+        else:
+            txn.delete(key)
+        return txn
+
+    def _target(self, volume: str, path: bytes, call: Call) -> _Target:
+        inode, scope = self._seen(admin_pb2.InodeInfoRequest(volume=volume, path=path), call)
+        names = tuple(components(path))
+        if {b".", b".."} & set(path.split(b"/")):
+            raise FsError(errno.EINVAL, "the path has . or .. in it; write it without them")
+        directory = inode if inode.is_dir else reads.at_path(self._txn, self._find(volume).root, b"/".join(names[:-1]))
+        return _Target(inode, directory.ino, names, scope)
+
+    def _to_change(self, volume: str, path: bytes, call: Call) -> _Target:
+        """The directory whose policy the caller wants to change. A tenant must gain nothing by that: it could remove the
+        files itself, and it escapes no policy that it cannot change."""
+        target = self._target(volume, path, call)
+        if not target.inode.is_dir:
+            raise FsError(errno.ENOTDIR, "only a directory can have a policy")
+        if call.tenant is None:
+            return target
+        scopes = [one for one in call.tenant.scopes(volume) if _may_change_below(one, target.inode.parent)]
+        if not scopes:
+            raise Denied(f"{call.tenant.name} needs a read-write grant with --quotas and root's rights for a directory above")
+        outer = policy_index.nearest(self._txn, target.inode.volume, scopes[-1].subtree.top)
+        if outer and rules.of(self._txn, reads.getattr(self._txn, outer)) != DirectoryPolicy():
+            raise Denied("an administrator's policy covers the grant's directory; ask for the policy `exempt` on it")
+        return target._replace(scope=scopes[-1])  # a nearer grant could hide files from the preview
+
+    async def _inside(self, top: Inode, directories: Iterable[int]) -> list[int]:
+        """Those of the directories that are at or below `top`."""
+        return [ino async for ino in paced(directories) if top.ino in policy_index.live_above(self._txn, top.volume, ino)]
+
+    async def _visible(self, directories: list[int], scope: GrantScope | None) -> list[_Found]:
+        """The policies of those directories that the caller could find."""
+        found = []
+        async for ino, path in paced((await DirectoryPaths(self._txn).of(directories)).items()):
+            top = footprint.find(self._txn, ino) if scope is None or (path and scope.lists(path)) else None
+            if top is not None and (policy := rules.of(self._txn, top)) is not None:
+                found.append(_Found(top, path or b"(inode %d)" % ino, policy))
+        return found
+
+    def _cutoffs(self, volume: int) -> clock.Cutoffs:
+        return clock.cutoffs(self._txn, volume, self._resources.time.steady_ns(), self._resources.time.wall_ns())
+
+    def _info(self, found: _Found, scope: GrantScope | None) -> policy_pb2.PolicyInfo:
+        top, cutoffs = found.top, self._cutoffs(found.top.volume)
+        ages = [age for one in found.policy.rules for age in (one.selection.unmodified_ns, one.selection.unused_ns) if age]
+        delay_ns = max([min(cutoffs.wall_ns - age - cutoffs.before(age), age) for age in ages], default=0)
+        info = policy_pb2.PolicyInfo(path=found.path, policy=found.policy.text, delay_s=delay_ns // 10**9)
+        if not isinstance(state := self._leadership.leader_state, LeaderState):
+            return info
+        info.running = top.ino in state.background.policies.running
+        if (report := state.background.policies.last_pass(top.volume, top.ino)) is not None:
+            last = info.last_pass
+            last.ended_ns, last.failure = self._resources.time.shown_ns(report.ended_ns), report.failure
+            if scope is None or (not scope.limits_users and scope.subtree.contains(top)):
+                last.has_counts, last.due_to_move = True, report.due_to_move
+                last.removed, last.removed_bytes = report.removed, report.removed_bytes
+                last.skipped.update({reason.value: count for reason, count in report.skipped.items()})
+        return info
+
+
+def _may_change_below(scope: GrantScope, parent: int) -> bool:
+    grant = scope.grant
+    is_root = not scope.limits_users and not (grant.squash and grant.users[0])
+    return grant.quotas and grant.mode is Mode.READ_WRITE and is_root and scope.subtree.may_enter(parent)
+
+
+def _nearest(txn: ReadTxn, target: _Target) -> list[_Found]:
+    """The policy that applies at the target, if any does."""
+    above = policy_index.live_above(txn, target.inode.volume, target.directory)
+    for up, ino in enumerate(above, 1):
+        if (policy := rules.of(txn, top := reads.getattr(txn, ino))) is not None:
+            depth = len(above) - up
+            return [_Found(top, b"/" + b"/".join(target.names[:depth]), policy, target.names[depth:])]
+    return []

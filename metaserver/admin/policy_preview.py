@@ -1,0 +1,97 @@
+"""Tells which files are due under a policy, now or soon, without changing anything."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import AsyncGenerator, Iterator
+from typing import Final
+
+from keelfs.base.paced import paced
+from keelfs.core.entry import ROOT
+from keelfs.core.errors import FsError
+from keelfs.core.inode import permission
+from keelfs.core.lifecycle import due, selection
+from keelfs.core.lifecycle.clock import Cutoffs
+from keelfs.core.lifecycle.due import DueEntry
+from keelfs.core.lifecycle.rules import DirectoryPolicy
+from keelfs.core.lifecycle.uses import UseMap
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.admin.tenant import GrantScope
+from keelfs.protos import policy_pb2
+
+_PAGE_BYTES: Final = 64 << 10
+#: A page ends after this many entries even if it is empty, so that the caller hears from the server.
+_PAGE_ENTRIES: Final = 5000
+_FILE_BYTES: Final = 32  # besides its texts
+
+
+class PolicyPreview:
+    """Answers one request. `totals` are by rule, and only for a request with a policy."""
+
+    def __init__(self, txn: ReadTxn, request: policy_pb2.PreviewRequest, cutoffs: Cutoffs, scope: GrantScope | None) -> None:
+        self._txn = txn
+        self._request = request
+        self._cutoffs = cutoffs
+        self._scope = scope
+        self._listed = 0
+        self.totals: Final[dict[str, policy_pb2.RuleTotal]] = {}
+
+    async def pages(
+        self, top: Inode, path: bytes, policy: DirectoryPolicy, below: tuple[bytes, ...] = ()
+    ) -> AsyncGenerator[policy_pb2.PreviewPage, None]:
+        """Yield the due files under the policy of the directory `top`, which is at `path`. `below`: as for `due`."""
+        page, size = policy_pb2.PreviewPage(), 0
+        async for at, file in paced(enumerate(self._files(top, path.rstrip(b"/") + b"/", policy, below), 1)):
+            if file is not None:
+                page.files.append(file)
+                size += _FILE_BYTES + len(file.path) + len(file.rule)
+            if size > _PAGE_BYTES or at % _PAGE_ENTRIES == 0:
+                yield page
+                page, size = policy_pb2.PreviewPage(), 0
+        yield page
+
+    def _files(
+        self, top: Inode, prefix: bytes, policy: DirectoryPolicy, below: tuple[bytes, ...]
+    ) -> Iterator[policy_pb2.DueFile | None]:
+        request = self._request
+        for rule in policy.rules if request.HasField("policy") else ():
+            self.totals[rule.text] = policy_pb2.RuleTotal(rule=rule.text)
+        for found in due.due(self._txn, top, policy, self._cutoffs.later(request.within_s * 10**9), below):
+            yield None
+            if found is None or not self._is_wanted(found):
+                continue
+            inode, path = found.entry.inode, prefix + found.entry.path
+            if self._scope is not None and not self._scope.lists(path):
+                continue
+            if (total := self.totals.get(found.rule.text)) is not None:
+                total.files += 1
+                total.bytes += inode.size
+            if not request.HasField("files_max") or self._listed < request.files_max:
+                self._listed += 1
+                yield policy_pb2.DueFile(
+                    path=path, uid=inode.uid, size=inode.size, rule=found.rule.text, in_s=self._in_s(found)
+                )
+
+    def _is_wanted(self, found: DueEntry) -> bool:
+        if not found.rule.removes:
+            return self._request.HasField("policy")
+        try:
+            permission.require_removal(self._txn, found.entry.directory.inode, found.entry.inode, ROOT)
+        except FsError:
+            return False
+        return not found.entry.inode.is_dir
+
+    def _in_s(self, found: DueEntry) -> int:
+        """The seconds until the rule is due. Steps of the clock make the cutoffs jump, so this searches for the moment."""
+        inode, moved_ns, wanted = found.entry.inode, found.entry.directory.moved_ns, found.rule.selection
+        stamps = (
+            (wanted.unmodified_ns, selection.modified_ns(inode, moved_ns)),
+            (wanted.unused_ns, selection.used_ns(inode, moved_ns, UseMap(self._txn, inode.volume))),
+        )
+
+        def is_due(in_s: int) -> bool:
+            then = self._cutoffs.later(in_s * 10**9)
+            return all(age_ns is None or stamp_ns < then.before(age_ns) for age_ns, stamp_ns in stamps)
+
+        return bisect_left(range(self._request.within_s), True, key=is_due)

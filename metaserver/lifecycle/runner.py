@@ -1,0 +1,206 @@
+"""Gives each policy a pass about once an hour.
+
+Policies run in *jobs*. All policies of a volume that move data form one job, because their files may share objects. Each other
+policy is a job of its own. Several jobs run at a time, so a large tree does not hold up the others.
+
+A pass needs nothing from the last one, so the leader keeps its reports only in memory. A new leader takes the jobs in random
+order: if leaders change often, a fixed order would never reach the last ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import random
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple, Protocol
+
+from keelfs.base.log import get_logger
+from keelfs.base.tasks import SharedTasks, cancel_all
+from keelfs.core import footprint, keys, quarantine, reads
+from keelfs.core.cluster import moves, succession
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import xattrs
+from keelfs.core.lifecycle import clock, due, policy_index, rules
+from keelfs.core.lifecycle.due import DueEntry
+from keelfs.metaserver.lifecycle.expiry import BATCH_WORK, Expirer, work_of
+from keelfs.metaserver.lifecycle.loop_share import LoopShare
+from keelfs.metaserver.lifecycle.report import PassReport
+from keelfs.metaserver.resources import ServerResources
+from keelfs.raft.errors import NotLeader, ReplicationError
+
+_log = get_logger(__name__)
+
+#: From the end of a pass to the next one.
+INTERVAL_NS: Final = 3600 * 10**9
+#: Between two searches for jobs that are due.
+LOOK_S: Final = 60.0
+JOBS_MAX: Final = 8
+
+
+class MovePass(Protocol):
+    """Takes the files of one volume that are due for `move=`. An FsError becomes the failure of the pass."""
+
+    async def add(self, found: DueEntry) -> None: ...
+    async def finish(self) -> None: ...
+
+
+class MovePasses(Protocol):
+    def begin(self, volume: int, share: LoopShare) -> MovePass:
+        """Begin a pass. A volume has only one at a time."""
+
+
+class _Job(NamedTuple):
+    volume: int
+    directory: int  # 0: all whose policies move data
+
+
+class PolicyRunner:
+    """`reports` has the last pass of each policy, by volume and directory. `running`: the directories of passes under way."""
+
+    def __init__(self, resources: ServerResources, expirer: Expirer, mover: MovePasses | None = None) -> None:
+        self._txn = resources.store
+        self._time = resources.time
+        self._expirer = expirer
+        self._mover = mover
+        self._share = LoopShare()
+        self._jobs = SharedTasks[_Job, None]()
+        self._has_ended = False
+        self.reports: Final = defaultdict[int, dict[int, PassReport]](dict)
+        self.running: Final = set[int]()
+
+    async def run(self) -> None:
+        """Run the jobs when they are due, until cancelled."""
+        try:
+            while True:
+                await asyncio.sleep(LOOK_S)
+                await self.start_due()
+        finally:
+            self._has_ended = True
+            await cancel_all(self._jobs.values())
+
+    async def start_due(self) -> None:
+        """Start the jobs that are due."""
+        waiting: list[tuple[_Job, list[int]]] = []
+        volumes = {one.id for one in reads.volumes(self._txn) if one.is_live}
+        async for volume in self._share.paced(volumes | self.reports.keys()):
+            if volume in volumes and next(policy_index.of_volume(self._txn, volume), 0):
+                waiting += (await self._survey(volume)).items()
+            else:
+                self.reports.pop(volume, None)
+        random.shuffle(waiting)
+        async for job, directories in self._share.paced(waiting):
+            while len(self._jobs) >= JOBS_MAX:
+                await asyncio.wait(self._jobs.values(), return_when=asyncio.FIRST_COMPLETED)
+            if job not in self._jobs and any(self._is_due(job.volume, ino) for ino in directories):
+                self._jobs.start(job, self._work(job, directories))
+
+    async def run_now(self, volume: int, wanted: Collection[int]) -> None:
+        """Give the policies of these directories a pass that begins after this call, and wait for it. Raises NotLeader."""
+        for job, directories in (await self._survey(volume)).items():
+            if not any(ino in wanted for ino in directories):
+                continue
+            if job in self._jobs:
+                await asyncio.wait([self._jobs[job]])
+            if not self._has_ended:
+                await asyncio.wait([self._jobs.get(job) or self._jobs.start(job, self._work(job, directories))])
+            if self._has_ended:
+                raise NotLeader(None)
+
+    def last_pass(self, volume: int, directory: int) -> PassReport | None:
+        """The last pass of the directory's present policy."""
+        report = self.reports.get(volume, {}).get(directory)
+        return report if report is not None and report.policy == self._text(directory) else None
+
+    def failures(self, volume: int) -> dict[int, str]:
+        """Why the last passes in a volume have failed, by directory."""
+        return {ino: why for ino, one in self.reports.get(volume, {}).items() if (why := one.failure)}
+
+    def _text(self, directory: int) -> str:
+        return (self._txn.get(keys.xattr(directory, xattrs.POLICY)) or b"").decode(errors="replace")
+
+    def _is_due(self, volume: int, directory: int) -> bool:
+        last = self.last_pass(volume, directory)
+        return last is None or self._time.steady_ns() >= last.ended_ns + INTERVAL_NS
+
+    async def _survey(self, volume: int) -> dict[_Job, list[int]]:
+        """Find the jobs of a volume with their directories, and forget the reports of policies that are gone."""
+        jobs, gone = defaultdict[_Job, list[int]](list), set(self.reports[volume])
+        async for ino in self._share.paced(policy_index.of_volume(self._txn, volume)):
+            jobs[_Job(volume, 0 if rules.moves_data(self._text(ino)) else ino)].append(ino)
+            gone.discard(ino)
+        for ino in gone:
+            self.reports[volume].pop(ino, None)
+        return jobs
+
+    async def _work(self, job: _Job, directories: list[int]) -> None:
+        reports = {ino: PassReport() for ino in random.sample(directories, len(directories))}
+        self.running.update(reports)
+        with _noting_errors(*reports.values()):
+            moving = None if job.directory or self._mover is None else self._mover.begin(job.volume, self._share)
+            async for ino, report in self._share.paced(reports.items()):
+                with _noting_errors(report):
+                    await self._pass(job.volume, ino, report, moving)
+            if moving is not None:
+                self._require_writable(job.volume)
+                await moving.finish()
+        self.running.difference_update(reports)
+        for ino, report in reports.items():
+            report.ended_ns, self.reports[job.volume][ino] = self._time.steady_ns(), report
+            if report.removed:
+                _log.info("a policy moved expired files to the trash", volume=job.volume, ino=ino, count=report.removed)
+            if report.failure:
+                _log.warning("a policy has failed; retrying later", volume=job.volume, ino=ino, reason=report.failure)
+
+    async def _pass(self, volume: int, ino: int, report: PassReport, moving: MovePass | None) -> None:
+        txn, report.policy = self._txn, self._text(ino)
+        self._require_writable(volume)
+        top = footprint.find(txn, ino)
+        if top is None or not policy_index.live_above(txn, volume, ino) or (policy := rules.of(txn, top)) is None:
+            return
+        cutoffs = clock.cutoffs(txn, volume, self._time.steady_ns(), self._time.wall_ns())
+        batch, work = list[DueEntry](), 0
+        async for found in self._share.paced(due.due(txn, top, policy, cutoffs)):
+            if found is None:
+                continue
+            if self._text(ino) != report.policy:
+                return
+            if not found.rule.removes:
+                report.due_to_move += 1
+                if moving is not None:
+                    await moving.add(found)
+                continue
+            if work >= BATCH_WORK or found.entry.inode.is_dir:  # a directory must be empty first
+                await self._expirer.remove(policy, batch, report)
+                batch, work = [], 0
+            batch.append(found)
+            work += work_of(found)
+        await self._expirer.remove(policy, batch, report)
+
+    def _require_writable(self, volume: int) -> None:
+        if (fence := succession.fence(self._txn)) is not None:
+            raise FsError(errno.EROFS, succession.text(fence))
+        if moves.is_frozen(self._txn, volume) or not reads.volume(self._txn, volume).is_live:
+            raise FsError(errno.EAGAIN, "the volume is being moved, loaded or destroyed")
+        if quarantine.find(self._txn, volume) is not None:
+            raise FsError(errno.EROFS, "the volume is damaged and read-only; run `keelfs fsck --repair`")
+
+
+@contextlib.contextmanager
+def _noting_errors(*reports: PassReport) -> Iterator[None]:
+    """Record an exception in the reports, so that it ends only their passes."""
+    try:
+        yield
+        return
+    except (FsError, ReplicationError) as error:
+        why = str(error)
+    except CorruptState as damage:  # its text may name files, which operators must not see in the status
+        _log.error("a policy met damaged metadata", damage=str(damage))
+        why = "the metadata is damaged; run `keelfs fsck`"
+    except Exception:
+        _log.exception("a policy met a bug")
+        why = "the pass met a bug in the server; report the leader's log"
+    for report in reports:
+        report.error = report.error or why
