@@ -13,6 +13,7 @@ from keelfs.core.errors import FsError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from keelfs.objects.object_store import ObjectState
     from keelfs.protos import meta_pb2 as pb
 
 
@@ -24,8 +25,23 @@ class Block(NamedTuple):
     size: int
 
 
+class BlockClasses(Protocol):
+    """The storage classes of one volume's blocks. The calls are those of ObjectClasses, and "" is the store's default class."""
+
+    async def unshared(self, slices: Sequence[int]) -> set[int]:
+        """Check the keys and the ownership record. Returns those of the slices that no other volume needs."""
+
+    async def state_of(self, block: Block) -> ObjectState: ...
+    async def stored_bytes(self, block: Block) -> int: ...
+    async def change_class(self, block: Block, name: str) -> None: ...
+    async def restore(self, block: Block) -> None: ...
+
+
 class VolumeObjects(Protocol):
     """The objects of one volume. The caller decides who may use them."""
+
+    @property
+    def classes(self) -> BlockClasses: ...
 
     async def probe(self, *, writing: bool, relaying: bool) -> pb.BlockUrls:
         """Check the keys; for `writing`, the ownership record; and for `relaying`, that `read` can decrypt. Returns URLs of an

@@ -1689,6 +1689,7 @@ class InodeInfoReply(_message.Message):
     LEASED_TO_FIELD_NUMBER: _builtins.int
     LEASED_DIRECTORY_FIELD_NUMBER: _builtins.int
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
+    CLASSES_FIELD_NUMBER: _builtins.int
     attr: _builtins.bytes
     symlink: _builtins.bytes
     open_by: _builtins.int
@@ -1709,6 +1710,10 @@ class InodeInfoReply(_message.Message):
     def shared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """how many mounts hold a shared lease on it, and the first of them"""
 
+    @_builtins.property
+    def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassInfo]:
+        """of all its data in objects, if the store has classes"""
+
     def __init__(
         self,
         *,
@@ -1724,10 +1729,11 @@ class InodeInfoReply(_message.Message):
         leased_to: _builtins.str = ...,
         leased_directory: _builtins.bytes = ...,
         settings_json: _builtins.str = ...,
+        classes: _abc.Iterable[Global___ClassInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "chunks", b"chunks", "leased_directory", b"leased_directory", "leased_to", b"leased_to", "open_by", b"open_by", "paths", b"paths", "settings_json", b"settings_json", "shared_by", b"shared_by", "shared_with", b"shared_with", "symlink", b"symlink", "truncated", b"truncated", "xattr_names", b"xattr_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "chunks", b"chunks", "classes", b"classes", "leased_directory", b"leased_directory", "leased_to", b"leased_to", "open_by", b"open_by", "paths", b"paths", "settings_json", b"settings_json", "shared_by", b"shared_by", "shared_with", b"shared_with", "symlink", b"symlink", "truncated", b"truncated", "xattr_names", b"xattr_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1796,6 +1802,102 @@ class ExtentInfo(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExtentInfo: _TypeAlias = ExtentInfo  # noqa: Y015
+
+@_typing.final
+class ClassInfo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    state: _builtins.str
+    bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        state: _builtins.str = ...,
+        bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "name", b"name", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClassInfo: _TypeAlias = ClassInfo  # noqa: Y015
+
+@_typing.final
+class RecallFilesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    CHECKS_ALL_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    path: _builtins.bytes
+    checks_all: _builtins.bool
+    """also the slices that the state has in the default class"""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        path: _builtins.bytes = ...,
+        checks_all: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_all", b"checks_all", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecallFilesRequest: _TypeAlias = RecallFilesRequest  # noqa: Y015
+
+@_typing.final
+class RecallFilesReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILES_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    WAITING_BYTES_FIELD_NUMBER: _builtins.int
+    FAILED_BYTES_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    DENIED_FIELD_NUMBER: _builtins.int
+    JUNCTIONS_FIELD_NUMBER: _builtins.int
+    HAS_CHANGED_FIELD_NUMBER: _builtins.int
+    files: _builtins.int
+    bytes: _builtins.int
+    """the bytes that are stored in objects"""
+    waiting_bytes: _builtins.int
+    """those of them that are not back yet"""
+    failed_bytes: _builtins.int
+    failure: _builtins.str
+    """those of them for which waiting will not help; one error, even a passing one"""
+    denied: _builtins.int
+    junctions: _builtins.int
+    """entries that were skipped"""
+    has_changed: _builtins.bool
+    """some slices were missed, because their files changed"""
+    def __init__(
+        self,
+        *,
+        files: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        waiting_bytes: _builtins.int = ...,
+        failed_bytes: _builtins.int = ...,
+        failure: _builtins.str = ...,
+        denied: _builtins.int = ...,
+        junctions: _builtins.int = ...,
+        has_changed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "denied", b"denied", "failed_bytes", b"failed_bytes", "failure", b"failure", "files", b"files", "has_changed", b"has_changed", "junctions", b"junctions", "waiting_bytes", b"waiting_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecallFilesReply: _TypeAlias = RecallFilesReply  # noqa: Y015
 
 @_typing.final
 class Stall(_message.Message):

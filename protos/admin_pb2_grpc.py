@@ -101,6 +101,11 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
                 _registered_method=True)
+        self.RecallFiles = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/RecallFiles',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesReply.FromString,
+                _registered_method=True)
         self.InodeInfo = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/InodeInfo',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.InodeInfoRequest.SerializeToString,
@@ -411,6 +416,12 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RecallFiles(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -787,6 +798,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Status,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.SerializeToString,
+            ),
+            'RecallFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecallFiles,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesReply.SerializeToString,
             ),
             'InodeInfo': grpc.unary_unary_rpc_method_handler(
                     servicer.InodeInfo,
@@ -1370,6 +1386,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/Status',
             keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecallFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/RecallFiles',
+            keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.RecallFilesReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -48,6 +48,7 @@ class AdminStub:
     ChangeSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
     RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
     Status: _grpc.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]
+    RecallFiles: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecallFilesRequest, _admin_pb2.RecallFilesReply]
     InodeInfo: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]
     SetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]
     GetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.QuotaRequest, _admin_pb2.Quota]
@@ -146,6 +147,7 @@ class AdminAsyncStub(AdminStub):
     ChangeSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
     RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
     Status: _aio.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]  # type: ignore[assignment]
+    RecallFiles: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecallFilesRequest, _admin_pb2.RecallFilesReply]  # type: ignore[assignment]
     InodeInfo: _aio.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]  # type: ignore[assignment]
     SetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]  # type: ignore[assignment]
     GetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.QuotaRequest, _admin_pb2.Quota]  # type: ignore[assignment]
@@ -319,6 +321,13 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.StatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.StatusReply, _abc.Awaitable[_admin_pb2.StatusReply]]: ...
+
+    @_abc_1.abstractmethod
+    def RecallFiles(
+        self,
+        request: _admin_pb2.RecallFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RecallFilesReply, _abc.Awaitable[_admin_pb2.RecallFilesReply]]: ...
 
     @_abc_1.abstractmethod
     def InodeInfo(

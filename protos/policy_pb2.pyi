@@ -210,6 +210,26 @@ class LastPass(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class NotMovedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ENDED_NS_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     HAS_COUNTS_FIELD_NUMBER: _builtins.int
@@ -217,6 +237,8 @@ class LastPass(_message.Message):
     REMOVED_BYTES_FIELD_NUMBER: _builtins.int
     DUE_TO_MOVE_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
+    MOVED_BYTES_FIELD_NUMBER: _builtins.int
+    NOT_MOVED_FIELD_NUMBER: _builtins.int
     ended_ns: _builtins.int
     failure: _builtins.str
     has_counts: _builtins.bool
@@ -224,9 +246,14 @@ class LastPass(_message.Message):
     removed: _builtins.int
     removed_bytes: _builtins.int
     due_to_move: _builtins.int
+    moved_bytes: _builtins.int
     @_builtins.property
     def skipped(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """by reason"""
+
+    @_builtins.property
+    def not_moved(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """bytes by reason"""
 
     def __init__(
         self,
@@ -238,10 +265,12 @@ class LastPass(_message.Message):
         removed_bytes: _builtins.int = ...,
         due_to_move: _builtins.int = ...,
         skipped: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        moved_bytes: _builtins.int = ...,
+        not_moved: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_to_move", b"due_to_move", "ended_ns", b"ended_ns", "failure", b"failure", "has_counts", b"has_counts", "removed", b"removed", "removed_bytes", b"removed_bytes", "skipped", b"skipped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_to_move", b"due_to_move", "ended_ns", b"ended_ns", "failure", b"failure", "has_counts", b"has_counts", "moved_bytes", b"moved_bytes", "not_moved", b"not_moved", "removed", b"removed", "removed_bytes", b"removed_bytes", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

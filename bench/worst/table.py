@@ -557,5 +557,6 @@ WITHOUT_ROW: Final = {
     "only servers send their keys, in batches of a bounded size": (
         *("Admin.MoveVolume", "Admin.MoveStep", "LeaveVolume", "ReceiveVolume", "RaiseNumbers"),
     ),
+    "they need a store with classes; the walk is paced, and a batch has 64 slices": ("Admin.RecallFiles", "ChangeClasses"),
     "it applies one of the entries above": ("MirrorRecord",),
 }

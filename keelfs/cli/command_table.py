@@ -48,6 +48,7 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "file": Lists("Inspect, clone and remove files and whole trees."),
         "file info": CommandEntry("info.info", _TLS),
         "file summary": CommandEntry("summary.summary", _TLS),
+        "file recall": CommandEntry("recall.recall", _TLS),
         "file clone": CommandEntry("clone.clone", _TLS_TOKEN),
         "file remove": CommandEntry("trash.remove", _TLS),
         "trash": Lists("List and restore removed files."),

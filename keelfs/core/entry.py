@@ -46,6 +46,7 @@ from keelfs.core.declaration import (
     value,
 )
 from keelfs.core.declaration import Op as Op
+from keelfs.core.lifecycle_entry import ChangeClasses as ChangeClasses
 from keelfs.core.lifecycle_entry import Expire as Expire
 from keelfs.core.lifecycle_entry import SetPolicy as SetPolicy
 from keelfs.core.loaded import LoadedNode, LoadedOwner, LoadOrigin

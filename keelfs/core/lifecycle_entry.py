@@ -26,3 +26,18 @@ class Expire(Op):
     way: tuple[int, ...]  # the cookies of the entries from the policy's directory down to this one
     newer: tuple[int, ...]  # for keep=N: the level on that way and the cookie of each entry that supersedes it
     digest: bytes  # of the policy and all these entries, as the leader saw them
+
+
+@operation("change_classes", "ops.change_classes.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=False, since=0,
+    volume="stated", sent=None)  # fmt: skip
+class ChangeClasses(Op):
+    """Begin or end the changes of slices to a storage class. With the class "", they are recalls."""
+
+    volume: int
+    storage_class: str
+    begun: tuple[int, ...] = ()
+    sizes: tuple[int, ...] = ()  # of each slice in `begun`
+    chunks: tuple[bytes, ...] = ()  # for each of them, the key of a live or saved chunk that holds it
+    ended: tuple[int, ...] = ()
+    found: tuple[str, ...] = ()  # the class in which each slice in `ended` is now
+    dropped: tuple[int, ...] = ()  # their changes end without a new record

@@ -1,4 +1,4 @@
-"""The admin port's read-only calls about files. A command makes them there, or through a mount."""
+"""The admin port's calls about files that change no file. A command makes them there, or through a mount."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ REPLIES: Final[dict[str, Any]] = {
     "GetQuota": admin_pb2.Quota,
     "ListQuotas": admin_pb2.QuotaPage,
     "Summary": admin_pb2.SummaryReply,
+    "RecallFiles": admin_pb2.RecallFilesReply,
     "InodeInfo": admin_pb2.InodeInfoReply,
     "ListJunctions": admin_pb2.JunctionPage,
     "Changelog.Stat": changelog_pb2.StatReply,
@@ -43,6 +44,10 @@ class FileCalls(abc.ABC):
 
     def preview_policy(self, request: policy_pb2.PreviewRequest) -> Iterator[policy_pb2.PreviewPage]:
         return self._pieces("PreviewPolicy", request)
+
+    def recall_files(self, request: admin_pb2.RecallFilesRequest) -> admin_pb2.RecallFilesReply:
+        """Start the recall of a tree, or ask how far it has come. Repeating it is harmless."""
+        return self._call("RecallFiles", request, timeout_s=math.inf, reads=True)  # type: ignore[no-any-return]
 
     def quota(self, whose: admin_pb2.QuotaRequest) -> admin_pb2.Quota:
         return self._call("GetQuota", whose, reads=True)  # type: ignore[no-any-return]

@@ -135,6 +135,7 @@ RULES: Final[dict[str, CallRule]] = {
     "Admin.Members": CallRule(_MIRROR + _OPERATOR),
     "Admin.GetVolume": CallRule(_MIRROR + _OPERATOR, hide=_hide_in_volumes),
     "Admin.ListVolumes": CallRule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
+    "Admin.RecallFiles": CallRule(_MOUNT),
     "Admin.SaveImage": CallRule(_MIRROR, logged=True),
     "Admin.InodeInfo": CallRule(_MIRROR + _MOUNT),
     **_rows("Admin", "Summary ListJunctions GetQuota ListQuotas ReadSnapshots SetQuota", CallRule(_MOUNT)),
@@ -161,8 +162,10 @@ RULES: Final[dict[str, CallRule]] = {
 OF_CATALOG: Final = frozenset(
     _rows("Admin", "AddGrant RevokeGrant RevokeToken ListGroups SetGroup ReadCatalog SetPlace SetBackups", CallRule())
 )
-#: Besides streams, these read a volume for long, and change nothing.
-LONG_READS: Final = frozenset(_rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo ListPolicies", CallRule()))
+#: Besides streams, these read a volume for long, and change no file.
+LONG_READS: Final = frozenset(
+    _rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo ListPolicies RecallFiles", CallRule())
+)
 _OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume", CallRule()))
 
 #: The calls that a dashboard may make for a visitor: for its pages, and for its actions.

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from typing import Final
 
 from keelfs.base.paced import paced
-from keelfs.core import reads
+from keelfs.core import keys, reads
+from keelfs.core.data.extents import decode
 from keelfs.core.inode.permission import READ
+from keelfs.core.lifecycle import slice_classes
+from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent, Inode, Volume
+from keelfs.core.paging import Paged
 from keelfs.core.tree import inode_paths
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
@@ -37,6 +42,7 @@ async def described(
     elif inode.is_reg and (scope is None or scope.subtree.permits(inode, READ)):
         volume = reads.volume(txn, inode.volume)
         await _add_chunks(txn, reply, inode, volume)
+        await _add_classes(txn, reply, inode, volume)
         if has_sources(volume.settings_json) and not is_session:  # a mount's user has no access to the store
             reply.settings_json = volume.settings_json
     reply.paths.extend(await _paths(txn, inode.ino, scope))
@@ -90,6 +96,22 @@ async def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inod
         if first >= 64 * CHUNKS_SHOWN_MAX:  # a file that is nearly all hole
             reply.truncated = first < spanned
             return
+
+
+async def _add_classes(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inode, volume: Volume) -> None:
+    """Add how much of the file is in each storage class, as far as the state knows."""
+    classes, sizes = StoreClasses.of(volume.settings_json), Counter[tuple[str, str]]()
+    chunks = Paged(txn).scan(keys.chunks(inode.ino)) if len(classes.known) > 1 else ()
+    async for extent in paced(one for _, value in chunks for one in decode(value)):
+        if extent.inline or extent.slice == ZEROS:
+            continue
+        present = classes.named(slice_classes.class_of(txn, extent.slice))
+        if (change := slice_classes.change_of(txn, volume.id, extent.slice)) is not None:
+            state = f"moving to {change.name}" if change.name else "being recalled"
+        else:
+            state = "archived" if present.is_archive else "online"
+        sizes[present.name, state] += extent.length
+    reply.classes.extend(admin_pb2.ClassInfo(name=name, state=state, bytes=size) for (name, state), size in sizes.items())
 
 
 def named(volume: Volume, extent: Extent) -> tuple[str, Extent]:

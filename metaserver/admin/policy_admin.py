@@ -25,6 +25,7 @@ from keelfs.metaserver.admin.policy_preview import PolicyPreview
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.lifecycle.slice_objects import require_keys
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, policy_pb2
 
@@ -58,6 +59,8 @@ class PolicyAdmin(AdminPortService):
         await self._reported(request.volume, call)
         inode = self._to_change(request.volume, request.path, call).inode  # a refused call must recall no leases
         text = request.policy and set_policy.checked(self._txn, inode.volume, request.policy).text
+        if rules.moves_data(text):
+            await require_keys(self._resources, self._find(request.volume))
         others = [1 async for ino in paced(policy_index.of_volume(self._txn, inode.volume)) if ino != inode.ino]
         if text and len(others) >= POLICIES_MAX:
             raise FsError(errno.ENOSPC, f"a volume has at most {POLICIES_MAX} policies; set one on a directory further up")
@@ -173,6 +176,8 @@ class PolicyAdmin(AdminPortService):
             if scope is None or (not scope.limits_users and scope.subtree.contains(top)):
                 last.has_counts, last.due_to_move = True, report.due_to_move
                 last.removed, last.removed_bytes = report.removed, report.removed_bytes
+                last.moved_bytes = report.moves.moved_bytes
+                last.not_moved.update({reason.value: size for reason, size in report.moves.not_moved.items()})
                 last.skipped.update({reason.value: count for reason, count in report.skipped.items()})
         return info
 

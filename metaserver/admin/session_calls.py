@@ -1,4 +1,4 @@
-"""The calls of the admin port that a session may make too (session/admin_calls.py). None of them changes anything.
+"""The calls of the admin port that a session may make too (session/admin_calls.py). None of them changes a file.
 
 They run in the same handlers, with the session's grant as the tenant's only one.
 """
@@ -40,6 +40,7 @@ def methods(
         "GetQuota": (admin.GetQuota, admin_pb2.QuotaRequest),
         "ListQuotas": (admin.ListQuotas, admin_pb2.ListQuotasRequest),
         "Summary": (admin.Summary, admin_pb2.SummaryRequest),
+        "RecallFiles": (admin.RecallFiles, admin_pb2.RecallFilesRequest),
         "InodeInfo": (admin.InodeInfo, admin_pb2.InodeInfoRequest),
         "ListJunctions": (admin.ListJunctions, admin_pb2.ListJunctionsRequest),
         "Changelog.Stat": (changelog.Stat, changelog_pb2.StatRequest),

@@ -26,7 +26,10 @@ from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lifecycle.expiry import Expirer
+from keelfs.metaserver.lifecycle.move_checks import FileUsers
+from keelfs.metaserver.lifecycle.mover import Mover
 from keelfs.metaserver.lifecycle.runner import PolicyRunner
+from keelfs.metaserver.mirror.known_mirrors import Mirrors
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.delete_assignments import Deletes
@@ -57,6 +60,7 @@ class BackgroundWork:
         backups: VolumeBackups,
         leader: DataOwner,
         admission: Admission,
+        mirrors: Mirrors,
     ) -> None:
         store = resources.store
         self._resources = resources
@@ -73,7 +77,8 @@ class BackgroundWork:
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
         self.schedules: Final = Schedules(store, writes, leases, resources.time)
         expirer = Expirer(resources, writes, leases, admission, tables.open_files, self.orphans)
-        self.policies: Final = PolicyRunner(resources, expirer)
+        self.mover: Final = Mover(resources, writes, FileUsers(tables.open_files, leases, self.orphans), mirrors)
+        self.policies: Final = PolicyRunner(resources, expirer, self.mover)
 
     def start(self, tasks: LeaderTasks, objects: ObjectRequests) -> None:
         store, writes = self._resources.store, self._writes
@@ -85,6 +90,7 @@ class BackgroundWork:
         tasks.start("deleter", Deleter(store, self.deletes, writes, objects.objects).run)
         tasks.start("snapshot schedules", self.schedules.run)
         tasks.start("policies", self.policies.run)
+        tasks.start("storage classes", self.mover.run)
         tasks.start("steady time", self._log_time)
         tasks.start("unfinished clones", self.clones.clear)
         tasks.start("unused snapshots", self.task_snapshots.run)

@@ -65,7 +65,7 @@ class LeaderState(ElectedState, WriteConditions):
         self.archiver: Final = Archiver(resources)
         self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases)
         self.background = BackgroundWork(
-            resources, tables, writes, self.stores, self.volume_backups, self, self.leasing.admission
+            resources, tables, writes, self.stores, self.volume_backups, self, self.leasing.admission, self.followed_by
         )
         self._serve_as(self._leader_role())
         self.downlinks: Final = (

@@ -7,6 +7,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
+from keelfs.core.lifecycle.move_plan import MoveTally
+
 
 class SkipReason(enum.StrEnum):
     """Why an expired entry has stayed. Commands print these values."""
@@ -37,6 +39,7 @@ class PassReport:
     removed: int = 0
     removed_bytes: int = 0
     due_to_move: int = 0
+    moves: MoveTally = field(default_factory=MoveTally)
     skipped: Counter[SkipReason] = field(default_factory=Counter)
     error: str = ""
     ended_ns: int = 0
@@ -44,4 +47,4 @@ class PassReport:
     @property
     def failure(self) -> str:
         """Why the pass has done less than the policy asks for; empty if it has not."""
-        return self.error or next((advice for reason, advice in _ADVICE.items() if self.skipped[reason]), "")
+        return self.error or next((advice for reason, advice in _ADVICE.items() if self.skipped[reason]), self.moves.failure)

@@ -15,7 +15,7 @@ import errno
 import random
 from collections import defaultdict
 from collections.abc import Collection, Iterator
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import SharedTasks, cancel_all
@@ -25,8 +25,10 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import xattrs
 from keelfs.core.lifecycle import clock, due, policy_index, rules
 from keelfs.core.lifecycle.due import DueEntry
+from keelfs.core.lifecycle.move_plan import MovePlan
 from keelfs.metaserver.lifecycle.expiry import BATCH_WORK, Expirer, work_of
 from keelfs.metaserver.lifecycle.loop_share import LoopShare
+from keelfs.metaserver.lifecycle.mover import Mover
 from keelfs.metaserver.lifecycle.report import PassReport
 from keelfs.metaserver.resources import ServerResources
 from keelfs.raft.errors import NotLeader, ReplicationError
@@ -40,18 +42,6 @@ LOOK_S: Final = 60.0
 JOBS_MAX: Final = 8
 
 
-class MovePass(Protocol):
-    """Takes the files of one volume that are due for `move=`. An FsError becomes the failure of the pass."""
-
-    async def add(self, found: DueEntry) -> None: ...
-    async def finish(self) -> None: ...
-
-
-class MovePasses(Protocol):
-    def begin(self, volume: int, share: LoopShare) -> MovePass:
-        """Begin a pass. A volume has only one at a time."""
-
-
 class _Job(NamedTuple):
     volume: int
     directory: int  # 0: all whose policies move data
@@ -60,7 +50,7 @@ class _Job(NamedTuple):
 class PolicyRunner:
     """`reports` has the last pass of each policy, by volume and directory. `running`: the directories of passes under way."""
 
-    def __init__(self, resources: ServerResources, expirer: Expirer, mover: MovePasses | None = None) -> None:
+    def __init__(self, resources: ServerResources, expirer: Expirer, mover: Mover) -> None:
         self._txn = resources.store
         self._time = resources.time
         self._expirer = expirer
@@ -139,13 +129,13 @@ class PolicyRunner:
         reports = {ino: PassReport() for ino in random.sample(directories, len(directories))}
         self.running.update(reports)
         with _noting_errors(*reports.values()):
-            moving = None if job.directory or self._mover is None else self._mover.begin(job.volume, self._share)
+            moving = None if job.directory else self._mover.plan(job.volume)
             async for ino, report in self._share.paced(reports.items()):
                 with _noting_errors(report):
                     await self._pass(job.volume, ino, report, moving)
             if moving is not None:
                 self._require_writable(job.volume)
-                await moving.finish()
+                await self._mover.of(job.volume).carry_out(moving)
         self.running.difference_update(reports)
         for ino, report in reports.items():
             report.ended_ns, self.reports[job.volume][ino] = self._time.steady_ns(), report
@@ -154,23 +144,22 @@ class PolicyRunner:
             if report.failure:
                 _log.warning("a policy has failed; retrying later", volume=job.volume, ino=ino, reason=report.failure)
 
-    async def _pass(self, volume: int, ino: int, report: PassReport, moving: MovePass | None) -> None:
+    async def _pass(self, volume: int, ino: int, report: PassReport, moving: MovePlan | None) -> None:
         txn, report.policy = self._txn, self._text(ino)
         self._require_writable(volume)
         top = footprint.find(txn, ino)
         if top is None or not policy_index.live_above(txn, volume, ino) or (policy := rules.of(txn, top)) is None:
             return
         cutoffs = clock.cutoffs(txn, volume, self._time.steady_ns(), self._time.wall_ns())
+        findings = due.due(txn, top, policy, cutoffs)
         batch, work = list[DueEntry](), 0
-        async for found in self._share.paced(due.due(txn, top, policy, cutoffs)):
+        async for found in self._share.paced(findings if moving is None else moving.adding(findings, policy, report.moves)):
             if found is None:
                 continue
             if self._text(ino) != report.policy:
                 return
             if not found.rule.removes:
                 report.due_to_move += 1
-                if moving is not None:
-                    await moving.add(found)
                 continue
             if work >= BATCH_WORK or found.entry.inode.is_dir:  # a directory must be empty first
                 await self._expirer.remove(policy, batch, report)

@@ -1,4 +1,4 @@
-"""A server's access to object stores, for presigned URLs and ownership records. Implements metaserver/buckets.py.
+"""A server's access to object stores, for presigned URLs, ownership and storage classes. Implements metaserver/buckets.py.
 
 URLs are signed on the event loop, with a copy of the keys, unless that takes RSA. Everything that can block runs in threads.
 Each store has its own, so a store that hangs delays no other.
@@ -31,7 +31,7 @@ from keelfs.objects import ownership
 from keelfs.objects.block import object_bytes, object_bytes_max
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.key_source import KeySource, KeyUnusable
-from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
+from keelfs.objects.object_store import Availability, ObjectMissing, ObjectState, ObjectStoreError
 from keelfs.objects.slices import SliceExtent
 from keelfs.objects.stores import is_local, open_store, open_volume
 from keelfs.objects.volume_settings import VolumeSettings
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.buckets import Block
     from keelfs.objects.cloud.signing import Signer
     from keelfs.objects.cloud.store import CloudStore
+    from keelfs.objects.layout import ObjectNames
     from keelfs.objects.object_store import ObjectStore
 
 _T = TypeVar("_T")
@@ -54,6 +55,7 @@ _FRESH_S: Final = 60.0
 _KEYS_S: Final = 2.0
 _FAILED_S: Final = 1.0
 _READ_THREADS: Final = 8
+_CLASS_THREADS: Final = 16
 _LOOKS_MAX: Final = 4
 _MEMORY_BYTES: Final = 32 << 20  # for blocks that the server reads for the mounts of one volume
 _ABSENT: Final = "probe-absent"
@@ -95,9 +97,11 @@ class _Cached(Generic[_T]):
 class _Bucket:
     def __init__(self, url: str) -> None:
         self._url = url
+        self.has_classes = not is_local(url)
         self.threads = ThreadPoolExecutor(4, thread_name_prefix="bucket")
         self.signing_threads = ThreadPoolExecutor(2, thread_name_prefix="sign")
         self.read_threads = Workers("fetch", _READ_THREADS)
+        self.class_threads = Workers("class", _CLASS_THREADS)
         self.signer = _Cached(self._signer, ThreadPoolExecutor(1, thread_name_prefix="keys"))
         self.limits = _Cached(self._require_limits, self.threads)
         self._opened: CloudStore | None = None
@@ -140,6 +144,52 @@ class _Bucket:
         require_limits(self.store())
 
 
+class _Classes:
+    """Implements BlockClasses. `buckets`: the volume's store, and then any previous one that still has blocks."""
+
+    def __init__(self, buckets: Sequence[_Bucket], names: ObjectNames, owner_id: ownership.OwnerId) -> None:
+        self._buckets = buckets
+        self._names = names
+        self._owner_id = owner_id
+
+    async def unshared(self, slices: Sequence[int]) -> set[int]:
+        with _errors():
+            return await self._buckets[0].class_threads.run(self._unshared, slices) if self._buckets[0].has_classes else set()
+
+    async def state_of(self, block: Block) -> ObjectState:
+        return await self._ask(block, lambda store, key: store.state_of(key), ObjectState("", Availability.ONLINE))
+
+    async def stored_bytes(self, block: Block) -> int:
+        return await self._ask(block, lambda store, key: store.size(key), block.size)
+
+    async def change_class(self, block: Block, name: str) -> None:
+        await self._ask(block, lambda store, key: store.change_class(key, name), None)
+
+    async def restore(self, block: Block) -> None:
+        await self._ask(block, lambda store, key: store.restore(key), None)
+
+    def _unshared(self, slices: Sequence[int]) -> set[int]:
+        store = self._buckets[0].store()
+        shared = {prefix: ownership.deletable_above(store, prefix, self._owner_id) for prefix in self._names.owned()}
+        places = {one: self._names.place(one) for one in slices}
+        return {one for one, (origin, number) in places.items() if origin.owned and number > shared[origin.prefix]}
+
+    async def _ask(self, block: Block, call: Callable[[CloudStore, str], _T], in_directory: _T) -> _T:
+        """Make a call in the first bucket that has the block. If a store is a directory, the block may be there instead."""
+
+        def ask() -> _T:
+            key, clouds = self._names.key(*block), [one for one in self._buckets if one.has_classes]
+            for bucket in clouds:
+                with contextlib.suppress(ObjectMissing):
+                    return call(bucket.store(), key)
+            if len(clouds) == len(self._buckets):
+                raise ObjectMissing(key)
+            return in_directory
+
+        with _errors():
+            return await self._buckets[0].class_threads.run(ask)
+
+
 class _Volume:
     """Implements VolumeObjects."""
 
@@ -153,6 +203,7 @@ class _Volume:
         self._primary = bucket(settings.store_url)
         self._written = [bucket(url) for url in (settings.mirror_store, settings.store_url) if url]
         self._read = [*self._written, *([bucket(settings.previous_store)] if settings.previous_store else [])]
+        self.classes = _Classes(self._read[len(self._written) - 1 :], self._names, self._owner_id)
         self._owned = _Cached(self._require_owned, self._primary.threads)
         self._store = _Cached(self._open, self._read[0].threads)
         self._source: BlockSource | None = None

@@ -57,6 +57,7 @@ def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> di
         "symlink": os.fsdecode(reply.symlink) or None,
         "xattrs": [os.fsdecode(name) for name in reply.xattr_names],
         "sources": list(sources),
+        "classes": [fields_of(one) for one in reply.classes],
         "truncated": reply.truncated,
         "chunks": [
             {
@@ -69,7 +70,7 @@ def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> di
 
 
 def _show(facts: dict[str, Any]) -> None:
-    hidden = {"chunks", "paths", "truncated", "leased_to", "leased_directory", "shared_by", "shared_with"}
+    hidden = {"chunks", "classes", "paths", "truncated", "leased_to", "leased_directory", "shared_by", "shared_with"}
     fields = [("path", path) for path in facts["paths"]]
     for name, value in facts.items():
         if name in hidden or value in (None, []):
@@ -80,6 +81,9 @@ def _show(facts: dict[str, Any]) -> None:
             fields.append((name, f"{value} ({owner})"))
         else:
             fields.append((name, ", ".join(value) if isinstance(value, list) else value))
+    for one in facts["classes"]:
+        advice = "; `keelfs file recall` makes it readable" if one["state"] == "archived" else ""
+        fields.append(("class", f"{one['name']}: {size_text(one['bytes'])}, {one['state']}{advice}"))
     if (above := facts["leased_directory"]) is not None:
         itself = facts["paths"] == [above]
         fields.append(("exclusive to", facts["leased_to"] if itself else f"{facts['leased_to']}, with the directory {above}"))

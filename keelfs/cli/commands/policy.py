@@ -234,6 +234,8 @@ def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
         "last pass": _ended(info),
         "removed": f"{last.removed} ({size_text(last.removed_bytes)})" if last.has_counts else "",
         "due to move": str(last.due_to_move or ""),
+        "moved": size_text(last.moved_bytes) if last.due_to_move else "",
+        "not moved": "; ".join(f"{size_text(size)}: {reason}" for reason, size in sorted(last.not_moved.items())),
         "skipped": ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(last.skipped.items())),
         "failure": last.failure,
     }
@@ -243,7 +245,8 @@ def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
 def _described(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
     """A policy as JSON (schema in docs/reference/json.md)."""
     last = info.last_pass
-    counts = {name: getattr(last, name) for name in ("removed", "removed_bytes", "due_to_move")}
+    counts = {name: getattr(last, name) for name in ("removed", "removed_bytes", "due_to_move", "moved_bytes")}
+    counts["not_moved"] = dict(sorted(last.not_moved.items()))
     counts["skipped"] = dict(sorted(last.skipped.items()))
     passed = {"ended_ns": last.ended_ns, "failure": last.failure} | (counts if last.has_counts else dict.fromkeys(counts))
     return {

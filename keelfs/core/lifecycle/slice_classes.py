@@ -106,6 +106,14 @@ def changes(txn: ReadTxn, volume: int) -> Iterator[ClassChange]:
     return (decode_change(key, value) for key, value in Paged(txn).scan(keys.class_changes(volume)))
 
 
+def changing_volumes(txn: ReadTxn) -> Iterator[int]:
+    """The volumes that have changes under way. Raises CorruptState."""
+    after = b""
+    while (pair := next(iter(txn.scan(keys.CLASS_CHANGE, after)), None)) is not None:
+        yield (volume := keys.short_at(pair[0], 1))
+        after = max(keys.class_change(volume, keys.U64_MAX), pair[0])
+
+
 def begin(txn: WriteTxn, volume: int, change: ClassChange) -> None:
     """Record a change, in place of any other of its slice."""
     if txn.get(keys.slice_class(change.slice)) is None:

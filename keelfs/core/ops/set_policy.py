@@ -14,6 +14,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import usage, xattrs
 from keelfs.core.inode.inode_flags import require_no_junction
 from keelfs.core.lifecycle import rules
+from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -45,4 +46,9 @@ def checked(txn: ReadTxn, volume: int, text: str) -> rules.DirectoryPolicy:
     if any(rule.removes for rule in policy.rules) and not usage.ledger(txn, volume).settings.trash_days:
         why = "a policy removes files only into the trash, which is off; run `keelfs volume set --trash-days 1` first"
         raise FsError(errno.EINVAL, why)
+    classes = StoreClasses.of(load_volume(txn, volume).settings_json)
+    named = [(rule.storage_class, False) for rule in policy.rules] + [(policy.write_class, True)]
+    for name, for_new_data in named:
+        if name and (why := classes.objection(name, for_new_data=for_new_data)):
+            raise FsError(errno.EINVAL, why)
     return policy

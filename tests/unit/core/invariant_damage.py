@@ -128,7 +128,13 @@ DAMAGE = {
         put(keys.pending_deletion(1), codec.encode_pending_deletion(10, 1, 0)),
         put(keys.chunk(4, 1), extents.encode([SLICE])),
     ],
-    13: [drop(keys.inline(2)), put(keys.inline(3), b"x"), put(keys.inline(2), b"x")],
+    13: [
+        drop(keys.inline(2)),
+        put(keys.inline(3), b"x"),
+        put(keys.inline(2), b"x"),
+        put(keys.slice_class(2), b"\1" + bytes(14)),
+        put(keys.class_change(1, 2), b"\1" + bytes(4)),
+    ],
     14: [
         put(keys.ledger(1), codec.encode_ledger(Ledger(Usage(8192, 6), StateSettings(0, 0, 4096)))),
         drop(keys.ledger(1)),

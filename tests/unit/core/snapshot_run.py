@@ -98,6 +98,12 @@ class Run:
         own = {one.ino for one in self.inodes}
         return self.random.choice([one for one in found if one[0] in own] or [self.place()])
 
+    def change_classes(self) -> e.ChangeClasses:
+        """Begin to move all slices of live files."""
+        chunks = self.world.txn.scan(keys.CHUNK)
+        held = [(*one, key) for key, value in chunks for one in extents.in_objects(value)]
+        return e.ChangeClasses(self.world.volume, "COLD", *zip(*held, strict=True))
+
     def numbers(self, prefix: bytes) -> tuple[Any, ...]:
         """The first number of some keys of a kind."""
         found = [keys.number_at(key) for key, _ in self.world.txn.scan(prefix)]
@@ -167,6 +173,7 @@ class Run:
             (1, lambda: e.SetVolume(volume, json.dumps({"trash_days": draw.randrange(2)}))),
             (1, lambda: e.ScheduleSnapshots(volume, self.place()[0], draw.randrange(2), 0, 0, ROOT)),
             (1, lambda: e.Recharge(draw.choice(self.numbers(keys.BACKLOG) or (file,)))),
+            (1, self.change_classes),
             (1, lambda: e.FinishDeletes(self.numbers(keys.DELETE_QUEUE))),
             (1, lambda: e.Sweep(volume, 10, (file,), 1 << 62, victims=self.numbers(keys.REMOVAL))),
             (2, lambda: e.SetXattr(self.pick(), draw.choice(XATTRS), draw.randbytes(draw.randrange(2)), 0, ROOT)),

@@ -142,6 +142,7 @@ PIECE = st.builds(
 )
 SERVICE_OPS = st.one_of(
     st.builds(ops.GrowClone, U64, U64, U32, U64, U64, st.lists(PIECE, max_size=3).map(tuple)),
+    st.just(ops.ChangeClasses(1, "Cool", (2,), (3,), (b"C",), (4,), ("Hot",), (5,))),
     st.builds(ops.DropClone, U64, U64),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),

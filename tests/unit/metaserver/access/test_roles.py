@@ -33,6 +33,7 @@ EXPECTED = {
     "Admin.ChangeSnapshots": ("mount", OWN),
     "Admin.RestoreSnapshot": ("", VOL),
     "Admin.Status": ("operator", {}),
+    "Admin.RecallFiles": ("mount", OWN),
     "Admin.InodeInfo": ("mirror reader mount", OWN),
     "Admin.SetQuota": ("mount", {"whose": OWN, "inodes": 5}),
     "Admin.GetQuota": ("mount", OWN),

@@ -26,6 +26,7 @@ HOUSEKEEPING = {
     "note_reads",
     "reap",
     "recharge",
+    "change_classes",
     "set_lock",
     "cancel_lock",
     "note_mirror",

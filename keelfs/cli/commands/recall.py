@@ -1,0 +1,80 @@
+"""`keelfs file recall`: bring files back to the store's default class."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from typing import Annotated, Final
+
+import typer
+
+from keelfs.base.console import counted, say, size_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.config.target import volume_path
+from keelfs.mount_client import calls_for
+from keelfs.protos import admin_pb2
+
+_PAUSE_MIN_S: Final = 0.1
+_PAUSE_MAX_S: Final = 60.0
+#: Each request walks the tree on the leader, so the command pauses this many times as long.
+_PAUSE_FACTOR: Final = 5
+
+
+def recall(
+    target: Annotated[str, typer.Argument(metavar="PATH", help="A path on a mount, or keel://host[:port]/volume[/path].")],
+    wait: Annotated[bool, typer.Option(help="Wait until all data is back, which takes hours for an archive.")] = True,
+    admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
+) -> None:
+    """Bring a file or a tree back to the default storage class.
+
+    The servers continue if you interrupt the command. Repeat it to wait again.
+    """
+    url, path = volume_path(target)
+    request = admin_pb2.RecallFilesRequest(volume=url.volume, path=path)
+    reply = _ask(target, admin_at, admin_pb2.RecallFilesRequest(volume=url.volume, path=path, checks_all=True))
+    if reply.junctions:
+        say(f"the recall stops at {counted(reply.junctions, 'junction', 'junctions')}; recall the attached volumes separately")
+    if reply.has_changed:
+        say("some files changed meanwhile; if one of them stays unreadable, repeat the command")
+    if reply.waiting_bytes:
+        say(f"recalling {_amount(reply)}; the servers continue without this command, and an archive takes hours")
+        if wait:
+            reply = _wait(target, admin_at, request, reply)
+    if reply.failed_bytes:
+        raise ClientError(f"cannot recall {size_text(reply.failed_bytes)} yet, but the servers keep trying: {reply.failure}")
+    if not reply.waiting_bytes and (reply.files or not reply.denied):
+        say(f"in the default class: {_amount(reply)}")
+    if reply.denied:
+        skipped = counted(reply.denied, "file or directory", "files or directories")
+        raise ClientError(f"skipped {skipped} that you may not read; ask the owner", exit_code=ExitCode.DENIED)
+
+
+def _ask(target: str, admin_at: str, request: admin_pb2.RecallFilesRequest) -> admin_pb2.RecallFilesReply:
+    """Make one request. Each has its own connection, because a mount ends the session of a command that pauses."""
+    with closing(calls_for(target, admin_at)) as client:
+        return client.recall_files(request)
+
+
+def _wait(
+    target: str, admin_at: str, request: admin_pb2.RecallFilesRequest, reply: admin_pb2.RecallFilesReply
+) -> admin_pb2.RecallFilesReply:
+    from keelfs.base.terminal import byte_progress
+
+    pause_s, shown = _PAUSE_MIN_S, 0
+    with byte_progress("recalling", reply.bytes) as advance:
+        while reply.waiting_bytes > reply.failed_bytes:
+            time.sleep(pause_s)
+            began_s, had_failed = time.monotonic(), bool(reply.failure)
+            reply = _ask(target, admin_at, request)
+            if reply.failure and not had_failed and reply.waiting_bytes > reply.failed_bytes:
+                say(f"the recall is delayed: {reply.failure}")
+            pause_s = max(min(1.5 * pause_s, _PAUSE_MAX_S), _PAUSE_FACTOR * (time.monotonic() - began_s))
+            done = reply.bytes - reply.waiting_bytes
+            advance(done - shown, reply.bytes)
+            shown = done
+    return reply
+
+
+def _amount(reply: admin_pb2.RecallFilesReply) -> str:
+    return f"{counted(reply.files, 'file', 'files')} with {size_text(reply.bytes)} in the store"

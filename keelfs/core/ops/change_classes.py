@@ -1,0 +1,54 @@
+"""change_classes: record that changes of storage classes begin or end. Result: count, the changes that have begun.
+
+A change begins only if its chunk still holds the slice, so no record outlasts its objects. A recall replaces a move that is
+under way, but a move replaces nothing. Ending a change that was replaced, or whose slice was deleted, does nothing.
+"""
+
+from __future__ import annotations
+
+import errno
+
+from keelfs.core import keys, volumes
+from keelfs.core.context import Context, load_volume
+from keelfs.core.data import extents
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle import slice_classes
+from keelfs.core.lifecycle.slice_classes import CLASS_NAME, ClassChange
+from keelfs.core.lifecycle_entry import ChangeClasses
+from keelfs.core.result import Result
+from keelfs.core.snapshots import history
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+
+def apply(txn: WriteTxn, ctx: Context, op: ChangeClasses) -> Result:
+    load_volume(txn, op.volume)
+    is_even = len(op.begun) == len(op.sizes) == len(op.chunks) and len(op.ended) == len(op.found)
+    if not is_even or not all(map(CLASS_NAME.fullmatch, (op.storage_class, *op.found))):
+        raise FsError(errno.EINVAL, "the lists of slices differ in length, or the name of a storage class is invalid")
+    for slice_id, name in zip(op.ended, op.found, strict=True):
+        if _end(txn, op, slice_id):
+            slice_classes.record(txn, op.volume, slice_id, name, ctx.wall_ns)
+    for slice_id in op.dropped:
+        _end(txn, op, slice_id)
+    begun = 0
+    for slice_id, size, chunk in zip(op.begun, op.sizes, op.chunks, strict=True):
+        is_busy = op.storage_class and slice_classes.change_of(txn, op.volume, slice_id) is not None
+        if not is_busy and _holds(txn, op.volume, chunk, slice_id):
+            slice_classes.begin(txn, op.volume, ClassChange(slice_id, size, op.storage_class))
+            begun += 1
+    return Result(count=begun)
+
+
+def _end(txn: WriteTxn, op: ChangeClasses, slice_id: int) -> bool:
+    """Delete a slice's change, if it is the one that the operation means."""
+    change = slice_classes.change_of(txn, op.volume, slice_id)
+    if change is None or change.name != op.storage_class:
+        return False
+    txn.delete(keys.class_change(op.volume, slice_id))
+    return True
+
+
+def _holds(txn: ReadTxn, volume: int, key: bytes, slice_id: int) -> bool:
+    if (value := txn.get(key)) is None or volumes.of_key(txn, key, value) != volume:
+        return False
+    return extents.holds(history.chunk_of(key, value) or extents.EMPTY, slice_id)

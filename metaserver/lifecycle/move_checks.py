@@ -1,0 +1,112 @@
+"""What the leader checks just before it moves a slice, which can be long after the pass has found its files."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from keelfs.base.paced import paced
+from keelfs.core.cluster import positions
+from keelfs.core.context import load_known
+from keelfs.core.footprint import find
+from keelfs.core.lifecycle import rules
+from keelfs.core.lifecycle.move_plan import DueFile, NotMoved, PlannedMove
+from keelfs.core.lifecycle.uses import UseMap
+from keelfs.core.lifecycle.walk import WalkedEntry
+from keelfs.core.model import Volume
+from keelfs.core.ops.snapshot import mounted_by
+from keelfs.core.snapshots import catalog, history
+from keelfs.core.snapshots.catalog import Scope, Snapshot
+from keelfs.core.snapshots.namespace import number_in
+from keelfs.core.snapshots.view import SnapshotView
+from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.background.orphans import Orphans
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.mirror.known_mirrors import MirrorProgress
+from keelfs.metaserver.session.open_files import OpenFiles
+
+_GRACE_LOOK_S: Final = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class FileUsers:
+    """The leader's tables that tell who uses a file."""
+
+    open_files: OpenFiles
+    leases: LeaseTable
+    orphans: Orphans
+
+    async def await_reports(self, volume: int, batch: Sequence[PlannedMove]) -> None:
+        """Wait until the mounts have reported whether they use these files: after a failover, and by returning their leases."""
+        while self.orphans.is_in_grace(volume):  # noqa: ASYNC110  # rare, and it ends within a session's time-to-live
+            await asyncio.sleep(_GRACE_LOOK_S)
+        while wanted := self.leases.grace(volume):
+            await self.leases.answered(wanted)
+        directories = {directory for move in batch for _, directory, _ in move.chunks}
+        await self.leases.answered(self.leases.in_the_way(0, directories))
+
+
+@dataclass(frozen=True, slots=True)
+class MoveChecks:
+    """The checks for one batch. `slots`: of the volume's visible snapshots. `needed`: those that are held or mounted."""
+
+    txn: ReadTxn
+    users: FileUsers
+    slots: list[int]
+    needed: list[Snapshot]
+
+    @classmethod
+    async def of(cls, txn: ReadTxn, users: FileUsers, volume: int) -> MoveChecks:
+        slots, needed = [], []
+        async for number in paced(list(catalog.numbers(txn, volume))):
+            if (one := catalog.by_number(txn, volume, number)) is not None and one.scope is Scope.USER:
+                slots.append(one.slot)
+                if one.holds or mounted_by(txn, one):
+                    needed.append(one)
+        return cls(txn, users, slots, needed)
+
+    async def objection(self, move: PlannedMove) -> NotMoved | None:
+        """Why one of the slice's files keeps it in its class."""
+        archives = move.target.is_archive
+        async for chunk in paced(move.chunks.values()):
+            if self._may_be_open(chunk.file.entry) or not self._is_still_due(chunk.file):
+                return NotMoved.IN_USE
+            if archives and self.needed and self._is_needed(chunk.file):
+                return NotMoved.SNAPSHOT
+        return None
+
+    def _may_be_open(self, entry: WalkedEntry) -> bool:
+        if self.users.leases.revoked_from(entry.directory.inode.ino):
+            return True
+        return any(self.users.open_files.held(number_in(slot, entry.inode.ino)) for slot in (0, *self.slots))
+
+    def _is_still_due(self, file: DueFile) -> bool:
+        txn, directory = self.txn, file.entry.directory
+        if (inode := find(txn, file.entry.inode.ino)) is None or inode.version != file.entry.inode.version:
+            return False
+        if UseMap(txn, inode.volume).read_ns(inode.ino) != file.read_ns or find(txn, directory.inode.ino) is None:
+            return False
+        above = list(quotas.above(txn, directory.inode.ino))
+        policies = (rules.of(txn, load_known(txn, ino)) for ino, _ in above)
+        has_moved = any(account.moved_ns > directory.moved_ns for _, account in above)
+        return not has_moved and next(filter(None, policies), None) == file.policy
+
+    def _is_needed(self, file: DueFile) -> bool:
+        """Whether a needed snapshot may contain the file. If it or a directory above it has left one, its history tells."""
+        ino = file.entry.inode.ino
+        way = {ino, *(number for number, _ in quotas.above(self.txn, file.entry.directory.inode.ino))}
+        spans = {span for number in way if (past := history.find(self.txn, number)) is not None for span in past.spans}
+        above = (one for one in self.needed if one.directory in way or any(span.has(one) for span in spans))
+        return any(SnapshotView(self.txn, one).inode(ino) is not None for one in above)
+
+
+def may_lack_data(mirror: MirrorProgress, volume: Volume, index: int) -> bool:
+    """Whether a mirror may still have to copy data that the volume had at this index of the changelog."""
+    held = mirror.holdings
+    if not held.own_store:
+        return held.announced
+    is_incomplete = not {positions.EVERY_VOLUME, volume.id}.isdisjoint(held.incomplete)
+    return not held.covers or is_incomplete or mirror.index < index  # it covers nothing during its first copy

@@ -1,0 +1,312 @@
+"""Changes the storage classes of slices: the moves that a pass has planned, and the recalls of users.
+
+Rules
+ - A change is in the state before its first request to the store. So the next leader continues each recall, and each move that
+   the store has started. It drops the other moves, whose files may no longer be due.
+ - Each volume has one task. So a move and a recall of one slice never overlap, and no volume waits for another's store.
+ - A plan is only in memory, and the next pass replaces it.
+ - If a slice is deleted during its change, the store may keep a copy of one block. That is garbage, which `keelfs gc` finds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+import random
+from collections import defaultdict
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+from keelfs.base.bounded import BoundedMap
+from keelfs.base.events import News, wait_at_most
+from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
+from keelfs.base.tasks import BackgroundTasks, run_together
+from keelfs.core import keys, reads
+from keelfs.core.cluster import catalog, moves, succession
+from keelfs.core.context import load_volume
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.lifecycle import slice_classes
+from keelfs.core.lifecycle.classes import StorageClass
+from keelfs.core.lifecycle.clock import cutoffs
+from keelfs.core.lifecycle.move_plan import MovePlan, NotMoved, PlannedMove
+from keelfs.core.lifecycle.slice_classes import ClassChange
+from keelfs.core.lifecycle_entry import ChangeClasses
+from keelfs.core.model import Volume
+from keelfs.core.settings import parse_object
+from keelfs.metaserver.lifecycle.move_checks import FileUsers, MoveChecks, may_lack_data
+from keelfs.metaserver.lifecycle.slice_objects import SliceObjects
+from keelfs.metaserver.mirror.known_mirrors import Mirrors
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.objects.block import REFERENCE_BYTES
+from keelfs.raft.errors import ReplicationError
+
+BATCH_SLICES: Final = 64
+#: For the plans of all volumes together. A chunk takes up to 2 KB.
+CHUNKS_MAX: Final = 100_000
+_CHUNKS_MIN: Final = 2000
+_FAILURES_MAX: Final = 10_000
+SHORT_PLAN_S: Final = 30.0
+_LOOK_S: Final = 5.0
+_MIRROR_S: Final = 1.0
+#: The store is asked about waiting restores at growing intervals, because each request is billed.
+_POLL_MIN_S: Final = 0.25
+_POLL_MAX_S: Final = 900.0
+_FAILURES: Final = (FsError, CorruptState, ReplicationError)
+
+_log = get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Outcome:
+    """What became of a batch of changes to one class: the classes in which slices have ended, and the changes to drop."""
+
+    ended: dict[int, str] = field(default_factory=dict)
+    dropped: list[int] = field(default_factory=list)
+
+
+class Mover:
+    """The changes of class of one leadership."""
+
+    def __init__(self, resources: ServerResources, writes: Writes, users: FileUsers, mirrors: Mirrors) -> None:
+        self.resources: Final = resources
+        self.writes: Final = writes
+        self.users: Final = users
+        self.mirrors: Final = mirrors
+        self.news: Final = News()
+        self._volumes: dict[int, VolumeMover] = {}
+
+    def of(self, volume: int) -> VolumeMover:
+        if volume not in self._volumes:
+            self._volumes[volume] = VolumeMover(self, volume)
+        return self._volumes[volume]
+
+    def plan(self, volume: int) -> MovePlan:
+        """Start the plan of a pass, with half of the memory that other volumes leave. Raises FsError."""
+        txn, time = self.resources.store, self.resources.time
+        taken = sum(one.planned_chunks for number, one in self._volumes.items() if number != volume)
+        now, chunks_max = cutoffs(txn, volume, time.steady_ns(), time.wall_ns()), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
+        return MovePlan(txn, load_volume(txn, volume), now, chunks_max, random.getrandbits(48))
+
+    async def run(self) -> None:
+        """Keep a task for each volume that has work."""
+        working: dict[int, asyncio.Task[None]] = {}
+        async with BackgroundTasks() as tasks:
+            while True:
+                working = {number: task for number, task in working.items() if not task.done()}
+                planned = {number for number, one in self._volumes.items() if one.planned_chunks}
+                for number in {*planned, *slice_classes.changing_volumes(self.resources.store)} - working.keys():
+                    working[number] = tasks.start(self.of(number).run())
+                await wait_at_most(self.news, _LOOK_S)
+
+
+class VolumeMover:
+    """The changes of class in one volume."""
+
+    def __init__(self, mover: Mover, volume: int) -> None:
+        self.volume: Final = volume
+        self._mover = mover
+        self._txn = mover.resources.store
+        self._clock = mover.resources.clock
+        self._plan: MovePlan | None = None
+        self._planned_index = 0
+        self._poll_at_s, self._pause_s = 0.0, _POLL_MIN_S
+        self._failure: FsError | None = None  # of the whole volume
+        self._failures: BoundedMap[int, FsError] = BoundedMap(_FAILURES_MAX)  # by slice
+
+    @property
+    def planned_chunks(self) -> int:
+        return 0 if self._plan is None else max(self._plan.chunks, 1)
+
+    async def carry_out(self, plan: MovePlan) -> None:
+        """Start the moves of a finished plan, in place of what is left of the last one. Waits only for a short plan."""
+        self._plan, self._planned_index = plan if plan.moves else None, self._mover.resources.last_record()
+        self._mover.news.tell()
+        await self._mover.news.until(lambda: self._plan is not plan, SHORT_PLAN_S)
+
+    def hurry(self) -> None:
+        """Work on the recalls now, and try the failed ones again."""
+        self._poll_at_s, self._pause_s, self._failure = 0.0, _POLL_MIN_S, None
+        self._failures.clear()
+        self._mover.news.tell()
+
+    def failure_of(self, slice_id: int) -> FsError | None:
+        """Why the last attempt to change a slice has failed."""
+        return self._failure or self._failures.get(slice_id)
+
+    async def propose(self, op: ChangeClasses) -> int:
+        """Log an operation, and return how many changes it has begun. Raises FsError, ReplicationError."""
+        result = await self._mover.writes.call(op)
+        if result.errno:
+            raise FsError(result.errno, result.detail)
+        return result.count
+
+    async def run(self) -> None:
+        """Work until nothing is left."""
+        while self._plan is not None or self._has_changes():
+            if (plan := self._plan) is not None:
+                await self._follow(plan)
+            else:
+                await self._poll()
+                await self._mover.news.until(self._has_work, max(self._poll_at_s - self._clock(), 0))
+
+    def _has_changes(self) -> bool:
+        is_here = self._txn.get(keys.volume(self.volume)) is not None and reads.volume(self._txn, self.volume).is_live
+        return is_here and any(slice_classes.changes(self._txn, self.volume))
+
+    def _has_work(self) -> bool:
+        return self._plan is not None or not self._poll_at_s
+
+    def _owned(self) -> Volume:
+        """The volume. Raises FsError unless this leader may change its objects."""
+        txn, volume = self._txn, load_volume(self._txn, self.volume)
+        if succession.fence(txn) is not None or not moves.may_delete(txn, volume.id) or catalog.is_outdated(txn, volume.id):
+            raise FsError(errno.EAGAIN, "another cluster or Raft group is taking the volume over")
+        if txn.get(keys.quarantine(volume.id)) is not None:
+            raise FsError(errno.EIO, "the volume's metadata is damaged; run `keelfs fsck`")
+        return volume
+
+    async def _record(self, name: str, outcome: _Outcome) -> None:
+        if outcome.ended or outcome.dropped:
+            ended, found = tuple(outcome.ended), tuple(outcome.ended.values())
+            await self.propose(ChangeClasses(self.volume, name, ended=ended, found=found, dropped=tuple(outcome.dropped)))
+
+    # --- the changes in the state ---
+
+    async def _poll(self) -> None:
+        """Continue all changes that are under way, if it is time for that."""
+        if (began_s := self._clock()) < self._poll_at_s:
+            return
+        self._poll_at_s = math.inf
+        try:
+            changes = slice_classes.changes(self._txn, self.volume)
+            while batch := list(islice(changes, BATCH_SLICES)):
+                objects, outcomes = SliceObjects.of(self._mover.resources, self._owned()), defaultdict[str, _Outcome](_Outcome)
+                await objects.store.unshared(())
+                self._failure = None
+                await run_together(self._continue(objects, change, outcomes[change.name]) for change in batch)
+                for name, outcome in outcomes.items():
+                    await self._record(name, outcome)
+        except _FAILURES as error:
+            self._failure = _as_failure(error)
+        finally:
+            if self._poll_at_s:  # nobody has called `hurry` meanwhile
+                self._pause_s = min(2 * max(self._pause_s, self._clock() - began_s), _POLL_MAX_S)
+                self._poll_at_s = self._clock() + self._pause_s
+        if failure := self._failure or next(iter(self._failures.values()), None):
+            _log.warning("cannot finish changes of storage classes yet", volume=self.volume, why=failure.detail)
+
+    async def _continue(self, objects: SliceObjects, change: ClassChange, outcome: _Outcome) -> None:
+        try:
+            is_freed = self._txn.get(keys.pending_deletion(change.slice)) is not None
+            if is_freed or (change.name and await objects.first_class(change) != change.name):
+                outcome.dropped.append(change.slice)
+            elif change.name:
+                await objects.move(change)
+                outcome.ended[change.slice] = change.name
+            elif await objects.recall(change):
+                outcome.ended[change.slice] = ""
+            self._failures.pop(change.slice, None)
+        except FsError as error:
+            self._failures.put(change.slice, FsError(error.errno, error.detail))  # without its frames
+
+    # --- planned moves ---
+
+    async def _follow(self, plan: MovePlan) -> None:
+        """Make the moves of a plan, until another one replaces it. Archives come last, because they may wait for a mirror."""
+        by_class = defaultdict[StorageClass, list[PlannedMove]](list)
+        try:
+            async for move in paced(plan.moves.values()):
+                by_class[move.target].append(move)
+            for target in sorted(by_class, key=lambda one: one.is_archive):
+                for at in range(0, len(by_class[target]), BATCH_SLICES):
+                    if not await self._await_turn(plan, target):
+                        return
+                    await self._move_batch(plan, target.name, by_class[target][at : at + BATCH_SLICES])
+        except _FAILURES as error:
+            why = _as_failure(error).detail
+            _log.warning("cannot move data to another storage class", volume=plan.volume.name, why=why)
+            async for move in paced(list(plan.moves.values())):
+                plan.settle(move, NotMoved.FAILED, why)
+        finally:
+            if self._plan is plan:
+                self._plan = None
+            self._mover.news.tell()
+
+    async def _await_turn(self, plan: MovePlan, target: StorageClass) -> bool:
+        """Let recalls go first, and wait for the mirrors. Returns whether the plan still applies."""
+        while True:
+            await self._poll()
+            mirrors = self._mover.mirrors.progress() if target.is_archive else ()
+            is_early = any(may_lack_data(one, plan.volume, self._planned_index) for one in mirrors)
+            plan.waits_for(NotMoved.MIRROR if is_early else NotMoved.QUEUED)
+            if self._plan is not plan or not is_early:
+                return self._plan is plan
+            await asyncio.sleep(_MIRROR_S)
+
+    async def _move_batch(self, plan: MovePlan, name: str, batch: list[PlannedMove]) -> None:
+        now, before = (parse_object(one.settings_json) for one in (self._owned(), plan.volume))
+        if now.get("far_store") or now.get("store") != before.get("store"):
+            raise FsError(errno.EAGAIN, "the volume is moving to another store; finish that with `keelfs volume set --store`")
+        objects = SliceObjects.of(self._mover.resources, self._owned())
+        if not (chosen := await self._choose(plan, objects, batch)):
+            return
+        slices, sizes, chunks = zip(
+            *[(one.slice, one.size, next(iter(one.chunks.values())).key) for one in chosen], strict=True
+        )
+        await self.propose(ChangeClasses(self.volume, name, slices, sizes, chunks))
+        outcome, failures = _Outcome(), list[FsError]()
+
+        async def attempt(move: PlannedMove) -> None:
+            try:
+                plan.settle(move, await self._move(plan, objects, move, outcome))
+            except FsError as error:  # the change stays in the state, for `_poll`
+                plan.settle(move, NotMoved.FAILED, error.detail)
+                failures.append(error)
+
+        await run_together(map(attempt, chosen))
+        await self._record(name, outcome)
+        if failures:
+            self._poll_at_s, self._pause_s = 0.0, _POLL_MIN_S
+        if len(failures) == len(chosen) and failures[0].errno != errno.ENODATA:
+            raise failures[0]
+
+    async def _choose(self, plan: MovePlan, objects: SliceObjects, batch: list[PlannedMove]) -> list[PlannedMove]:
+        """The moves that can begin now. The others are settled."""
+        possible = [move async for move in paced(batch) if plan.objection(move) is None]
+        unshared = await objects.store.unshared([move.slice for move in possible]) if possible else set()
+        await self._mover.users.await_reports(self.volume, [move for move in possible if move.slice in unshared])
+        checks, chosen = await MoveChecks.of(self._txn, self._mover.users, self.volume), []
+        async for move in paced(batch):
+            if (why := await checks.objection(move) or plan.objection(move)) or move.slice not in unshared:
+                plan.settle(move, why or NotMoved.BORROWED)
+            else:
+                chosen.append(move)
+        return chosen
+
+    async def _move(self, plan: MovePlan, objects: SliceObjects, move: PlannedMove, outcome: _Outcome) -> NotMoved | None:
+        """Move a slice, unless the store has it otherwise than the state says. Then later passes learn from its record."""
+        change, present = ClassChange(move.slice, move.size, move.target.name), plan.present(move.slice).name
+        if slice_classes.change_of(self._txn, self.volume, move.slice) != change:
+            return NotMoved.IN_USE
+        found, first, why = await objects.first_class(change), objects.blocks(change)[0], None
+        if found not in (present, change.name):
+            why = NotMoved.ELSEWHERE
+        elif found == present and (stored := await objects.store.stored_bytes(first)) == REFERENCE_BYTES:
+            why = NotMoved.IMPORTED
+        elif found == present and not plan.pays(move, stored / first.size):
+            why = NotMoved.NO_SAVING
+        else:
+            await objects.move(change)
+            found = change.name
+        outcome.ended[move.slice] = "" if found == objects.default_class else found
+        return why
+
+
+def _as_failure(error: Exception) -> FsError:
+    if isinstance(error, FsError):
+        return error
+    return FsError(errno.EAGAIN if isinstance(error, ReplicationError) else errno.EIO, str(error))

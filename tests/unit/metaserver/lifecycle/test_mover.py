@@ -1,0 +1,246 @@
+"""The leader moves and recalls objects in a stand-in for S3."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from keelfs.admin.node.bucket_keys import BucketKeys
+from keelfs.admin.stores.store_owner import take_ownership_at
+from keelfs.admin_client import AdminClient
+from keelfs.api.async_volume import AsyncVolume
+from keelfs.core import invariants, keys
+from keelfs.core.cluster.positions import Holdings
+from keelfs.core.lifecycle.move_plan import NotMoved
+from keelfs.metaserver.lifecycle import mover
+from keelfs.objects import ownership, sharing
+from keelfs.objects.block import REFERENCE_BYTES
+from keelfs.objects.stores import open_store
+from keelfs.protos import admin_pb2, policy_pb2
+from tests.kit.servers.stream_peer import Harness, serving
+from tests.kit.stores.fake_store import Call
+from tests.kit.stores.object_servers import CREDENTIALS
+from tests.kit.stores.strict_s3 import StrictS3, place
+from tests.kit.waiting import until
+
+BLOCK = 1 << 20
+DATA = random.Random(1).randbytes(2 * BLOCK)
+ARCHIVE = "move=GLACIER unmodified=0s"
+
+
+@pytest.fixture
+def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictS3]:
+    for name, value in CREDENTIALS.items():
+        monkeypatch.setenv(name, value)
+    for name in ("_POLL_MAX_S", "_MIRROR_S"):
+        monkeypatch.setattr(mover, name, 0.02)
+    with StrictS3().running() as server:
+        yield server
+
+
+@dataclass(frozen=True)
+class Site:
+    harness: Harness
+    stub: Any
+    files: AsyncVolume
+
+    @property
+    def leader(self) -> Any:
+        return self.harness.server.leader_state
+
+    async def set_policy(self, text: str) -> None:
+        await self.stub.SetPolicy(policy_pb2.SetPolicyRequest(volume="vol", path=b"d", policy=text))
+
+    async def run(self, text: str = ARCHIVE) -> Any:
+        """Give the directory a policy and a pass, and return the report."""
+        await self.set_policy(text)
+        await self.stub.RunPolicies(policy_pb2.RunPoliciesRequest(volume="vol"))
+        return (await self.stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies[0].last_pass
+
+    async def recall(self, path: bytes = b"d", *, checks_all: bool = True) -> Any:
+        return await self.stub.RecallFiles(admin_pb2.RecallFilesRequest(volume="vol", path=path, checks_all=checks_all))
+
+    async def states(self) -> list[tuple[str, str]]:
+        reply = await self.stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"d/f"))
+        return [(one.name, one.state) for one in reply.classes]
+
+    async def settled(self) -> None:
+        await until(lambda: not list(self.harness.server.store.scan(keys.CLASS_CHANGE)), "the changes of class")
+
+
+@asynccontextmanager
+async def running(home: Path, s3: StrictS3, data: bytes = DATA, **settings: object) -> AsyncIterator[Site]:
+    """A server whose volume has the file d/f. A second call starts the same server again."""
+    is_new = not (home / "server").exists()
+    async with serving(home / "server", volume=False, buckets=BucketKeys()) as harness, harness.admin_stub() as stub:
+        url = f"keel://{harness.listen}/vol"
+        if is_new:
+            made = await harness.make_volume("vol", **{"store": place(s3), "block_bytes": BLOCK, "trash_days": 1, **settings})
+            with closing(AdminClient(harness.admin, insecure=True)) as admin:
+                await asyncio.to_thread(take_ownership_at, admin, made)
+            async with AsyncVolume(url, insecure=True, cache_size=0) as writer:
+                await writer.mkdir("d")
+                await writer.write_bytes("d/f", data)
+        async with AsyncVolume(url, insecure=True, cache_size=0) as files:
+            yield Site(harness, stub, files)
+        assert not invariants.check(harness.server.store)
+
+
+def classes(s3: StrictS3) -> list[str]:
+    return list(s3.bucket.classes().values())
+
+
+def refuse_copies(s3: StrictS3, part: str) -> None:
+    def fault(call: Call) -> None:
+        if "x-amz-copy-source" in call.fields and part in call.key:
+            call.refuse(403, "AccessDenied")
+
+    s3.fault = fault
+
+
+async def test_a_recall_continues_after_a_restart_and_the_next_pass_leaves_the_file(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        assert (await site.run()).moved_bytes == len(DATA)
+        assert await site.states() == [("GLACIER", "archived")]
+        assert {key for key, name in s3.bucket.classes("").items() if name == "GLACIER"} == s3.bucket.classes().keys()
+        assert (await site.recall()).waiting_bytes == len(DATA)
+        await until(lambda: len(s3.bucket.restores) == 2)
+        assert await site.states() == [("GLACIER", "being recalled")]
+    s3.bucket.finish_restores()
+    async with running(tmp_path, s3) as site:
+        await site.settled()
+        assert (await site.run()).not_moved == {NotMoved.RECALLED: len(DATA)}
+        assert classes(s3) == ["STANDARD"] * 2
+        assert await site.files.read_bytes("d/f") == DATA
+
+
+@pytest.mark.parametrize(("refused", "expected"), [("_1_", "GLACIER"), ("_0_", "STANDARD")])
+async def test_the_next_leader_finishes_only_a_move_that_has_started(
+    tmp_path: Path, s3: StrictS3, refused: str, expected: str
+) -> None:
+    async with running(tmp_path, s3) as site:
+        refuse_copies(s3, refused)
+        report = await site.run()
+        assert "AccessDenied" in report.failure
+        assert report.not_moved == {NotMoved.FAILED: len(DATA)}
+    s3.fault = lambda call: None
+    async with running(tmp_path, s3) as site:
+        await site.settled()
+        assert classes(s3) == [expected] * 2
+        assert [name for name, _ in await site.states()] == [expected]
+        await site.run()
+        assert classes(s3) == ["GLACIER"] * 2
+
+
+async def test_the_store_decides_what_needs_a_recall_also_in_snapshots_and_the_trash(tmp_path: Path, s3: StrictS3) -> None:
+    s3.bucket.restores_at_once = True
+    async with running(tmp_path, s3) as site:
+        await site.files.create_snapshot("d", "s")
+        await site.files.write_bytes("d/f", DATA)
+        await site.files.remove("d/f")
+        s3.bucket.set_class("GLACIER")
+        assert not (await site.recall(b"")).files
+        for path, archived in ((b"d/.snapshots/s", 2), (b".trash", 0)):
+            assert not (await site.recall(path)).has_changed
+            await site.settled()
+            assert classes(s3).count("GLACIER") == archived
+
+
+async def test_a_lost_block_is_reported_and_the_others_come_back(tmp_path: Path, s3: StrictS3) -> None:
+    s3.bucket.restores_at_once = True
+    async with running(tmp_path, s3) as site:
+        await site.run()
+        s3.bucket.answer("DELETE", f"/bucket/{min(s3.bucket.classes())}", {}, b"")
+        await site.recall()
+        await until(lambda: classes(s3) == ["STANDARD"])
+        reply = await site.recall(checks_all=False)
+        assert reply.failed_bytes == len(DATA)
+        assert "keelfs fsck" in reply.failure
+
+
+async def test_a_pass_learns_of_moves_that_the_state_has_missed(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        s3.bucket.set_class("DEEP_ARCHIVE")
+        assert list((await site.run()).not_moved) == [NotMoved.ELSEWHERE]
+        assert await site.states() == [("DEEP_ARCHIVE", "archived")]
+        assert not s3.bucket.restores
+
+
+async def test_open_files_and_needed_snapshots_keep_data_readable(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        await site.files.mkdir("e")
+        await site.files.rename("d/f", "e/f")
+        await site.files.create_snapshot("e", "s")
+        await site.files.rename("e/f", "d/f")
+        await site.files.truncate("d/f", len(DATA) - 1)  # the snapshot's chunk becomes a second owner
+        for path in ("d/f", "e/.snapshots/s/f"):
+            async with AsyncVolume(site.files.url, insecure=True, cache_size=0) as reader, await reader.open(path):
+                assert list((await site.run()).not_moved) == [NotMoved.IN_USE], path
+        async with AsyncVolume(f"{site.files.url}/e@s", insecure=True, cache_size=0):
+            assert list((await site.run()).not_moved) == [NotMoved.SNAPSHOT]
+        await site.files.hold_snapshot("e", "s")
+        assert list((await site.run()).not_moved) == [NotMoved.SNAPSHOT]
+        assert (await site.run("move=STANDARD_IA unmodified=0s")).moved_bytes
+
+
+@pytest.mark.parametrize(("policy", "expected"), [(ARCHIVE, "GLACIER"), ("exempt", "STANDARD")])
+async def test_archiving_waits_for_a_mirror_and_then_checks_the_policy_again(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, policy: str, expected: str
+) -> None:
+    monkeypatch.setattr(mover, "SHORT_PLAN_S", 0)
+    copying, whole = Holdings(own_store=True), Holdings(own_store=True, covers=("*",))
+    async with running(tmp_path, s3) as site:
+        background = site.leader.background
+        for index, held in ((1 << 40, copying), (1, whole), (1 << 40, whole._replace(incomplete=(1,)))):
+            await site.leader.followed_by.report("far", "far:1", 1, 1, held=held)
+            await site.leader.followed_by.report("far", "far:1", index, 1, held=held)
+            await site.run()
+            await until(lambda: any(NotMoved.MIRROR in one.moves.not_moved for one in background.policies.reports[1].values()))
+        await site.set_policy(policy)
+        await site.leader.followed_by.report("far", "far:1", 1 << 40, 1, held=whole)
+        await until(lambda: not background.mover.of(1).planned_chunks)
+        assert classes(s3) == [expected] * 2
+
+
+async def test_objects_that_others_need_or_own_and_references_stay(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        with closing(open_store(place(s3))) as store:
+            sharing.declare(store, "vol", "ab", sharing.EVERY_SLICE)
+            assert list((await site.run()).not_moved) == [NotMoved.BORROWED]
+            sharing.withdraw(store, "vol", "ab")
+            record = bytes(store.get(ownership.record_key("vol")))
+            store.put(ownership.record_key("vol"), [record.replace(b'"volume": "', b'"volume": "0')])
+            await site.stub.RunPolicies(policy_pb2.RunPoliciesRequest(volume="vol"))
+            assert site.leader.failing_policies(1)
+            store.put(ownership.record_key("vol"), [record])
+            store.put(min(one.key for one in store.list("vol/chunks/")), [bytes(REFERENCE_BYTES)])
+        assert list((await site.run()).not_moved) == [NotMoved.IMPORTED]
+        assert not s3.bucket.copies
+
+
+async def test_compressed_blocks_count_with_their_stored_size_and_are_asked_for_once(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3, b"x" * len(DATA), compression="lz4") as site:
+        assert list((await site.run()).not_moved) == [NotMoved.NO_SAVING]
+        s3.seen.clear()
+        await site.run()
+        assert not [key for _, key, _, _ in s3.seen if "/chunks/" in key]
+
+
+async def test_a_policy_needs_a_class_of_the_store_and_its_keys(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        with pytest.raises(grpc.RpcError, match="no class TAPE; choose"):
+            await site.set_policy("move=TAPE unused=1d")
+        s3.fault = lambda call: call.refuse(403, "AccessDenied")
+        with pytest.raises(grpc.RpcError, match="Give every metadata server"):
+            await site.set_policy(ARCHIVE)
+        await site.harness.make_volume("local")
+        with pytest.raises(grpc.RpcError, match="no storage classes"):
+            await site.stub.SetPolicy(policy_pb2.SetPolicyRequest(volume="local", policy=ARCHIVE))
