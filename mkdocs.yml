@@ -93,6 +93,7 @@ nav:
           - concepts/quotas.md
           - concepts/junctions.md
           - concepts/trash.md
+          - concepts/policies.md
           - concepts/protection.md
           - concepts/snapshots.md
           - concepts/clones.md

@@ -17,6 +17,8 @@ from pydantic.alias_generators import to_camel
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle import rules
 from keelfs.core.snapshots import namespace
 from keelfs.csi.names import RESERVED_PREFIXES
 
@@ -78,6 +80,13 @@ def _pattern(text: str) -> str:
     if not re.fullmatch(rf"{PLAIN_NAME}(/{PLAIN_NAME}){{0,7}}", PLACEHOLDER.sub("x", text)):
         raise ValueError("write up to 8 names of letters, digits, '.', '_' and '-' that do not begin with '.' or '-'")
     return text
+
+
+def _policy(text: str) -> str:
+    try:
+        return text and rules.parse(text).text
+    except FsError as error:
+        raise ValueError(error.detail) from error
 
 
 Quantity = Annotated[str, _like(f"({_QUANTITY})?", "write a quantity such as 500m or 2Gi")]
@@ -168,6 +177,7 @@ class ClassParameters(MountSettings):
     gid: Annotated[int, Field(ge=0, le=_ID_MAX)] = 0
     mode: Annotated[str, _like(r"[0-7]{3,4}", "write an octal mode such as 0770")] = "0777"
     inodes: Annotated[int, Field(ge=0, lt=2**63)] = 0
+    policy: Annotated[str, AfterValidator(_policy)] = ""
     topology: Literal["any", "allowed", "first"] = "any"
 
     @model_validator(mode="after")

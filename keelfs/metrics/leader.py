@@ -179,6 +179,7 @@ async def _volumes(server: Server) -> _Figures | None:
                 figures["unprotected"][label, loss].append(loss not in found)
         for name, value in (await _of_snapshots(server.store, state, volume.id)).items():
             figures[name][label].append(value)
+        figures["policies"][label].append(len(state.failing_policies(volume.id)))
         if (ratio := capacity_ratio(server.store, volume.id)) is not None:
             figures["quota"][label, "volume"].append(ratio)
         for one in state.limit_survey.fullest(volume.id):
@@ -275,6 +276,7 @@ VOLUMES: Final[MetricGroup[Server, _Figures]] = MetricGroup(
             "keelfs_backup_earlier_timestamp_seconds", "When a volume's newest earlier backup was made.", "earlier", min
         ),
         _of_volume("keelfs_backup_failing", "1 if the last attempt to write a volume's backups failed.", "failing", max),
+        _of_volume("keelfs_policies_failing", "Policies whose last pass has failed.", "policies", sum),
         _of_volume("keelfs_snapshots", "Snapshots of a volume, without those of backups.", "snapshots", sum),
         _of_volume("keelfs_snapshots_kept_bytes", "Old data that snapshots keep. A changed chunk counts in full.", "kept", sum),
         _of_volume("keelfs_snapshots_deleting", "Deleted snapshots whose space is still being freed.", "deleting", sum),

@@ -45,7 +45,7 @@ def add(
     role: Annotated[Role, typer.Option(help="All roles but mount apply to the whole cluster.")] = Role.MOUNT,
     *,
     terms: Group[TermOptions],
-    quotas: Annotated[bool, typer.Option("--quotas", help="May set the quotas of directories below its own.")] = False,
+    quotas: Annotated[bool, typer.Option("--quotas", help="May set quotas and policies below its directory.")] = False,
     sessions: Annotated[int, typer.Option(min=0, help="Most sessions at a time; 0 = the server's default.")] = 0,
     expires: Annotated[str, typer.Option(help="A duration such as 30d, or a date such as 2030-01-31 (UTC).")] = "",
     all_volumes: AllVolumesOption = False,

@@ -150,6 +150,10 @@ class ControllerTree:
         whose = admin_pb2.QuotaRequest(volume=self.volume, number=ino)
         await asyncio.to_thread(self._admin.set_quota, admin_pb2.SetQuotaRequest(whose=whose, bytes=size, inodes=inodes))
 
+    async def set_policy(self, path: str, ino: int, policy: str) -> None:
+        """Set the policy of a directory, if the path still leads to `ino`."""
+        await asyncio.to_thread(self._admin.set_policy, self.volume, path.encode(), policy, ino)
+
     async def remove(self, path: str, ino: int, *, skip_trash: bool) -> None:
         """Remove a tree in one step, if the path still leads to `ino`. A grant for a directory cannot bypass the trash."""
         skip = skip_trash and not self.terms.confined

@@ -68,7 +68,7 @@ class VolumeRequest:
     @property
     def record(self) -> CatalogRecord:
         given = self.parameters
-        terms = hashlib.sha256(repr((given.uid, given.gid, given.mode, given.inodes)).encode()).hexdigest()[:16]
+        terms = hashlib.sha256(repr((given.uid, given.gid, given.mode, given.inodes, given.policy)).encode()).hexdigest()[:16]
         source = str(self.source or "")
         return CatalogRecord(name=self.name, source=source, path=self.path, terms=terms, skip_trash=given.reclaim == "remove")
 
@@ -189,6 +189,8 @@ async def _prepare(tree: ControllerTree, wanted: VolumeRequest, entry: CatalogEn
     await tree.set_xattr(ino, MARK, entry.handle.name.encode())
     await tree.set_xattr(ino, CLAIM_NAME, wanted.claim.encode())  # even if empty: a clone has that of its source
     await tree.limit(ino, wanted.capacity.quota, given.inodes or implied_inodes(wanted.capacity.quota))
+    if given.policy:
+        await tree.set_policy(joined(wanted.handle.entry, DATA), ino, given.policy)
     await tree.set_xattr(entry.ino, MADE, b"%d" % ino, once=True)
 
 

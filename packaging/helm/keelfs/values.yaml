@@ -119,6 +119,7 @@ storageClass:
   mountOptions: []
   parameters:
     directory: claims
+    # policy: remove unused=30d  # for each new claim (docs/concepts/policies.md)
 
 # The CSI node plugin: one privileged pod on each node.
 node:

@@ -88,6 +88,7 @@ STATUS = {
     "backups": list,
     "stores_lost": list,
     "schedules_overdue": list,
+    "policies_failing": list,
     "set_aside": list,
     "clock_jump_s": int,
     "stalls": list,

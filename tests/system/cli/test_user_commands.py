@@ -38,6 +38,9 @@ ROOT: Final = User(0, 0)
 OWN: Final = {
     "quota get @": "/alice",
     "quota list @": "/alice",
+    "policy show @": "no policy applies",
+    "policy list @": "last pass",
+    "policy expiring @": "0 files",
     "file info @/set/secret": "/alice/set/secret",
     "file summary @ --depth 2": "secret",
     "volume junctions @": "volume",
@@ -61,6 +64,7 @@ REFUSED: Final = (
     *("import s3://bucket/x @/x", "export @ s3://bucket/x", "volume show @", "volume set @ --user-snapshots 99"),
     *("volume attach other @/x", "volume detach @/set", "volume dump @ -", "grant add me @", "grant revoke admin @"),
     "backup run @",
+    *("policy set @ exempt --yes", "policy remove @ --yes", "policy run @"),
 )
 
 

@@ -178,6 +178,7 @@ class Run:
             (1, lambda: e.RemoveTree(*self.entry(), draw.random() < 0.5, ROOT)),
             (2, lambda: e.SetJunction(self.place()[0], b"j", draw.choice(["", "one", "two"]))),
             (1, lambda: e.SetJunction(*self.entry(), draw.choice(["", "three"]))),
+            (1, lambda: e.SetPolicy(self.place()[0], draw.choice(["", "exempt"]))),
             (2, lambda: e.Reap(tuple(reads.orphans(self.world.txn)), 1)),
             (5, lambda: e.Sweep(volume, draw.choice([1, 10, 100]), (), 1 << 62)),
             (5, lambda: e.CreateSnapshot(self.place()[0], b"%d" % draw.randrange(99), ROOT, scope=draw.choice([0, 0, 1, 2]))),

@@ -73,6 +73,7 @@ CREATIONS: list[tuple[dict[str, Any], dict[str, Any], Code]] = [
     ({}, {"mutable_parameters": {"iops": "1"}}, BAD),
     ({}, {"parameters": None}, BAD),
     ({"pathpattern": "x"}, {}, BAD),
+    ({"policy": "remove unused=30"}, {}, BAD),
     ({"store": "s3://bucket"}, {}, BAD),
     ({"directory": "k8s/../other"}, {}, BAD),
     ({"directory": "k8s/" + "d" * 128}, {}, BAD),

@@ -25,7 +25,7 @@ from keelfs.metaserver.backup import archiver
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, policy_pb2
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, reading, scene_in, source
@@ -61,6 +61,21 @@ async def test_the_servers_know_the_claim_of_a_directory_and_a_clone_does_not_ke
     async with scene.site.admin.admin_stub() as stub:
         told = {one.session: one.claim for one in (await stub.Status(admin_pb2.StatusRequest())).sessions}
     assert [told[one.attached.session] for one in mounts] == ["team/data", "team/copy.1", ""]
+
+
+async def test_a_claim_gets_the_policy_of_its_own_class(scene: Scene) -> None:
+    purge = {"policy": "remove unused=30d"}
+    async with scene.site.admin.admin_stub() as stub:
+        await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"trash_days": 0}'))
+        with pytest.raises(grpc.aio.AioRpcError, match="--trash-days"):
+            await scene.create("pvc-a", purge)
+        assert await scene.stat("k8s/pvc-a") is None
+        await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"trash_days": 1}'))
+        made = await scene.create("pvc-a", purge)
+        assert await scene.create("pvc-a", purge) == made
+        await scene.create("pvc-b", **source(made.volume_id))
+        found = (await stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies
+    assert [(one.path, one.policy) for one in found] == [(b"/k8s/pvc-a", purge["policy"])]
 
 
 async def test_a_claim_has_a_limit_of_inodes_that_grows_with_it(scene: Scene) -> None:

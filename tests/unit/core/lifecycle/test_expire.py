@@ -1,0 +1,190 @@
+"""Policies in the state, and the removal of expired entries."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+
+import pytest
+
+from keelfs.core import codec, invariants, keys, reads
+from keelfs.core import entry as e
+from keelfs.core.entry import ROOT, Item
+from keelfs.core.inode.inode_flags import APPEND, IMMUTABLE, TRASHED
+from keelfs.core.inode.xattrs import POLICY
+from keelfs.core.lifecycle import due, policy_index, rules
+from keelfs.core.lifecycle.uses import UseMap
+from keelfs.core.model import Inode, Limits
+from keelfs.core.ops import expire
+from keelfs.core.repair.plan import plan
+from keelfs.core.snapshots.namespace import WithSnapshots
+from tests.kit.core.aging_world import AgingWorld
+from tests.unit.core.dump_and_load import Loader, dumped
+from tests.unit.core.staged_clone import StagedClone
+
+PURGE, KEEP = "remove unused=30d", "remove name=c* keep=1"
+
+
+class Scratch(AgingWorld):
+    """The old file s/d/f, below a policy on s."""
+
+    def __init__(self) -> None:
+        super().__init__('{"trash_days": 1}')
+        self.make("s/", "s/d/", "s/d/f", "home/")
+        self.set("s", PURGE)
+        self.wait(31)
+
+    def at(self, path: str) -> Inode:
+        return reads.getattr(self.txn, self.resolve(path))
+
+    def set(self, path: str, policy: str) -> None:
+        assert not self.serve(e.SetPolicy(self.resolve(path), policy)).errno
+
+    def proposals(self) -> list[e.Expire]:
+        policy = rules.of(self.txn, self.at("s"))
+        assert policy is not None
+        return [expire.proposal(policy, one) for one in due.due(self.txn, self.at("s"), policy, self.cutoffs()) if one]
+
+    def errnos(self, *ops: e.Op) -> list[int]:
+        """Apply the operations in one entry."""
+        results = self.apply(*[Item(0, 0, 0, op) for op in ops])
+        assert invariants.check(self.txn) == []
+        return [result.errno for result in results]
+
+
+@pytest.fixture
+def world() -> Scratch:
+    return Scratch()
+
+
+def test_an_expired_file_goes_to_the_trash_and_stays_in_snapshots(world: Scratch) -> None:
+    file, parent = world.at("s/d/f"), world.at("s/d")
+    assert not world.do(e.CreateSnapshot(world.root, b"v", ROOT)).errno
+    assert world.errnos(*world.proposals() * 2) == [0, errno.ESTALE]
+    assert reads.getattr(world.txn, file.ino).flags & TRASHED
+    assert world.at("s/d").mtime_ns == parent.mtime_ns < world.at("s/d").ctime_ns
+    assert reads.at_path(WithSnapshots(world.txn), world.root, b".snapshots/v/s/d/f").size == 1
+
+
+def test_all_names_of_a_file_expire_in_one_pass_and_one_outside_stays(world: Scratch) -> None:
+    for path in ("s/g", "home/h"):
+        world.inode_of(e.Link(world.resolve("s/d/f"), *world.place(path), ROOT))
+    world.wait(31)
+    before = world.at("home/h")
+    assert world.errnos(*world.proposals()) == [0, 0]
+    assert (world.at("home/h").nlink, world.at("home/h").ctime_ns) == (1, before.ctime_ns)
+
+
+def moving(old: str, new: str) -> Callable[[Scratch], e.Op]:
+    return lambda w: e.Rename(*w.place(old), *w.place(new), 0, ROOT)
+
+
+CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
+    "written": lambda w: e.Fallocate(w.resolve("s/d/f"), 0, 0, 9, ROOT),
+    "renamed": moving("s/d/f", "s/d/g"),
+    "moved out": moving("s/d", "home/d"),
+    "moved with its policy": moving("s", "home/s"),
+    "in the trash": lambda w: e.RemoveTree(w.root, b"s", False, ROOT),
+    "no policy": lambda w: e.SetPolicy(w.resolve("s"), ""),
+    "a rule that keeps it": lambda w: e.SetPolicy(w.resolve("s"), f"{PURGE}; remove keep=1"),
+    "a nearer policy": lambda w: e.SetPolicy(w.resolve("s/d"), "exempt"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_after_the_walk_saves_the_file(world: Scratch, change: str) -> None:
+    assert world.errnos(CHANGES[change](world), *world.proposals()) == [0, errno.ESTALE]
+
+
+def test_a_read_after_the_walk_saves_the_file(world: Scratch, monkeypatch: pytest.MonkeyPatch) -> None:
+    (op,) = world.proposals()
+    monkeypatch.setattr(UseMap, "read_ns", lambda *_: world.now_ns)
+    assert world.serve(op).errno == errno.ESTALE
+
+
+CHECKPOINT_CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
+    "newer removed": lambda w: e.RemoveTree(*w.place("s/c2"), False, ROOT),
+    "newer emptied": lambda w: e.Unlink(*w.place("s/c2/f"), ROOT),
+    "newer renamed": moving("s/c2", "s/broken"),
+    "older renamed": moving("s/c1", "s/best"),
+    "older added to": lambda w: e.MkDir(*w.place("s/c1/more"), 0o755, 0, ROOT),
+}
+
+
+@pytest.mark.parametrize("policy", [KEEP, f"{PURGE}; {KEEP}"])
+@pytest.mark.parametrize("change", ["", *CHECKPOINT_CHANGES])
+def test_a_checkpoint_expires_only_while_it_is_superseded(world: Scratch, policy: str, change: str) -> None:
+    world.errnos(*world.proposals())
+    world.make("s/c1/", "s/c1/f", "s/c2/", "s/c2/f")
+    world.set("s", policy)
+    world.wait(31)
+    if change:
+        assert world.errnos(CHECKPOINT_CHANGES[change](world), *world.proposals()) == [0, errno.ESTALE, errno.ESTALE]
+    else:
+        assert world.errnos(*world.proposals()[1:], *world.proposals()) == [errno.ENOTEMPTY, 0, 0]
+
+
+@pytest.mark.parametrize("path", ["s/d", "s/d/f"])
+@pytest.mark.parametrize("flag", [IMMUTABLE, APPEND])
+def test_protected_files_stay(world: Scratch, path: str, flag: int) -> None:
+    world.inode_of(e.SetFlags(world.resolve(path), flag, ROOT))
+    world.wait(31)
+    assert world.errnos(*world.proposals()) == [errno.EPERM]
+
+
+@pytest.mark.parametrize("kind", [e.QUOTA_DIRECTORY, e.QUOTA_USER])
+def test_a_purge_beyond_the_budget_waits_for_the_trash(world: Scratch, kind: int) -> None:
+    world.make("s/g")
+    world.make("s/huge", size=1 << 20)
+    limits = Limits(1 << 30, 0, 0, 0, 0, 4096, 0)
+    assert world.errnos(e.SetQuota(world.volume, kind, 0 if kind else world.resolve("s"), limits)) == [0]
+    world.wait(31)
+    assert world.errnos(*world.proposals()) == [0, errno.EDQUOT, errno.EFBIG]
+    world.wait(2)
+    while world.serve(e.Sweep(world.volume, 100, (), world.index)).count:
+        pass
+    assert world.errnos(*world.proposals()) == [0, errno.EFBIG]
+
+
+def test_nothing_expires_without_a_trash(world: Scratch) -> None:
+    off, another = e.SetVolume(world.volume, '{"trash_days": 0}'), e.SetPolicy(world.root, PURGE)
+    assert world.errnos(off, another, *world.proposals()) == [0, errno.EINVAL, errno.ENOTSUP]
+
+
+def test_requests_read_a_policy_but_neither_list_nor_change_nor_clone_it(world: Scratch) -> None:
+    top = world.resolve("s")
+    assert (reads.getxattr(world.txn, top, POLICY), reads.listxattr(world.txn, top)) == (PURGE.encode(), [])
+    assert not StagedClone(world, top, world.root, b"copy").run().errno
+    forged = (e.SetXattr(top, POLICY, b"exempt", 0, ROOT), e.RemoveXattr(top, POLICY, ROOT))
+    assert world.errnos(*forged) == [errno.EOPNOTSUPP] * 2
+    assert list(policy_index.of_volume(world.txn, world.volume)) == [top]
+
+
+def test_a_loaded_volume_keeps_its_policies_and_its_files_count_as_new(world: Scratch) -> None:
+    world.set("", "exempt")
+    Loader(world.txn, dumped(world.txn), "loaded").load()
+    world.index = 2000
+    while world.serve(e.DestroyVolume(world.volume, 100)).count:
+        pass
+    loaded = reads.volume_by_name(world.txn, "loaded")
+    world.volume, world.root = loaded.id, loaded.root
+    assert (len(list(world.txn.scan(keys.POLICY))), world.errnos(), world.proposals()) == (2, [], [])
+    world.wait(31)
+    assert world.errnos(*world.proposals()) == [0]
+
+
+@pytest.mark.parametrize(("damage", "left"), [("listing", PURGE), ("stray", PURGE), ("lost", "exempt"), ("text", "exempt")])
+def test_fsck_repairs_policies(world: Scratch, damage: str, left: str) -> None:
+    top = world.resolve("s")
+    key, value = {
+        "listing": (keys.policy(world.volume, top), None),
+        "stray": (keys.policy(world.volume, 999), codec.MARK),
+        "lost": (keys.xattr(top, POLICY), None),
+        "text": (keys.xattr(top, POLICY), b"\xff" * len(PURGE)),
+    }[damage]
+    world.txn.delete(key) if value is None else world.txn.put(key, value)
+    planned = plan(world.txn)
+    assert 61 in {one.number for one in planned.found}
+    for change in planned.changes:
+        world.txn.delete(change.key) if change.new is None else world.txn.put(change.key, change.new)
+    assert (invariants.check(world.txn), reads.getxattr(world.txn, top, POLICY)) == ([], left.encode())
