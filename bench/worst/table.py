@@ -21,6 +21,7 @@ from keelfs.core import entry as ops
 from keelfs.core import keys, machine, model
 from keelfs.core.access import grant as grants
 from keelfs.core.inode import acl
+from keelfs.core.lifecycle.rules import RULES_MAX
 from keelfs.core.lock import locks
 from keelfs.core.ops import compact_chunk, repair
 from keelfs.core.ops.repair import digest
@@ -117,6 +118,17 @@ def _junctions(w: Inputs) -> Iterator[None]:
     w.admin.call("Admin.SetJunction", volume=VOLUME, path=path, target="other")
     w.admin.call("Admin.ListJunctions", volume=VOLUME)
     w.admin.call("Admin.SetJunction", volume=VOLUME, path=path)
+
+
+def _policies(w: Inputs) -> Iterator[None]:
+    """Expire checkpoints at the bottom of a chain, below a policy at its top."""
+    top = {"volume": VOLUME, "path": b"%s/%s" % (TENANT.encode(), long_name(w.chains[0][0]))}
+    for _ in range(4):
+        w.tenant.do("fallocate", ino=w.file(name=b"ckpt" + w.name()[:-4]), length=1)
+    yield
+    w.admin.call("Admin.SetPolicy", **top, policy="; ".join(["remove name=ckpt* keep=1"] * RULES_MAX))
+    for method in ("PreviewPolicy", "RunPolicies", "ListPolicies", "SetPolicy"):
+        w.admin.call(f"Admin.{method}", **top)
 
 
 def _resolve(w: Inputs) -> Fields:
@@ -513,6 +525,7 @@ WORST: Final[dict[str, Row]] = {
     **_rows(
         "Admin.SetQuota SetQuota", _once("Admin.SetQuota", lambda w: {"whose": {"volume": VOLUME, "number": w.bottom}, **QUOTA})
     ),
+    **_rows("Admin.SetPolicy SetPolicy Expire Admin.PreviewPolicy Admin.RunPolicies Admin.ListPolicies", _policies),
     **_rows("Admin.SetJunction SetJunction Admin.ListJunctions", _junctions),
     "Admin.GetQuota": _once("Admin.GetQuota", lambda w: {"volume": VOLUME, "number": w.bottom}),
     "Admin.ListQuotas": _in_volume("Admin.ListQuotas", all=True),

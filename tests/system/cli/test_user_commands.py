@@ -463,3 +463,30 @@ def test_a_user_sees_its_own_quotas_and_no_others(cluster: Cluster, alice: Path)
     assert [(one["kind"], one["number"]) for one in listed] == [("user", newcomer.uid), ("group", BOB.groups[0])]
     assert "5 GiB" in ok(ALICE, f"quota get @ --uid {ALICE.uid}", alice)
     assert run(ALICE, f"quota get @ --uid {BOB.uid}", alice)[0] == ExitCode.DENIED
+
+
+def test_a_policy_is_previewed_and_users_see_only_their_expiring_files(cluster: Cluster, here: Path) -> None:
+    def policy(*arguments: object) -> Any:
+        return json.loads(cluster.keelfs("policy", *arguments, "--json").stdout)
+
+    here.chmod(0o755)
+    alice, _ = make_home(here / "alice", ALICE), make_home(here / "bob", BOB)
+    for name in ("c1", "c2"):
+        (alice / name).write_bytes(b"x")
+    rules = ["remove", "unmodified=3d", "remove", "name=c*", "keep=1", "user=root"]
+    unconfirmed = cluster.keelfs("policy", "set", here, *rules, check=False)
+    assert (unconfirmed.returncode, "alice/c1" in unconfirmed.stdout, policy("show", here)) == (1, True, None)
+    assert policy("set", here, *rules, "--yes")["due"][1] == {"rule": "remove name=c* keep=1 user=0", "files": 1, "bytes": 1}
+    assert "unmodified=3d" in ok(ALICE, "policy show @/set/secret", alice)
+    (own,) = json.loads(ok(BOB, "policy expiring @ --json", here))
+    assert (own["path"].endswith("/bob/set/secret"), round(own["in_s"] / 3600)) == (True, 72)
+    assert "0 files" in ok(BOB, "policy expiring @ --within 2d", here)
+
+    policy("set", alice, "exempt", "--yes")
+    assert "alice" not in ok(ALICE, "policy expiring @", here)
+    assert [os.path.basename(one["path"]) for one in policy("remove", alice, "--dry-run")["files"]] == ["c1"]
+    policy("remove", alice, "--yes")
+    assert "c1" in os.listdir(alice)
+    policy("run", here)
+    assert sorted(os.listdir(alice)) == ["c2", "set"]
+    assert "rule=remove name=c* keep=1" in ok(ALICE, "watch @ --history", alice)

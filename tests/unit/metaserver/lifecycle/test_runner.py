@@ -1,0 +1,189 @@
+"""The leader runs policies beside mounts. The rule keep=1 needs no clock."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+
+import pytest
+
+from keelfs.core import invariants, reads
+from keelfs.core.inode.xattrs import POLICY
+from keelfs.metaserver.lifecycle import expiry, runner
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer, close
+from tests.kit.client.local_mount import USER
+from tests.kit.servers.mirrored import equal, promote, sites
+from tests.kit.servers.raft_groups import groups
+from tests.kit.servers.scraping import scrape
+from tests.kit.servers.stream_peer import ino_of, serving
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import scene
+from tests.unit.metaserver.admin_calls import changes, line
+from tests.unit.metaserver.fake_cluster import cluster
+
+KEEP = "remove name=c* keep=1"
+
+
+async def ask(harness, method, **fields):
+    async with line(harness) as call:
+        return await call.ok(f"Admin.{method}", **fields)
+
+
+async def set_policy(harness, path=b"", policy=KEEP):
+    await ask(harness, "SetVolume", name="vol", settings_json='{"trash_days": 1}')
+    await ask(harness, "SetPolicy", volume="vol", path=path, policy=policy)
+
+
+async def run(harness, path=b""):
+    """Run a policy. Returns how many entries it has removed, and those that it has skipped."""
+    await ask(harness, "RunPolicies", volume="vol", path=path)
+    (info,) = (await ask(harness, "ListPolicies", volume="vol", path=path)).policies
+    assert invariants.check(harness.server.store) == []
+    return info.last_pass.removed, dict(info.last_pass.skipped)
+
+
+async def checkpoints(harness, name=b"d", count=2):
+    """Make a directory with a policy and some files, and leave no session. Returns the files."""
+    peer, files = await harness.peer(), []
+    top = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=name, mode=0o755)))
+    for number in range(count):
+        files.append(ino_of(await peer.create(b"c%d" % number, top)))
+        ino_of(await peer.change(fallocate=pb.Fallocate(ino=files[-1], length=1)))
+    await peer.send(pb.ClientFrame(detach=True))
+    await peer.ending()
+    await set_policy(harness, name)
+    return files
+
+
+def is_expired(harness, ino):
+    return reads.is_removed(harness.server.store, reads.getattr(harness.server.store, ino))
+
+
+@pytest.fixture
+async def both(tmp_path):
+    """Mount `one` has made d/c1/f and d/c2/f under its leases."""
+    async with scene(tmp_path, trash_days=1) as made:
+        await set_policy(made.harness)
+        await made.one.mkdir("d")
+        for name in ("d/c1", "d/c2"):
+            await made.one.mkdir(name)
+            await made.one.write(f"{name}/f", b"data")
+        assert await made.one.holds("d/c1")
+        yield made
+
+
+async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both):
+    ino = await both.one.ino("d/c1/f")
+    opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
+    assert await run(both.harness) == (0, {"open": 1, "not_empty": 1})
+    await close(both.one.fs, ino, opened.fh)
+    await until(lambda: not both.harness.server.leader_state.tables.open_files.held(ino))
+    assert await both.two.find("d/c1")
+    assert await run(both.harness) == (2, {})
+    await until(lambda: not both.harness.server.leader_state.tables.acknowledgements.unfinished)
+    for mount in (both.one, both.two):
+        await mount.meta.read(pb.Request(getattr=pb.GetAttr(ino=mount.fs.root)))  # it follows the invalidations
+        assert await mount.find("d/c1") is None
+    async with line(both.harness) as call:
+        told = [(one.path, json.loads(one.details_json)) for one in await changes(call, volume="vol") if one.op == "expire"]
+    assert told == [(b"/d/c1/f", {"rule": KEEP}), (b"/d/c1", {"rule": KEEP})]
+
+
+async def test_a_change_that_is_still_in_a_journal_saves_a_checkpoint(both, monkeypatch):
+    remove = expiry.Expirer.remove
+
+    async def after_a_change(*arguments):
+        monkeypatch.undo()
+        await both.one.unlink("d/c2/f")
+        await remove(*arguments)
+
+    monkeypatch.setattr(expiry.Expirer, "remove", after_a_change)
+    assert await run(both.harness) == (0, {"changed": 1, "not_empty": 1})
+
+
+async def test_files_stay_while_their_leaseholder_is_unreachable(both):
+    await both.one.sync()
+    state, top = both.harness.server.leader_state, both.one.fs.root
+    lease = state.leases.get(await both.one.ino("d/c1"))
+    async with both.away():
+        state.leases._revoke(lease.session, pb.Recall.EVERYTHING)  # noqa: SLF001
+        await state.background.policies.run_now(lease.volume, {top})
+        assert state.background.policies.last_pass(lease.volume, top).skipped == {"open": 1, "not_empty": 1}
+
+
+async def test_mounts_learn_of_a_policy_and_remove_its_directory_under_a_lease(both):
+    await both.one.mkdir("d/e")
+    before = await both.two.find("d/e")
+    await set_policy(both.harness, b"d/e", "exempt")
+    assert (await both.two.meta.read(pb.Request(getxattr=pb.GetXattr(ino=before.ino, name=POLICY)))).data == b"exempt"
+    assert (await both.two.find("d/e")).fields.ctime_ns > before.fields.ctime_ns
+    await both.one.take("d")
+    await both.one.take("d/e")
+    for name in both.at_server("d/e"):
+        await both.one.unlink(f"d/e/{name.decode()}")
+    await answer(both.one.fs.names.rmdir(*await both.one.place("d/e"), USER))
+    assert await run(both.harness) == (2, {})
+
+
+async def test_a_new_leader_continues_once_it_knows_the_open_files(tmp_path, monkeypatch):
+    async with cluster(tmp_path) as nodes:
+        held, *others, _ = await checkpoints(nodes["n1"], count=20)
+        old = (await nodes["n1"].peer()).attached
+        monkeypatch.setattr(runner, "LOOK_S", 0.01)
+        nodes.log.lead("n2")
+        state = nodes["n2"].server.leader_state
+        state.leases.drop_session(old.session)  # as after a lease period
+        await until(lambda: state.background.policies.running)
+        peer = await nodes["n2"].peer(session=old.session, secret=old.secret, open_inodes=[held])
+        await peer.lookup(b"d")
+        await until(lambda: all(is_expired(nodes["n2"], ino) for ino in others))
+        assert not is_expired(nodes["n2"], held)
+
+
+async def test_a_policy_that_hangs_or_fails_holds_up_no_other_and_shows(tmp_path, monkeypatch):
+    async with serving(tmp_path) as harness:
+        hanging, broken, sound = [(await checkpoints(harness, name))[0] for name in (b"a", b"b", b"c")]
+        remove, task = expiry.Expirer.remove, harness.server.leader_state.background.policies
+
+        async def unreliable(self, policy, batch, report):
+            inodes = [one.entry.inode.ino for one in batch]
+            assert broken not in inodes
+            await (asyncio.Event().wait() if hanging in inodes else remove(self, policy, batch, report))
+
+        monkeypatch.setattr(expiry.Expirer, "remove", unreliable)
+        await task.start_due()
+        await until(lambda: is_expired(harness, sound) and len(task.running) == 1)
+        assert "met a bug" in (await ask(harness, "Status")).policies_failing[0]
+        assert (await scrape(harness.server)).values("keelfs_policies_failing") == [1]
+        monkeypatch.undo()
+        await task.start_due()
+        assert (len(task.running), is_expired(harness, broken)) == (1, False)
+        monkeypatch.setattr(runner, "INTERVAL_NS", 0)
+        await task.start_due()
+        await until(lambda: is_expired(harness, broken) and len(task.running) == 1)
+        assert not (await ask(harness, "Status")).policies_failing
+
+
+async def test_a_mirror_follows_expiry_and_runs_policies_after_its_promotion(tmp_path):
+    async with sites(tmp_path, "away") as (source, copy):
+        await checkpoints(source, b"a")
+        await checkpoints(source, b"b")
+        assert await run(source, b"a") == (1, {})
+        await equal(source, copy)
+        async with line(copy) as call:
+            assert (await call("Admin.RunPolicies", volume="vol")).reason == "mirror"
+        await promote(copy)
+        assert await run(copy, b"b") == (1, {})
+
+
+async def test_a_policy_moves_with_its_volume(tmp_path):
+    async with groups(tmp_path, 2) as nodes:
+        await nodes.create("vol", 1)
+        await checkpoints(nodes.sites[1].admin)
+        await nodes.admin(lambda client: client.move_volume("vol", 2))
+        await until(lambda: list(reads.volumes(nodes.sites[2].server.store)))
+        await nodes.admin(lambda client: client.run_policies("vol", b""))
+        (info,) = await nodes.admin(lambda client: client.policies("vol", b""))
+        assert info.last_pass.removed == 1
