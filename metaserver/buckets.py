@@ -1,6 +1,7 @@
 """The server's interface to object stores. keelfs/admin/node/bucket_keys.py implements it, and `keelfs server` passes that in.
 
-No call blocks the event loop. All raise FsError: EAGAIN if a retry may succeed, ENODATA if an object is missing, else EIO.
+No call blocks the event loop. All raise FsError: EAGAIN if a retry may succeed, ENODATA if an object is missing,
+ARCHIVED_ERRNO if it is archived, else EIO.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ class VolumeObjects(Protocol):
         """Check the keys; for `writing`, the ownership record; and for `relaying`, that `read` can decrypt. Returns URLs of an
         object that does not exist."""
 
-    async def sign(self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0) -> list[pb.BlockUrls]:
+    async def sign(
+        self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0, storage_class: str = ""
+    ) -> list[pb.BlockUrls]:
         """Sign URLs to read the blocks and, for `writing`, to create objects of `stored_bytes` each (0: plain ones)."""
 
     async def read(self, block: Block, start: int, length: int) -> bytes:

@@ -1119,7 +1119,7 @@ class ReadSlices(_message.Message):
     chunks: _builtins.int
     """chunks <= 64"""
     owners: _builtins.bool
-    """-> owners"""
+    """-> owners, classes"""
     def __init__(
         self,
         *,
@@ -1475,11 +1475,14 @@ class SliceUrls(_message.Message):
     BLOCK_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     STORED_BYTES_FIELD_NUMBER: _builtins.int
+    STORAGE_CLASS_FIELD_NUMBER: _builtins.int
     slice: _builtins.int
     block: _builtins.int
     size: _builtins.int
     stored_bytes: _builtins.int
     """the length of the object; 0 = that of a plain one"""
+    storage_class: _builtins.str
+    """of the upload; empty = the default. EACCES unless a policy has named it"""
     def __init__(
         self,
         *,
@@ -1487,10 +1490,11 @@ class SliceUrls(_message.Message):
         block: _builtins.int = ...,
         size: _builtins.int = ...,
         stored_bytes: _builtins.int = ...,
+        storage_class: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "size", b"size", "slice", b"slice", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "size", b"size", "slice", b"slice", "storage_class", b"storage_class", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2069,6 +2073,7 @@ class NewSlice(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     JOINS_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
+    STORAGE_CLASS_FIELD_NUMBER: _builtins.int
     chunk: _builtins.int
     """index of the 64 MiB chunk"""
     pos: _builtins.int
@@ -2089,6 +2094,8 @@ class NewSlice(_message.Message):
     """
     digests: _builtins.bytes
     """32 bytes for each block of a new slice, or none (docs/internals/objects.md)"""
+    storage_class: _builtins.str
+    """of a new slice with digests; empty = the default"""
     def __init__(
         self,
         *,
@@ -2101,10 +2108,11 @@ class NewSlice(_message.Message):
         data: _builtins.bytes = ...,
         joins: _builtins.bool = ...,
         digests: _builtins.bytes = ...,
+        storage_class: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "data", b"data", "digests", b"digests", "joins", b"joins", "len", b"len", "off", b"off", "pos", b"pos", "size", b"size", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "data", b"data", "digests", b"digests", "joins", b"joins", "len", b"len", "off", b"off", "pos", b"pos", "size", b"size", "slice", b"slice", "storage_class", b"storage_class"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3296,6 +3304,26 @@ class Response(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class ClassesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class DigestsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -3353,6 +3381,7 @@ class Response(_message.Message):
     STATFS_FIELD_NUMBER: _builtins.int
     PENDING_DELETIONS_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
+    CLASSES_FIELD_NUMBER: _builtins.int
     INLINE_DATA_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
     URLS_FIELD_NUMBER: _builtins.int
@@ -3401,6 +3430,10 @@ class Response(_message.Message):
         """of ReadSlices: slice -> the number of chunks that hold it, if there are several"""
 
     @_builtins.property
+    def classes(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
+        """of ReadSlices: slice -> its storage class, unless that is the default"""
+
+    @_builtins.property
     def inline_data(self) -> _containers.RepeatedCompositeFieldContainer[Global___InlineData]: ...
     @_builtins.property
     def lock(self) -> Global___HeldLock: ...
@@ -3445,6 +3478,7 @@ class Response(_message.Message):
         statfs: Global___StatFsResult | None = ...,
         pending_deletions: _abc.Iterable[Global___PendingDeletion] | None = ...,
         owners: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        classes: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
         inline_data: _abc.Iterable[Global___InlineData] | None = ...,
         lock: Global___HeldLock | None = ...,
         urls: _abc.Iterable[Global___BlockUrls] | None = ...,
@@ -3460,7 +3494,7 @@ class Response(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "classes", b"classes", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

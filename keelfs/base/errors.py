@@ -6,8 +6,13 @@ from __future__ import annotations
 import errno as _errno
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from keelfs.base.exit_codes import ExitCode
+
+#: The errno of a read whose data is in an archive class: "No medium found". Nothing else may use it.
+ARCHIVED_ERRNO: Final = _errno.ENOMEDIUM
+ARCHIVED_ADVICE: Final = "its data is archived; bring it back with `keelfs file recall`"
 
 
 class FsError(Exception):

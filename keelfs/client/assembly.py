@@ -51,6 +51,7 @@ from keelfs.client.session.placement import AUTO
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.squash import Squash
+from keelfs.client.statistics.paths import InodePaths
 from keelfs.client.volume_url import Address, VolumeUrl
 from keelfs.client.warmup.serving import warming
 from keelfs.objects import ownership
@@ -150,9 +151,11 @@ async def start_data_path(
 def enable_set_aside(
     meta: MetaClient, data: StoreDataPath, files: FileSystem, listed: SetAsideList, top: str = ""
 ) -> SetAsideFiles:
-    """Start setting files aside if the volume refuses their changes. `top`: the URL of an attached volume."""
+    """Start setting files aside if the volume refuses their changes, and logging the paths of archived files.
+    `top`: the URL of an attached volume."""
     aside_files = SetAsideFiles(meta, data, files.reopening, files.cache.dirs, listed, top or listed.top)
     files.reopening.aside_files = aside_files
+    data.transfers.archived_reads.paths = InodePaths(top or listed.top, meta.root, files.cache.dirs)
     if isinstance(meta.router, Router):
         meta.router.journal.set_aside_in(aside_files)
     return aside_files

@@ -244,6 +244,7 @@ class NewSlice:
     data: bytes = b""  # inline data; empty = the slice is stored in objects
     joins: bool = False  # an earlier commit of the session gave the slice an owner, and it still has one
     digests: bytes = b""  # data/digests.py
+    storage_class: str = ""  # lifecycle/new_data.py
 
 
 @operation("commit_slices", "ops.commit_slices.apply", Does.WRITE | Does.RESIZE | Does.ADD_SLICES, DiskUse.GROWS,
@@ -591,7 +592,7 @@ class SetVolume(Op):
     @property
     def changes_rules(self) -> bool:
         """Whether this changes what mounts need to know to execute operations themselves."""
-        rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes", "sources"}
+        rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes", "sources", "write_classes"}
         return not rules.isdisjoint(json.loads(self.settings_json))
 
 

@@ -21,6 +21,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
 from keelfs.core.inode.inode_flags import APPEND, JUNCTION, require_mutable, require_unprotected
 from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed, require
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lock import lock_table
 from keelfs.core.lock.locks import Lock
 from keelfs.core.model import (
@@ -230,6 +231,17 @@ def shared_slices(txn: ReadTxn, found: Slices) -> dict[int, int]:
     """The number of owners of each of these slices that has several."""
     numbers = dict.fromkeys(one.slice for row in found.chunks.values() for one in row)
     return {number: 1 + further for number in numbers if (further := further_owners(txn, number))}
+
+
+def classes_of_slices(txn: ReadTxn, found: Slices) -> dict[int, str]:
+    """The storage class of each of these slices that is outside the default class, or is leaving it."""
+    classes = {}
+    for number in dict.fromkeys(one.slice for row in found.chunks.values() for one in row):
+        if (record := slice_classes.find(txn, number)) is not None:
+            change = slice_classes.change_of(txn, record.volume, number)
+            if name := (change and change.name) or record.name:
+                classes[number] = name
+    return classes
 
 
 def _inline_bytes(txn: ReadTxn, extent: Extent) -> bytes:

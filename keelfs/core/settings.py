@@ -17,8 +17,8 @@ from keelfs.core.model import DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX, StateSet
 
 SETTINGS_MAX: Final = 64 << 10
 _BRACKETS_MAX: Final = 256
-CLASS_NAME: Final = re.compile(r"[\w.-]{1,64}", re.ASCII)
-_PRICES_MAX: Final = 64
+CLASS_NAME: Final = re.compile(r"[\w-]{1,32}", re.ASCII)
+_CLASSES_MAX: Final = 64
 _PRICE_MAX: Final = 10**9
 
 #: Field of settings_json -> (default, maximum).
@@ -44,6 +44,7 @@ def parse_settings(text: str) -> StateSettings:
     for name, bounds in _OTHERS.items():
         _field(fields, name, *bounds)
     prices_in(fields)
+    write_classes_in(fields)
     trash_days = _field(fields, "trash_days", 0, TRASH_DAYS_MAX)
     limits = [_field(fields, name, *bounds) for name, bounds in _FIELDS.items()]
     return StateSettings._make([*limits, has_acl, trash_days, _field(fields, "slices_min", 0, 2**63 - 1)])
@@ -57,12 +58,20 @@ def user_snapshots(text: str) -> int:
 def prices_in(fields: dict[str, object]) -> dict[str, float]:
     """The administrator's prices per GiB and month, by storage class; EINVAL if they are not valid."""
     prices = fields.get("prices", {})
-    if not isinstance(prices, dict) or len(prices) > _PRICES_MAX:
-        raise FsError(errno.EINVAL, f"settings_json: prices is an object with at most {_PRICES_MAX} storage classes")
+    if not isinstance(prices, dict) or len(prices) > _CLASSES_MAX:
+        raise FsError(errno.EINVAL, f"settings_json: prices is an object with at most {_CLASSES_MAX} storage classes")
     for name, price in prices.items():
         if not CLASS_NAME.fullmatch(name) or type(price) not in (int, float) or not 0 <= price <= _PRICE_MAX:
             raise FsError(errno.EINVAL, f"a price needs the name of a storage class, and a number from 0 to {_PRICE_MAX}")
     return prices
+
+
+def write_classes_in(fields: dict[str, object]) -> list[str]:
+    """The storage classes that policies have named for new data (lifecycle/new_data.py); EINVAL if they are not valid."""
+    names = fields.get("write_classes", [])
+    if not isinstance(names, list) or len(names) > _CLASSES_MAX or not all(isinstance(one, str) for one in names):
+        raise FsError(errno.EINVAL, f"settings_json: write_classes is a list of at most {_CLASSES_MAX} storage classes")
+    return names
 
 
 def parse_object(text: str) -> dict[str, object]:

@@ -8,7 +8,7 @@ from keelfs.base.rate import Pace
 from keelfs.objects import block
 from keelfs.objects.block import BlockId
 from keelfs.objects.foreign import reference
-from keelfs.objects.object_store import ObjectMissing, ObjectStore
+from keelfs.objects.object_store import ObjectArchived, ObjectMissing, ObjectStore
 from keelfs.objects.tiered_store import holds
 
 
@@ -16,6 +16,7 @@ class CopyOutcome(enum.Enum):
     COPIED = "copied"
     THERE = "there"  # the target already had it
     MISSING = "missing"  # the source does not have it any more
+    ARCHIVED = "archived"  # a copy must be recalled before it can be read
     DAMAGED = "damaged"  # the source's copy is damaged; nothing was copied
 
 
@@ -23,8 +24,11 @@ def copy_block(
     source: ObjectStore, target: ObjectStore, key: str, wanted: BlockId, pace: Pace, *, deep: bool = False
 ) -> CopyOutcome:
     """Copy a block's object unless `target` has it. `deep`: verify an existing copy by reading it. Raises ObjectStoreError."""
-    if holds(target, key, wanted.size) and (not deep or _is_whole(target, key, wanted, pace)):
-        return CopyOutcome.THERE
+    try:
+        if holds(target, key, wanted.size) and (not deep or _is_whole(target, key, wanted, pace)):
+            return CopyOutcome.THERE
+    except ObjectArchived:
+        return CopyOutcome.ARCHIVED
     pace.take(wanted.size)
     for _ in range(2):  # the damage may have happened in transit
         try:
@@ -32,6 +36,8 @@ def copy_block(
             reference.check(data, wanted)
         except ObjectMissing:
             return CopyOutcome.MISSING
+        except ObjectArchived:
+            return CopyOutcome.ARCHIVED
         except block.BlockCorrupt:
             continue
         target.put(key, (data,))

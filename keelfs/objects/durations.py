@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from keelfs.objects.object_store import ObjectMissing, ObjectStoreError, UrlNeeded
+from keelfs.objects.object_store import ObjectArchived, ObjectMissing, ObjectStoreError, UrlNeeded
 from keelfs.protos import report_pb2
 from keelfs.protos.latency import STORE_OPERATIONS, Durations
 
@@ -69,7 +69,7 @@ class StoreMeter:
             result = call()
         except ObjectStoreError as error:
             if not isinstance(error, UrlNeeded) or error.__cause__ is not None:  # otherwise nothing was sent
-                self._count(operation, began_s, failed=not isinstance(error, ObjectMissing))
+                self._count(operation, began_s, failed=not isinstance(error, ObjectMissing | ObjectArchived))
             raise
         self._count(operation, began_s, failed=False)
         return result

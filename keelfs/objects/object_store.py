@@ -109,6 +109,7 @@ class ObjectInfo(NamedTuple):
     key: str
     size: int
     modified_s: float
+    is_archived: bool = False  # by its class; the store may have a restored copy
 
 
 class Availability(enum.Enum):
@@ -197,11 +198,27 @@ class ObjectClasses(Protocol):
 
     def change_class(self, key: str, name: str) -> None:
         """Move an object to a class ("" = the store's default) inside the store, unless it is there already. Raises
-        ObjectArchived if it must be restored first. In a versioned bucket, the old version stays until the bucket expires it."""
+        ObjectArchived if it must be restored first. In a versioned bucket, the old version stays until it expires."""
 
     def restore(self, key: str) -> None:
         """Begin to restore an object if it is archived. Hours later it is RESTORED, and `change_class` can move it for good.
         In Azure it becomes ONLINE in the default class instead."""
+
+
+@runtime_checkable
+class ClassUploads(Protocol):
+    """Optional interface of stores that can upload into a storage class."""
+
+    def put_in_class(self, key: str, parts: Iterable[Buffer], storage_class: str) -> None:
+        """Like `put`, but into this class."""
+
+
+def put_in_class(store: ObjectStore, key: str, parts: Iterable[Buffer], storage_class: str) -> None:
+    """Upload an object into a class ("" = the default), if the store has classes."""
+    if storage_class and isinstance(store, ClassUploads):
+        store.put_in_class(key, parts, storage_class)
+    else:
+        store.put(key, parts)
 
 
 def once(call: Callable[[], T]) -> T:

@@ -32,6 +32,7 @@ class ChunkMap(NamedTuple):
     extents: tuple[SliceExtent, ...]
     inline: dict[int, bytes]
     owners: Mapping[int, int] = MappingProxyType({})  # for compaction only: slice -> chunks that hold it, if several do
+    classes: Mapping[int, str] = MappingProxyType({})  # for compaction only: slice -> storage class, unless the default
 
 
 class SliceToCommit(NamedTuple):
@@ -45,3 +46,4 @@ class SliceToCommit(NamedTuple):
     length: int
     data: bytes
     digests: bytes = b""
+    storage_class: str = ""

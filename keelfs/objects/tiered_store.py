@@ -32,7 +32,7 @@ from keelfs.objects import block
 from keelfs.objects.block import BlockId
 from keelfs.objects.foreign import reference
 from keelfs.objects.layout import payload_bytes
-from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError
+from keelfs.objects.object_store import ObjectArchived, ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, put_in_class
 
 Answer = TypeVar("Answer")
 
@@ -123,6 +123,8 @@ class TieredStore:
                 return ask(tier.store()), tier
             except ObjectMissing:
                 continue
+            except ObjectArchived as error:  # this store works, and another one may have a readable copy
+                failure = failure or error
             except ObjectStoreError as error:
                 tier.avoid_until_s = self._clock() + _AVOID_S
                 if failure is None or not failure.transient:
@@ -162,8 +164,12 @@ class TieredStore:
     # --- the rest ---
 
     def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
+        self.put_in_class(key, parts, "")
+
+    def put_in_class(self, key: str, parts: Iterable[Buffer], storage_class: str) -> None:
+        """Upload an object. The class applies only to the primary store: the other one may be in another cloud."""
         buffers = list(parts)
-        self._primary.store().put(key, buffers)
+        put_in_class(self._primary.store(), key, buffers, storage_class)
         if self._primary is not self._target:
             self._target.store().put(key, buffers)
 
@@ -202,5 +208,7 @@ def holds(store: ObjectStore, key: str, size: int) -> bool:
     try:
         length, most = store.size(key), block.trailer_bytes_max(size)
         return block.is_length(length, size) or length == block.stated_bytes(store.get(key, -most, most), size)
+    except ObjectArchived:  # its trailer cannot be read
+        return block.is_length(store.size(key), size, compressed=True)
     except (ObjectMissing, block.BlockCorrupt):
         return False

@@ -58,6 +58,7 @@ class VolumeSettings:
     encryption: Encryption | None = None
     sources: tuple[str, ...] = ()  # URLs of the prefixes whose objects may be read in place
     store_since: int = 0  # lower slice numbers were allocated before the last move to another store
+    write_classes: tuple[str, ...] = ()  # the storage classes that policies have named for new data
 
     def objects(self, volume: str) -> ObjectNames:
         """The names of the volume's objects. `volume`: its name."""
@@ -116,8 +117,9 @@ class VolumeSettings:
             access,
             compression,
             encryption,
-            _sources(found.pop("sources", [])),
+            _strings(found, "sources"),
             _size(found, "store_since", 0, 0, 1 << 63),
+            _strings(found, "write_classes"),
         )
 
 
@@ -139,10 +141,11 @@ def _origins(found: object) -> dict[int, Origin]:
         raise _wrong("'origins' is invalid") from None
 
 
-def _sources(found: object) -> tuple[str, ...]:
-    if not isinstance(found, list) or not all(isinstance(url, str) for url in found):
-        raise _wrong("'sources' is not a list of strings")
-    return tuple(found)
+def _strings(found: dict[str, object], key: str) -> tuple[str, ...]:
+    value = found.pop(key, [])
+    if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
+        raise _wrong(f"{key!r} is not a list of strings")
+    return tuple(value)
 
 
 def _size(found: dict[str, object], key: str, default: int, low: int, high: int) -> int:

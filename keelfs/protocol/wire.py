@@ -270,7 +270,7 @@ def _setattr(m: meta_pb2.SetAttr) -> ops.Op:
 
 
 def _slice(s: meta_pb2.NewSlice) -> ops.NewSlice:
-    return ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests)
+    return ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests, s.storage_class)
 
 
 def _create_file(m: meta_pb2.CreateFile) -> ops.Op:

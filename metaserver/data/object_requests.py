@@ -25,6 +25,7 @@ from keelfs.core.data import extents, slice_allocations, slices
 from keelfs.core.data.slice_uses import SliceUse
 from keelfs.core.entry import CompactChunk
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.lifecycle import new_data
 from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Volume
 from keelfs.core.ops import compact_chunk
 from keelfs.core.tree import contents
@@ -129,9 +130,12 @@ class ObjectRequests:
         count = min(BLOCKS_MAX if m.size == block_bytes and not is_compressed else 1, CHUNK_BYTES // block_bytes - m.block)
         if count < 1 or not 0 < m.size <= block_bytes:
             raise FsError(errno.EINVAL, f"a slice has no block {m.block} of {m.size} bytes")
+        if m.storage_class and not new_data.is_allowed(self._txn, stream.volume, m.storage_class):
+            raise FsError(errno.EACCES, "no policy of the volume names this storage class for new data")
         blocks = [Block(m.slice, m.block + ahead, m.size) for ahead in range(count)]
         objects, writing = self.objects(stream.volume), self._is_unused(stream, m.slice)
-        return pb.Response(urls=await objects.sign(blocks, writing=writing, stored_bytes=m.stored_bytes))
+        urls = await objects.sign(blocks, writing=writing, stored_bytes=m.stored_bytes, storage_class=m.storage_class)
+        return pb.Response(urls=urls)
 
     async def file_urls(self, stream: Stream, m: pb.FileUrls) -> pb.Response:
         chunk, extent = self._extent(stream, m)

@@ -20,6 +20,7 @@ from keelfs.core.context import gone
 from keelfs.core.data import digests
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.permission import READ, WRITE, require
+from keelfs.core.lifecycle import new_data
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import Inode
 from keelfs.core.operations import READS
@@ -269,6 +270,7 @@ def _read_slices(query: Queries, session: LiveSession, stream: Stream, r: meta_p
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), count=slices.covered)
     if m.owners:
         response.owners.update(reads.shared_slices(query.txn, slices))
+        response.classes.update(reads.classes_of_slices(query.txn, slices))
     stream.account(wire.encode_slices(response, slices))
 
 
@@ -284,7 +286,9 @@ def _getxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.
     m = r.getxattr
     inode = _shown(query, session, stream, m.ino)
     virtual = _VIRTUAL.get(m.name)
-    if virtual is None:
+    if m.name == new_data.ATTRIBUTE and inode.is_dir and not query.txn.is_read_only(inode.ino):
+        value = new_data.class_below(query.txn, inode).encode()
+    elif virtual is None:
         value = reads.getxattr(query.txn, m.ino, m.name, wire.decode_cred(m.cred))
     elif inode.is_dir and inode.nlink:
         require(query.txn, inode, READ, wire.decode_cred(m.cred))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from typing import TypeVar
 
 from keelfs.admin.fsck import objects
 from keelfs.admin.fsck.slice_table import SliceTable
@@ -15,6 +16,8 @@ from keelfs.objects.inventory import Inventory
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.objects.tiered_store import holds
+
+T = TypeVar("T")
 
 
 class Elsewhere:
@@ -31,25 +34,26 @@ class Elsewhere:
 
     def has(self, fault: objects.Fault) -> bool:
         """Whether the store's listing contains an object that is missing or damaged in the first store."""
-        return self._count(self._ask(lambda store: self._holds(store, fault)))
+        return self._count(self._ask(lambda store: self._holds(store, fault), False))
 
     def why_bad(self, first: ObjectStore, verify: objects.Verify, key: str, digest: bytes) -> str:
         """What is wrong with an object in the first store; "" if either store has it intact. Raises ObjectStoreError if the
         first store does not answer."""
         names = self._table.names
         why = objects.why_bad(first, names, key, verify, digest)
-        if why in ("", objects.OTHER_DIGEST):  # mounts accept such an object, and never ask the second store
+        if why in ("", objects.ARCHIVED, objects.OTHER_DIGEST):  # mounts accept the last, and never ask the second store
             return why
-        return "" if self._count(self._ask(lambda store: not objects.why_bad(store, names, key, verify, digest))) else why
+        there = self._ask(lambda store: objects.why_bad(store, names, key, verify, digest), why)
+        return there if self._count(not there) or there == objects.ARCHIVED else why
 
     def _count(self, has: bool) -> bool:
         with self._lock:  # objects are read by several threads
             self.found += has
         return has
 
-    def _ask(self, question: Callable[[ObjectStore], bool]) -> bool:
+    def _ask(self, question: Callable[[ObjectStore], T], otherwise: T) -> T:
         if not self.url or self.trouble:
-            return False
+            return otherwise
         try:
             with self._lock:
                 if self._opened is None:
@@ -57,7 +61,7 @@ class Elsewhere:
             return question(self._opened)
         except (ObjectStoreError, ValueError) as error:
             self.trouble = str(error)
-            return False
+            return otherwise
 
     def _holds(self, store: ObjectStore, fault: objects.Fault) -> bool:
         table = self._table

@@ -35,6 +35,8 @@ class Findings:
     object_bytes: int = 0
     read_bytes: int = 0
     strays: int = 0  # objects that no slice names
+    archived: int = 0  # objects in archive classes
+    unread: int = 0  # objects that --deep could not read, because they are archived
     found: list[Finding] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
     left: Counter[str] = field(default_factory=Counter)  # what a repair leaves, by number
@@ -72,6 +74,8 @@ class Findings:
             "object_bytes": self.object_bytes,
             "read_bytes": self.read_bytes,
             "strays": self.strays,
+            "archived": self.archived,
+            "unread": self.unread,
             "clean": not self.counts and not self.trouble,
             "counts": dict(sorted(self.counts.items())),
             "findings": [{"number": one.number, "text": one.text, "paths": list(one.paths)} for one in self.found],

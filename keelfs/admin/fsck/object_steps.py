@@ -22,7 +22,7 @@ from keelfs.objects.volume_settings import VolumeSettings
 FAULTS_MAX: Final = 500_000
 STEP_SLICES: Final = 1 << 13
 #: The fields of Findings to which a step adds.
-_SUMS: Final = ("objects", "object_bytes", "read_bytes", "strays", "remarks", "trouble")
+_SUMS: Final = ("objects", "object_bytes", "read_bytes", "strays", "archived", "unread", "remarks", "trouble")
 
 _Advance = Callable[[int, int], None]
 

@@ -5,6 +5,7 @@ Rules
    refers to must be listed, unless it was deleted since. A missing or damaged object is reported only if a file still needs it
    afterwards.
  - A store error is not a finding: it is reported as trouble, and nothing is concluded from it.
+ - An archived object is no finding either. It is counted, and never restored.
  - Nothing is deleted here. Objects that no slice refers to are counted and left to `keelfs gc`.
 """
 
@@ -22,7 +23,7 @@ from keelfs.objects import block
 from keelfs.objects.block import BlockId
 from keelfs.objects.foreign import reference
 from keelfs.objects.layout import ORIGIN_SHIFT, ObjectNames
-from keelfs.objects.object_store import ObjectMissing, ObjectStore, ObjectStoreError
+from keelfs.objects.object_store import ObjectArchived, ObjectMissing, ObjectStore, ObjectStoreError
 
 Verify = Callable[[bytes, BlockId], object]  # raises BlockCorrupt
 
@@ -55,6 +56,7 @@ def listed(store: ObjectStore, table: SliceTable, findings: Findings, advance: C
             continue
         table.seen[row] += 1
         findings.objects += 1
+        findings.archived += info.is_archived
         findings.object_bytes += info.size
         if not findings.objects % 1024:
             advance(findings.object_bytes - shown, total)
@@ -121,26 +123,32 @@ def read(
 def _settled(one: _Reading, findings: Findings, advance: Callable[[int], None]) -> Iterator[Fault]:
     key, size, row, future = one
     why = future.result()
-    findings.read_bytes += block.object_bytes(size)
     advance(size)
+    if why == ARCHIVED:
+        findings.unread += 1
+        return
+    findings.read_bytes += block.object_bytes(size)
     if why:
         number = {_GONE: "O1", OTHER_DIGEST: "O6"}.get(why, "O3")
         yield Fault(number, key, size, row, f"object {key} {why}")
 
 
 _GONE: Final = "is missing"
+ARCHIVED: Final = "is archived"
 OTHER_DIGEST: Final = "matches its checksums, but not the digest that its writer committed"
 
 
 def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = reference.check, digest: bytes = b"") -> str:
-    """What is wrong with an object; "" if it is intact. Damaged bytes are read again, because the transfer may have damaged
-    them. `digest`: empty if the block has none."""
+    """What is wrong with an object; "" if it is intact, ARCHIVED if that is not known. Damaged bytes are read again, because
+    the transfer may have damaged them. `digest`: empty if the block has none."""
     why, block_id = "", names.block(key)
     for _ in range(2):
         try:
             verify(data := _get(store, key), block_id)
         except ObjectMissing:
             return _GONE
+        except ObjectArchived:
+            return ARCHIVED
         except block.BlockCorrupt as error:
             why = f"is damaged: {error}"
         else:

@@ -12,7 +12,7 @@ from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.objects import THREADS, Fault, why_bad
 from keelfs.admin.fsck.slice_table import SliceTable
 from keelfs.client.data.volume_store import VolumeStore
-from keelfs.objects.object_store import NoCredentials, ObjectMissing, ObjectStoreError
+from keelfs.objects.object_store import NoCredentials, ObjectArchived, ObjectMissing, ObjectStoreError
 from keelfs.objects.volume_settings import VolumeSettings
 
 _BATCH: Final = 1024
@@ -45,8 +45,8 @@ def _follow(store: VolumeStore, table: SliceTable, row: int, index: int) -> tupl
         if found is None:
             why = why_bad(store, table.names, key)
             return False, Fault("O3", key, size, row, f"object {key} {why}") if why else None
-    except ObjectMissing:
-        return False, None  # it was deleted after the listing
+    except (ObjectMissing, ObjectArchived):
+        return False, None  # it was deleted after the listing, or the listing has counted it as archived
     try:
         store.sources.read(found, size - 1, 1)
     except ObjectStoreError as error:

@@ -141,6 +141,8 @@ def _check_objects(source: StateSource, state: State, options: FsckOptions, find
             _check_volume(source, state, volume, SliceTable(state, volume, slices), options, findings, progress)
         except (ObjectStoreError, KeyUnusable, ValueError) as error:
             findings.trouble.append(f"the objects of volume {volume.name!r} could not be checked: {error}")
+    if count := findings.unread if options.deep else findings.archived:
+        findings.remarks.append(f"{count} objects are archived; only their lengths can be checked before `keelfs file recall`")
 
 
 def _check_volume(

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.base.errors import ClientError, ignoring
+from keelfs.base.errors import ARCHIVED_ADVICE, ARCHIVED_ERRNO, ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import open_fd
 from keelfs.base.part import WHOLE, Part
@@ -47,8 +47,10 @@ _REASONS: Final = {
     errno.ESTALE: "it was replaced meanwhile; run the command again",
     errno.EIO: "its data is damaged, missing or denied in the object store; see the mount's log",
     requests.NOT_IN_GROUP: (
-        "no member of the group has a cache, or one cannot fetch the data or has no room; see `keelfs status` and their logs"
+        "no member of the group has a cache, or one cannot fetch the data or has no room; see `keelfs status` and their logs. "
+        "If the file is archived, bring it back with `keelfs file recall`"
     ),
+    ARCHIVED_ERRNO: ARCHIVED_ADVICE,
     requests.RELAYED: "it shares a block with data that the grant does not allow, so the mount cannot cache it",
     **_STOPS,
 }

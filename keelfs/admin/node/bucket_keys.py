@@ -17,6 +17,7 @@ from functools import cache, cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from keelfs.base.clock import LoopClock
+from keelfs.base.errors import ARCHIVED_ERRNO
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
@@ -31,7 +32,7 @@ from keelfs.objects import ownership
 from keelfs.objects.block import object_bytes, object_bytes_max
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.key_source import KeySource, KeyUnusable
-from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
+from keelfs.objects.object_store import ObjectArchived, ObjectMissing, ObjectStoreError
 from keelfs.objects.slices import SliceExtent
 from keelfs.objects.stores import is_local, open_store, open_volume
 from keelfs.objects.volume_settings import VolumeSettings
@@ -69,6 +70,8 @@ def _errors() -> Iterator[None]:
     except ownership.NotOwner as error:  # also for a moment after a promotion, so uploads wait
         raise FsError(errno.EAGAIN, f"{error}. Mount with -o ro, or take them over with `keelfs volume claim`") from error
     except Exception as error:
+        if isinstance(error.__cause__, ObjectArchived):
+            raise FsError(ARCHIVED_ERRNO, str(error.__cause__)) from error
         is_transient = any(isinstance(one, ObjectStoreError) and one.transient for one in (error, error.__cause__))
         raise FsError(errno.EAGAIN if is_transient else errno.EIO, f"on the metadata server: {error}") from error
 
@@ -167,7 +170,9 @@ class _Volume:
                 await self._require_writable(0.0)
             return pb.BlockUrls(key=_ABSENT, get=[one.url("GET", _ABSENT, {}, time.time()) for one in await self._signers()])
 
-    async def sign(self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0) -> list[pb.BlockUrls]:
+    async def sign(
+        self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0, storage_class: str = ""
+    ) -> list[pb.BlockUrls]:
         if any(stored_bytes > object_bytes_max(block.size) for block in blocks):
             raise FsError(errno.EINVAL, f"an object of {stored_bytes} bytes is too long for its block")
         with _errors():
@@ -175,19 +180,25 @@ class _Volume:
                 await self._require_writable(_FRESH_S)
             signers = await self._signers()
             first = len(self._written) - 1 if writing and any(is_checkable(block.slice) for block in blocks) else 0
-            sign = partial(self._sign, signers[first:], self._written[first:] if writing else (), blocks, stored_bytes)
+            written = self._written[first:] if writing else ()
+            sign = partial(self._sign, signers[first:], written, blocks, stored_bytes, storage_class)
             if any(one.is_slow for one in signers):
                 return await asyncio.get_running_loop().run_in_executor(self._primary.signing_threads, sign)
             return sign()
 
     def _sign(
-        self, signers: Sequence[Signer], written: Sequence[_Bucket], blocks: Sequence[Block], stored_bytes: int
+        self,
+        signers: Sequence[Signer],
+        written: Sequence[_Bucket],
+        blocks: Sequence[Block],
+        stored_bytes: int,
+        storage_class: str,
     ) -> list[pb.BlockUrls]:
         now_s, signed = time.time(), []
         for block in blocks:
             key, size = self._names.key(*block), stored_bytes or object_bytes(block.size)
             put = [
-                one.url("PUT", key, to.store().bucket.put_headers(size), now_s)
+                one.url("PUT", key, to.store().bucket.put_headers(size, storage_class if to is self._primary else ""), now_s)
                 for one, to in zip(signers, written, strict=False)
             ]
             signed.append(pb.BlockUrls(key=key, get=[one.url("GET", key, {}, now_s) for one in signers], put=put))

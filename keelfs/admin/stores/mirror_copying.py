@@ -10,6 +10,7 @@ Rules
  - Objects that the source's store lacks or has damaged cannot be copied. They delay nothing else, but their volumes are
    reported as incomplete. If the metadata no longer refer to the slice a moment later, it was removed, and is forgotten. A
    store that has nothing of the volume, such as an empty mountpoint, is not the source's, and counts as failed.
+ - Archived objects are never restored. Their volumes are incomplete too, until a full scan after their recall copies them.
  - Each full scan checks the bucket's policies. While one of them would destroy objects, all volumes count as incomplete.
  - Garbage is removed as in `keelfs gc` (keelfs/objects/garbage.py), and only if it was garbage DELAY_S ago: readers may
    have seen it until then. After an error, it stays.
@@ -22,11 +23,12 @@ On a promoted mirror whose store was incomplete, the same code copies the rest f
 from __future__ import annotations
 
 import heapq
+import operator
 import os
 import tempfile
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager
@@ -112,12 +114,13 @@ class Copied(NamedTuple):
     bytes: int = 0
     there: int = 0
     lost: tuple[str, ...] = ()
+    archived: int = 0  # blocks that were skipped
 
     @staticmethod
     def joined(parts: Iterable[Copied]) -> Copied:
         total = Copied()
         for one in parts:
-            total = Copied(total.blocks + one.blocks, total.bytes + one.bytes, total.there + one.there, total.lost + one.lost)
+            total = Copied._make(map(operator.add, total, one))
         return total
 
 
@@ -127,6 +130,8 @@ class _Check(NamedTuple):
     lost_before: frozenset[str]
     lost: dict[str, BlockOutcome]
     hazard: str
+    archived_before: Counter[int]
+    archived: Counter[int]
 
 
 class _Use(NamedTuple):
@@ -179,13 +184,14 @@ class MirrorCopier:
         self._earlier: _Use | None = None  # at the last collection of garbage
         self.blocks = self.bytes = self.there = 0
         self._lost: dict[str, BlockOutcome] = {}
+        self._archived: Counter[int] = Counter()  # blocks, by volume. They may be far too many to keep
         self._hazard = ""  # a policy of the mirror's bucket that destroys objects
         self._checks: deque[_Check] = deque()  # from the thread of `look_again`
         self._opening = threading.Lock()
 
     @property
     def done(self) -> Copied:
-        return Copied(self.blocks, self.bytes, self.there, tuple(sorted(self._lost)))
+        return Copied(self.blocks, self.bytes, self.there, tuple(sorted(self._lost)), self._archived.total())
 
     def close(self) -> None:
         for store in self._stores.values():
@@ -197,6 +203,7 @@ class MirrorCopier:
         """Copy until the store has everything that was in use at some moment after the call. Raises ClientError,
         ObjectStoreError."""
         self._lost.clear()
+        self._archived.clear()
         first = look = self._look(0)
         while look.rest:
             look = self._look(look.rest)
@@ -346,6 +353,8 @@ class MirrorCopier:
                 self.bytes += fate.size
             elif fate.outcome is CopyOutcome.THERE:
                 self.there += 1
+            elif fate.outcome is CopyOutcome.ARCHIVED:
+                self._archived[fate.slice.volume] += 1
             else:
                 self._lost[fate.key] = fate
 
@@ -396,14 +405,15 @@ class MirrorCopier:
         """Report the progress to the mirror, if it has changed."""
         if not self._store or self._is_quiet:
             return
+        incomplete = {one.slice.volume for one in self._lost.values()} | self._archived.keys()
         told = changelog_pb2.CopyReport(
             store=self._store,
             data_index=index,
             data_ns=now_ns,
             pending_bytes=self._pending_bytes,
             lost_blocks=len(self._lost),
-            trouble=self._trouble or self._hazard,
-            incomplete=[positions.EVERY_VOLUME] if self._hazard else sorted({one.slice.volume for one in self._lost.values()}),
+            trouble=self._trouble or self._hazard or why_skipped(self._archived.total()),
+            incomplete=[positions.EVERY_VOLUME] if self._hazard else sorted(incomplete),
         )
         self._told_s = self._clock()
         if told != self._told:
@@ -433,9 +443,9 @@ class MirrorCopier:
             other = MirrorCopier(client, pace=self._pace, threads=1, clock=self._clock, sleep=self._sleep)
             other._is_quiet, other._earlier = True, self._earlier
             try:
-                lost_before = frozenset(self._lost)
+                lost_before, archived_before = frozenset(self._lost), self._archived.copy()
                 other.once()
-                self._checks.append(_Check(lost_before, other._lost, other._hazard))
+                self._checks.append(_Check(lost_before, other._lost, other._hazard, archived_before, other._archived))
                 if other._group == FIRST:
                     other.remove_garbage()
             except (ClientError, ObjectStoreError, OSError) as error:
@@ -456,6 +466,7 @@ class MirrorCopier:
             check = self._checks.popleft()
             self._lost = {key: fate for key, fate in self._lost.items() if key not in check.lost_before} | check.lost
             self._hazard = check.hazard
+            self._archived = self._archived - check.archived_before + check.archived
         before = len(self._lost)
         self._pending_bytes = sum([one.size for one in came])
         self._copy(sorted(came))
@@ -498,6 +509,11 @@ class MirrorCopier:
         if removed:
             _log.info("garbage was removed from the mirror's store", objects=removed)
         return removed
+
+
+def why_skipped(archived: int) -> str:
+    """Tell a user that this many archived blocks were not copied; empty for 0."""
+    return f"{archived} archived blocks were skipped; `keelfs file recall` at the source brings them back" if archived else ""
 
 
 def _has_volume(store: ObjectStore, prefix: str) -> bool:

@@ -37,9 +37,10 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.rate import Pace
 from keelfs.objects import policies, sharing
+from keelfs.objects.garbage import SliceSet, slice_of
 from keelfs.objects.inventory import Inventory
-from keelfs.objects.layout import block_size
-from keelfs.objects.object_store import ObjectStore, store_errors
+from keelfs.objects.layout import ORIGIN_SHIFT, block_size
+from keelfs.objects.object_store import ObjectClasses, ObjectStore, store_errors
 from keelfs.objects.stores import make_store, open_store
 from keelfs.objects.tiered_store import holds
 from keelfs.objects.volume_settings import VolumeSettings
@@ -97,6 +98,8 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
                 say(f"warning: {one.text}")
         else:
             _require_new_move(client, volume, force=force)
+            if others and not force:
+                _require_none_archived(client.of_volume(volume.name), volume, others[0])
             policies.require(url, _prefixes(volume), say)
         if not is_present:
             mirror_store.require_none(store)
@@ -121,6 +124,22 @@ def _require_new_move(client: AdminClient, volume: admin_pb2.Volume, *, force: b
         )
     if not force:
         _require_no_other_history(client, volume.name)
+
+
+def _require_none_archived(client: AdminClient, volume: admin_pb2.Volume, url: str) -> None:
+    """Refuse a move that could not finish, because the volume needs objects that are archived in the store at `url`."""
+    names, archived = VolumeSettings.parse(volume.settings_json).objects(volume.name), SliceSet()
+    with closing(open_store(url, create=False)) as store:
+        for origin, prefix in names.prefixes() if isinstance(store, ObjectClasses) else ():
+            found = (slice_of(prefix, one.key) for one in store.list(f"{prefix}/chunks/") if one.is_archived)
+            archived.update(number | origin << ORIGIN_SHIFT for number in found if number is not None)
+    for piece in client.slices_in_use(copies=True):
+        if any(owner == volume.id and one in archived for one, owner in zip(piece.used, piece.volumes, strict=True)):
+            raise ClientError(
+                f"volume {volume.name} has archived data, which cannot be copied, so it is unchanged. Bring its files back with "
+                "`keelfs file recall`, also those in snapshots and in the trash, and repeat the command. With --force, the "
+                "volume uses both stores until then"
+            )
 
 
 def _finish(
@@ -267,6 +286,12 @@ def _copy(client: AdminClient, name: str, old: str) -> None:
         raise ClientError(
             f"{len(done.lost)} blocks are missing or damaged in {old}, for example {done.lost[0]}. The volume continues to use "
             "both stores. 'keelfs fsck' lists the files; restore or remove them, and repeat the command",
+            exit_code=ExitCode.PARTIAL,
+        )
+    if done.archived:
+        raise ClientError(
+            f"{done.archived} blocks are archived in {old}, so the volume continues to use both stores. Bring its files back "
+            "with `keelfs file recall`, and repeat the command",
             exit_code=ExitCode.PARTIAL,
         )
 

@@ -32,9 +32,10 @@ from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.tree import trash
 from keelfs.objects import ownership
+from keelfs.objects.block import REFERENCE_BYTES
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.key_source import KeySource
-from keelfs.objects.object_store import ObjectMissing, ObjectStoreError, store_errors
+from keelfs.objects.object_store import ObjectArchived, ObjectMissing, ObjectStoreError, store_errors
 from keelfs.objects.ownership import OwnerId
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceExtent
 from keelfs.protos import meta_pb2 as pb
@@ -62,6 +63,7 @@ class CompactionReport:
         self.failed = 0
         self.failures: list[tuple[bytes, str]] = []
         self.skipped_packs = 0
+        self.other_class_bytes = 0  # outside the default storage class: skipped, or rewritten into the default class
         self.has_trash = False
         self._changed = SliceSet()  # of inode numbers, which are as dense as those of slices
 
@@ -134,6 +136,8 @@ class Compaction:
     async def _defragment(self, ino: int, chunk: int) -> ChunkMap:
         """Compact one chunk by itself, and return its map after that."""
         known = await self._service.read_with_owners(ino, chunk)
+        if self._is_first_walk:
+            self.report.other_class_bytes += sum(one.length for one in known.extents if one.slice in known.classes)
         if len(known.extents) == 1 and known.extents[0].size <= self._block_bytes:
             return known  # the last file of a pack goes to a new pack, not to an object of its own
         gain, known = self._compactor.estimate(known, ASKED)
@@ -149,6 +153,7 @@ class Compaction:
         for live in self._survey.add(ino, chunk, known):
             try:
                 await self._repacker.add(live, known)
+                self.report.other_class_bytes += sum(one.length for one, _ in live if one.slice in known.classes)
             except ObjectMissing as missing:
                 now = await self._service.read_with_owners(ino, chunk)
                 if any(one.slice == live[0].extent.slice for one in now.extents):
@@ -233,12 +238,18 @@ class CopyingSources(Rewriting):
             if not (one.inline or one.slice == ZEROS or one.slice in self._examined):
                 key = self._settings.objects.key(one.slice, 0, min(one.size, self._block_bytes))
                 try:
-                    if await asyncio.to_thread(self._store.reference, key) is not None:
+                    if await asyncio.to_thread(self._is_reference, key):
                         self._in_place.update((one.slice,))
                 except ObjectStoreError as error:
                     raise FsError(errno.EIO, str(error)) from error
                 self._examined.update((one.slice,))
         return known
+
+    def _is_reference(self, key: str) -> bool:
+        try:
+            return self._store.reference(key) is not None
+        except ObjectArchived:  # if it is one, the copy fails and asks for a recall
+            return self._store.size(key) == REFERENCE_BYTES
 
 
 async def compact(

@@ -64,7 +64,8 @@ class PackSurvey:
         owner = HoldingChunk(ino, chunk, min(max(len(known.extents), _COST_MIN), COST_MAX))
         held: dict[int, list[SliceExtent]] = {}
         for one in filter(self._is_candidate, known.extents):
-            held.setdefault(one.slice, []).append(one)
+            if self._must_move or one.slice not in known.classes:  # a copy would be in the default class
+                held.setdefault(one.slice, []).append(one)
         found = []
         for number, extents in held.items():
             owners = self._waiting.setdefault(number, {})

@@ -84,6 +84,9 @@ def _show(report: CompactionReport, dry_run: bool, rewrites: bool) -> None:
     if report.skipped_packs:
         packs = counted(report.skipped_packs, "pack", "packs")
         fields.append(("skipped", f"{packs} also used by removed files or files outside this path, or changed meanwhile"))
+    if report.other_class_bytes:
+        fate = "to the default storage class; a `move=` rule moves them back" if rewrites else "in other storage classes"
+        fields.append(("rewritten" if rewrites else "left", f"{size_text(report.other_class_bytes)} {fate}"))
     emit_fields(fields)
     if report.has_trash and not rewrites and (report.skipped_packs or not gain.freed_bytes):
         say(f"files in the trash keep their space until they expire; to delete them now: {EMPTY_TRASH}")
@@ -98,6 +101,7 @@ def describe(report: CompactionReport) -> dict[str, Any]:
         "compacted": report.compacted,
         **report.gain._asdict(),
         "skipped_packs": report.skipped_packs,
+        "other_class_bytes": report.other_class_bytes,
         "failed": report.failed,
         "failures": [{"path": path, "why": why} for path, why in report.failures],
     }

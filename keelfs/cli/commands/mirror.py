@@ -238,7 +238,7 @@ def copy(
 ) -> None:
     """Copy missing data to the mirror's own store now. Servers also do this by themselves."""
     from keelfs.admin.mirror import mirrored_groups
-    from keelfs.admin.stores.mirror_copying import Copied, MirrorCopier
+    from keelfs.admin.stores.mirror_copying import Copied, MirrorCopier, why_skipped
     from keelfs.base.rate import Pace
     from keelfs.objects.object_store import store_errors
 
@@ -261,6 +261,8 @@ def copy(
         for key in done.lost[:LOST_SHOWN]:
             say(f"missing or damaged in the source's store: {key}")
         say(f"{done.blocks} blocks copied, {size_text(done.bytes)}; {len(done.lost)} missing or damaged")
+    if done.archived:
+        left.append(why_skipped(done.archived))
     if left:
         raise ClientError("\n".join(left), exit_code=ExitCode.PARTIAL)
     if done.lost:
@@ -377,6 +379,8 @@ def _say_pending(replies: Collection[changelog_pb2.MirrorStatusReply]) -> None:
     pending, lost = sum(one.pending_bytes for one in replies), sum(one.lost_blocks for one in replies)
     if pending or lost:
         say(f"not yet in the mirror's own store: {size_text(pending)} pending, {lost} blocks lost")
+    for trouble in sorted({one.data_trouble for one in replies} - {""}):
+        say(f"copying to the mirror's own store: {trouble}")
 
 
 def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from keelfs.base.bounded import BoundedMap
-from keelfs.base.errors import FsError
+from keelfs.base.errors import ARCHIVED_ERRNO, FsError
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError, UrlNeeded
+from keelfs.objects.object_store import ObjectArchived, ObjectDenied, ObjectMissing, ObjectStoreError, UrlNeeded
 from keelfs.objects.volume_settings import DataAccess
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import READ_BYTES_MAX, REQUESTS_MAX, URL_LIFE_S
@@ -49,6 +49,7 @@ class Urls:
     until_s: float
     is_refused: bool = False
     stored_bytes: int = 0  # that `put` is for; see meta.proto's SliceUrls
+    storage_class: str = ""
 
 
 async def renewing_urls(request: Callable[[], Awaitable[T]]) -> T:
@@ -89,12 +90,14 @@ class UrlSource:
         response = await self._ask(pb.Request(probe_store=pb.ProbeStore(writing=writing)), "probe")
         return response.urls[0].key
 
-    async def for_writing(self, ref: BlockRef, stored_bytes: int = 0) -> None:
+    async def for_writing(self, ref: BlockRef, stored_bytes: int = 0, storage_class: str = "") -> None:
         """Get the URLs for a block of a slice that is not committed yet. `stored_bytes`: the length of the object to write."""
         key = self._objects.key(*ref)
         async with self._asking.setdefault(ref.slice, asyncio.Lock()):
-            if (urls := self.known(key)) is None or stored_bytes not in (0, urls.stored_bytes):
+            urls = self.known(key)
+            if urls is None or (stored_bytes and (stored_bytes, storage_class) != (urls.stored_bytes, urls.storage_class)):
                 wanted = pb.SliceUrls(slice=ref.slice, block=ref.number, size=ref.size, stored_bytes=stored_bytes)
+                wanted.storage_class = storage_class
                 await self._ask(pb.Request(slice_urls=wanted), key)
 
     async def for_reading(self, ref: BlockRef, place: FilePosition | None) -> bool:
@@ -139,12 +142,15 @@ class UrlSource:
         except FsError as error:
             if error.errno in _OUTDATED:
                 raise ObjectMissing(what) from error
+            if error.errno == ARCHIVED_ERRNO:
+                raise ObjectArchived(what) from error
             if error.errno in (errno.EACCES, errno.EROFS):
                 raise ObjectDenied(error.detail) from error
             raise ObjectStoreError(error.detail, transient=error.errno in (errno.EAGAIN, errno.ENODEV)) from error
         for urls in response.urls:
-            self._keep(urls, request.slice_urls.stored_bytes)
+            self._keep(urls, request.slice_urls.stored_bytes, request.slice_urls.storage_class)
         return response
 
-    def _keep(self, urls: pb.BlockUrls, stored_bytes: int = 0) -> None:
-        self._known.put(urls.key, Urls(tuple(urls.get), tuple(urls.put), self._clock() + _USED_S, stored_bytes=stored_bytes))
+    def _keep(self, urls: pb.BlockUrls, stored_bytes: int = 0, storage_class: str = "") -> None:
+        until_s = self._clock() + _USED_S
+        self._known.put(urls.key, Urls(tuple(urls.get), tuple(urls.put), until_s, False, stored_bytes, storage_class))

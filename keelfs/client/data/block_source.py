@@ -1,7 +1,8 @@
 """Reads blocks from memory, and fetches the missing parts from the tiers (blocks/tier.py). It returns only verified data.
 
 This module widens what a read lacks to a fetch; readahead.py decides what to fetch before it is read.
-Concurrent readers share a fetch. A missing object raises ObjectMissing; all other errors of the store become EIO.
+Concurrent readers share a fetch. A missing object raises ObjectMissing, and an archived one gives ARCHIVED_ERRNO. All other
+errors of the store become EIO.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final, cast
 
 from keelfs.base.bounded import BoundedMap
-from keelfs.base.errors import FsError
+from keelfs.base.errors import ARCHIVED_ADVICE, ARCHIVED_ERRNO, FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.disk_tier import DiskTier
@@ -25,7 +26,7 @@ from keelfs.client.blocks.tier import BlockNeed, BlockSpan, Fetch, Tier
 from keelfs.client.blocks.url_source import FilePosition
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt
 from keelfs.objects.durations import Waits
-from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
+from keelfs.objects.object_store import ObjectArchived, ObjectDenied, ObjectMissing, ObjectStoreError
 from keelfs.objects.slices import SliceExtent
 
 #: A block of at most this size is fetched whole even for a small random read: the round trip costs more than the bytes.
@@ -232,6 +233,8 @@ class BlockSource:
         key = self._objects.key(*ref)
         if isinstance(error, ObjectMissing):
             return ObjectMissing(error.key)
+        if isinstance(error, ObjectArchived):
+            return FsError(ARCHIVED_ERRNO, ARCHIVED_ADVICE)
         if isinstance(error, BlockCorrupt):
             _log.error("a block in the object store is damaged", key=key, error=str(error))
             return FsError(errno.EIO, f"{key}: {error}")

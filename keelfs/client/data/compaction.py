@@ -7,6 +7,9 @@ planned again.
 
 The rest of a pack that other chunks hold is not waste, and copying an extent out of it frees nothing. Such packs are left to
 keelfs/admin/volume/pack_survey.py, which sees all their owners.
+
+Slices outside the default storage class stay too. Their copies would be in the default class, and the store would bill the read
+and the early deletion.
 """
 
 from __future__ import annotations
@@ -71,10 +74,15 @@ class CompactionPlan(NamedTuple):
 
 
 def plan(
-    extents: Sequence[SliceExtent], block_bytes: int, worth: Worth, extents_max: int = EXTENTS_MAX, shared: Container[int] = ()
+    extents: Sequence[SliceExtent],
+    block_bytes: int,
+    worth: Worth,
+    extents_max: int = EXTENTS_MAX,
+    shared: Container[int] = (),
+    fixed: Container[int] = (),
 ) -> CompactionPlan | None:
     """Plan the first part of a chunk, of at most `extents_max` extents, that is worth copying. None: there is none.
-    `shared`: slices that other chunks hold too."""
+    `shared`: slices that other chunks hold too. `fixed`: slices that must not be copied."""
     worth = worth._replace(fewer=min(worth.fewer, max(extents_max // 4, 1)))
     live: Counter[int] = Counter()
     for one in extents:
@@ -82,35 +90,35 @@ def plan(
     packs = {one.slice for one in extents if one.slice in shared and one.size <= block_bytes}
     stay = packs | {one.slice for one in extents if _stays(one, live, block_bytes)}
     for start in range(0, len(extents), extents_max):
-        found = _part(extents[start : start + extents_max], live, stay, packs, block_bytes, worth)
+        found = _part(extents[start : start + extents_max], live, stay, packs, fixed, block_bytes, worth)
         if found is not None:
             return found
     return None
 
 
-def relief(extents: Sequence[SliceExtent], extents_max: int) -> CompactionPlan | None:
+def relief(extents: Sequence[SliceExtent], extents_max: int, fixed: Container[int] = ()) -> CompactionPlan | None:
     """Plan to make room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves
     too many extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be
-    done."""
+    done. `fixed`: slices that must not be copied."""
+
+    def may_copy(one: SliceExtent) -> bool:
+        return one.length < _SMALL_BYTES and one.slice not in fixed
+
     is_long = len(extents) > _CROWDED_EXTENTS
     if not is_long and len({one.slice for one in extents}) <= _CROWDED_SLICES:
         return None
     while extents and extents[-1].slice == ZEROS:  # they may lie beyond the end of the file
         extents = extents[:-1]
     parts = [extents[start : start + extents_max] for start in range(0, len(extents), extents_max)]
-    part = max(parts, key=lambda some: len({one if is_long else one.slice for one in some if _is_small(one)}), default=())
-    ranges = _ranges([one for one in part if _is_small(one) and (is_long or one.slice != ZEROS)], 0)
+    part = max(parts, key=lambda some: len({one if is_long else one.slice for one in some if may_copy(one)}), default=())
+    ranges = _ranges([one for one in part if may_copy(one) and (is_long or one.slice != ZEROS)], 0)
     if is_long and len(ranges) > len(part) // 2:
-        holes = sorted(two.pos - one.pos - one.length for one, two in pairwise(part) if _is_small(one) and _is_small(two))
+        holes = sorted(two.pos - one.pos - one.length for one, two in pairwise(part) if may_copy(one) and may_copy(two))
         longest = holes[min(len(part) // 2, len(holes) - 1)] if holes else 0
-        ranges = [one for is_small, some in groupby(part, _is_small) if is_small for one in _ranges(some, longest)]
+        ranges = [one for is_copied, some in groupby(part, may_copy) if is_copied for one in _ranges(some, longest)]
     if not ranges:
         return None
     return CompactionPlan(ranges, [one for one in part if ranges[0].pos <= one.pos < sum(ranges[-1])], 0, 0, fills=True)
-
-
-def _is_small(one: SliceExtent) -> bool:
-    return one.length < _SMALL_BYTES
 
 
 def _ranges(extents: Iterable[SliceExtent], hole_bytes: int) -> list[Range]:
@@ -134,11 +142,17 @@ def _stays(one: SliceExtent, live: Counter[int], block_bytes: int) -> bool:
 
 
 def _part(
-    part: Sequence[SliceExtent], live: Counter[int], stay: set[int], packs: set[int], block_bytes: int, worth: Worth
+    part: Sequence[SliceExtent],
+    live: Counter[int],
+    stay: set[int],
+    packs: set[int],
+    fixed: Container[int],
+    block_bytes: int,
+    worth: Worth,
 ) -> CompactionPlan | None:
     """Plan the compaction of one part of a chunk; None if it gains too little. `stay`: slices of which an extent stays, so that
     copying the rest frees nothing. All extents in one of the shared `packs` count as one."""
-    moved = [one for one in part if not _stays(one, live, block_bytes)]
+    moved = [one for one in part if one.slice not in fixed and not _stays(one, live, block_bytes)]
     if not moved:
         return None
     ranges = _ranges(moved, 0)

@@ -23,6 +23,7 @@ from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.compaction import CompactionPlan, Worth
 from keelfs.client.data.uploader import Uploader
 from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.core.lifecycle.classes import ARCHIVE_CLASSES
 from keelfs.objects.layout import block_ranges
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceExtent
@@ -69,7 +70,7 @@ class Compactor:
         gain, tries, extents_max = Gain(), 0, compaction.EXTENTS_MAX
         while True:
             known = await self._service.read_with_owners(ino, chunk)
-            plan = compaction.plan(known.extents, self._block_bytes, worth, extents_max, known.owners)
+            plan = compaction.plan(known.extents, self._block_bytes, worth, extents_max, known.owners, known.classes)
             if plan is None:
                 return gain
             try:
@@ -88,7 +89,9 @@ class Compactor:
         extents_max, checkable = compaction.EXTENTS_MAX, False
         while True:
             known = await self._service.read_with_owners(ino, chunk)
-            plan = compaction.relief(known.extents, extents_max)
+            archived = {number for number, name in known.classes.items() if name in ARCHIVE_CLASSES}
+            # If only archived extents crowd the chunk, the second plan fails with the error that asks for a recall.
+            plan = compaction.relief(known.extents, extents_max, archived) or compaction.relief(known.extents, extents_max)
             if plan is None:
                 return False
             try:
@@ -106,7 +109,7 @@ class Compactor:
 
     def estimate(self, known: ChunkMap, worth: Worth) -> tuple[Gain, ChunkMap]:
         """What `compact` would gain, and the map without the extents that it would copy."""
-        plan = compaction.plan(known.extents, self._block_bytes, worth, max(len(known.extents), 1), known.owners)
+        plan = compaction.plan(known.extents, self._block_bytes, worth, max(len(known.extents), 1), known.owners, known.classes)
         if plan is None:
             return Gain(), known
         copied = set(_copied_extents(plan))

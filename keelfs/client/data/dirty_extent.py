@@ -48,6 +48,7 @@ class DirtyExtent:
     failed: list[int] = field(default_factory=list)  # blocks whose upload failed permanently; the next flush retries them
     error: FsError | None = None
     digests: dict[int, bytes] = field(default_factory=dict)  # of the uploaded blocks
+    storage_class: str | None = None  # of its own slice; None until the first upload that is large enough
 
     def put(self, at: int, data: memoryview) -> int:
         """Write `data` at byte `at` <= length, which must not be frozen. Returns by how many bytes its memory grew."""

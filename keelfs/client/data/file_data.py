@@ -72,7 +72,7 @@ class StoredFile:
     def _writer(self) -> Writer:
         hooks, uploader, budget = self._hooks, self._transfers.uploader, self._budget
         own = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
-        writer = Writer(self.ino, self._settings, self._service, uploader, budget, own, self._log)
+        writer = Writer(self.ino, self._settings, self._service, uploader, budget, own, self._log, self.parent)
         small, self._small = self._small, None
         if small is not None:
             writer.adopt(small)

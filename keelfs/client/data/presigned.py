@@ -15,6 +15,7 @@ from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.url_client import UrlClient
 from keelfs.objects.object_store import (
     KeysRefused,
+    ObjectArchived,
     ObjectDenied,
     ObjectExists,
     ObjectInfo,
@@ -45,7 +46,8 @@ class PresignedStore:
         try:
             for at, (put, get) in enumerate(zip(urls.put, urls.get, strict=False)):
                 # The server may know of a second store before the mount does.
-                headers = BucketUrl.of(self._written[-1 if at == len(urls.put) - 1 else 0]).put_headers(sum(map(len, body)))
+                store, name = (self._written[-1], urls.storage_class) if at == len(urls.put) - 1 else (self._written[0], "")
+                headers = BucketUrl.of(store).put_headers(sum(map(len, body)), name)
                 # The object exists if the answer to an earlier attempt was lost.
                 is_new = self._client.put(put, key, body, headers, get)
                 if not is_new and (found := self._client.get(get, key)) != joined(body):
@@ -103,6 +105,8 @@ class PresignedStore:
                 return self._client.get(urls.get[at], key, offset, length)
             except ObjectMissing:
                 continue
+            except ObjectArchived as error:  # this store works, and another one may have a readable copy
+                failure = failure or error
             except ObjectStoreError as error:
                 self._avoid_until_s[at] = time.monotonic() + _AVOID_S
                 if failure is None or not failure.transient:

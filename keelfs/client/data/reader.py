@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Sequence
 from typing import Final, NamedTuple
 
 from keelfs.base.buffers import Buffer
-from keelfs.base.errors import FsError
+from keelfs.base.errors import ARCHIVED_ERRNO, FsError
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
@@ -82,6 +82,7 @@ class Reader:
         self._codec = settings.codec
         self._elf_bytes_max = _ELF_BYTES_MAX if settings.prefetch else 0
         self._source = transfers.source
+        self._archived_reads = transfers.archived_reads
         self._stored = stored
         self._dirty = dirty
         self._ahead = transfers.read_ahead
@@ -142,6 +143,10 @@ class Reader:
                 parts = None
                 self._stored.drop(self._stored.version)
                 continue
+            except FsError as error:
+                if error.errno == ARCHIVED_ERRNO:
+                    self._archived_reads.note(self._ino)
+                raise
             if (
                 stream is not None
                 and not offset

@@ -16,6 +16,7 @@ from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.client.blocks.store_tier import StoreTier
 from keelfs.client.blocks.tier import Fetch, Tier
 from keelfs.client.blocks.url_source import UrlSource
+from keelfs.client.data.archived_reads import ArchivedReads
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.readahead import ReadAhead
 from keelfs.client.data.uploader import Encoded, Uploader
@@ -80,6 +81,7 @@ class Transfers:
             tier = GroupTier(group, tier)
         self._disk = None if cache is None else DiskTier(cache, tier, settings, memory, clock, missed)
         self.source = BlockSource(self._disk or tier, settings, memory, self.fetches, disk=self._disk)
+        self.archived_reads = ArchivedReads(clock, self.source.background)
         self.uploader, self.pack_uploader = (
             Uploader(store, settings, requests(name, at_once, up), memory, urls, self.uploads, self._stored)
             # Other mounts may wait for the packs of small files, so these must not queue behind large files.

@@ -25,7 +25,15 @@ from keelfs.client.blocks.url_source import UrlSource, renewing_urls
 from keelfs.objects.block import SEGMENT_BYTES, BlockId, Proof, prove
 from keelfs.objects.durations import Waits
 from keelfs.objects.layout import object_key, object_keys
-from keelfs.objects.object_store import ObjectDenied, ObjectExists, ObjectStore, ObjectStoreError, ObjectStoreFull, UrlNeeded
+from keelfs.objects.object_store import (
+    ObjectDenied,
+    ObjectExists,
+    ObjectStore,
+    ObjectStoreError,
+    ObjectStoreFull,
+    UrlNeeded,
+    put_in_class,
+)
 
 _ERRNO: Final[dict[type[ObjectStoreError], int]] = {
     ObjectStoreFull: errno.ENOSPC,
@@ -68,14 +76,20 @@ class Uploader:
         self.uploaded_bytes = 0
 
     async def put(
-        self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool], backing: memoryview | None = None
+        self,
+        slice_id: int,
+        number: int,
+        payload: Buffer,
+        given_up: Callable[[], bool],
+        backing: memoryview | None = None,
+        storage_class: str = "",
     ) -> bytes:
         """Make a block durable, and return its digest for the commit. Raises FsError if the store refuses, the deadline
         has passed, or `given_up` returns true. `backing`: the payload's buffer, if the object's trailer fits behind it."""
         ref, wait = BlockRef(slice_id, number, len(payload)), self._waits.begin()
         key = object_key(self._settings.volume, *ref)
         try:
-            encoded = await self._upload(key, ref, payload, backing, given_up)
+            encoded = await self._upload(key, ref, payload, backing, given_up, storage_class)
             self.uploaded_bytes += len(payload)
             if self._stored is not None:
                 await self._stored(ref, encoded)
@@ -103,7 +117,13 @@ class Uploader:
         await self._background.wait()
 
     async def _upload(
-        self, key: str, ref: BlockRef, payload: Buffer, backing: memoryview | None, given_up: Callable[[], bool]
+        self,
+        key: str,
+        ref: BlockRef,
+        payload: Buffer,
+        backing: memoryview | None,
+        given_up: Callable[[], bool],
+        storage_class: str,
     ) -> Encoded:
         """Encode and upload a block. All attempts send the same bytes, because an earlier one may still arrive. The encoded
         object may be a second copy of the data, so only a few exist at a time. StoreRequests treats that wait as a queue."""
@@ -120,16 +140,16 @@ class Uploader:
                 if backing is None or memoryview(encoded.data).obj is not backing.obj:
                     self._memory.reserve(len(encoded.data))
                     held.callback(self._memory.reserve, -len(encoded.data))
-            return await renewing_urls(partial(self._request, key, ref, payload, encoded))
+            return await renewing_urls(partial(self._request, key, ref, payload, encoded, storage_class))
 
         async with contextlib.AsyncExitStack() as held:
             return await self._requests.retried(attempt, given_up)
 
-    async def _request(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded) -> Encoded:
+    async def _request(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded, storage_class: str) -> Encoded:
         """Make one attempt to upload a block, and return the object that the store has. Raises ObjectStoreError."""
         if self._urls is not None and self._urls.is_used:  # a URL is for an object of one length
-            await self._urls.for_writing(ref, len(encoded.data))
-        return await self._requests.send(partial(self._put, key, ref, payload, encoded), len(encoded.data))
+            await self._urls.for_writing(ref, len(encoded.data), storage_class)
+        return await self._requests.send(partial(self._put, key, ref, payload, encoded, storage_class), len(encoded.data))
 
     # in worker threads
 
@@ -138,9 +158,9 @@ class Uploader:
         data = self._settings.codec.encode(payload, block_id, backing)
         return Encoded(data, prove(data, block_id))
 
-    def _put(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded) -> Encoded:
+    def _put(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded, storage_class: str) -> Encoded:
         try:
-            self._store.put(key, (encoded.data,))
+            put_in_class(self._store, key, (encoded.data,), storage_class)
         except ObjectExists as exists:  # an earlier flush may have stored the same payload, encrypted with another key
             block_id = BlockId(self._settings.uuid, *ref)
             if not self._settings.codec.holds(exists.found, block_id, payload):

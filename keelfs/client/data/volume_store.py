@@ -24,7 +24,7 @@ from keelfs.objects.foreign import reference
 from keelfs.objects.foreign.reference import Reference
 from keelfs.objects.foreign.sources import Sources
 from keelfs.objects.layout import payload_bytes
-from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, SecondCopies
+from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, SecondCopies, put_in_class
 from keelfs.objects.stores import open_volume
 from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 
@@ -88,6 +88,10 @@ class VolumeStore:
 
     def put(self, key: str, parts: Iterable[bytes | bytearray | memoryview]) -> None:
         self._timed("put", lambda: self._store().put(key, parts))
+
+    def put_in_class(self, key: str, parts: Iterable[Buffer], storage_class: str) -> None:
+        """Upload into a class (see ClassUploads). A presigned URL has its class already."""
+        self._timed("put", lambda: put_in_class(self._store(), key, parts, storage_class))
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         return self._followed(key, self._timed("get", lambda: self._get(key, offset, length)), offset, length)

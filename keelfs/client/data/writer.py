@@ -24,6 +24,7 @@ import asyncio
 import errno
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
@@ -37,8 +38,10 @@ from keelfs.client.blocks.memory import FileBudget
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import Carrier, DirtyExtent
 from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.client.session.write_classes import CLASS_BYTES_MIN
 from keelfs.objects.block import DIGEST_BYTES
 from keelfs.objects.layout import chunk_ranges
+from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.slices import CHUNK_BYTES, SliceToCommit
 
 if TYPE_CHECKING:
@@ -105,8 +108,10 @@ class Writer:
         budget: FileBudget,
         hooks: WriterHooks,
         log: WriteLog | None = None,
+        directory: int = 0,
     ) -> None:
         self.log = log
+        self._directory = directory  # whose policy gives the storage class
         self._ino = ino
         self._service = service
         self._uploader = uploader
@@ -220,13 +225,11 @@ class Writer:
 
     async def _upload(self, carrier: Carrier, number: int) -> None:
         USER.set(self._budget.user)  # a timer or another user may have begun the flush
-        payload = carrier.blocks[number]
-        assert payload is not None
-        size, backing = carrier.held(number), carrier.backing(number)
+        size = carrier.held(number)
         try:
             if not carrier.slice:
                 await self._number(carrier)
-            carrier.digests[number] = await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone, backing)
+            carrier.digests[number] = await self._put(carrier, number)
             carrier.uploaded(number)
         except FsError as error:
             if not carrier.gone:
@@ -239,6 +242,26 @@ class Writer:
             self._budget.give(size)
             if self._failed:
                 self._budget.whole.wake()
+
+    async def _put(self, carrier: Carrier, number: int) -> bytes:
+        """Upload a block into the directory's storage class, or else into the default class. Returns its digest."""
+        payload, classes = carrier.blocks[number], self._service.write_classes
+        assert payload is not None
+        put = partial(self._uploader.put, carrier.slice, number, payload, lambda: carrier.gone, carrier.backing(number))
+        if len(payload) < CLASS_BYTES_MIN or not isinstance(carrier, DirtyExtent):  # compaction soon replaces a pack
+            return await put()
+        if carrier.storage_class is None:
+            carrier.storage_class = await classes.of(self._directory)
+        name = carrier.storage_class
+        try:
+            return await put(name)
+        except FsError as error:
+            if not name or not isinstance(error.__cause__, ObjectStoreError) or error.__cause__.transient:
+                raise
+        digest = await put()  # a wrong policy must not lose data
+        carrier.storage_class = ""
+        classes.refused(name)
+        return digest
 
     async def _number(self, carrier: Carrier) -> None:
         """Give the carrier its slice number."""
@@ -364,7 +387,8 @@ class Writer:
             # The extents of a pack share one slice, whose digests are sent only once.
             is_first = not inline and not (slices and slices[-1].slice == carrier.slice)
             digests = b"".join([digest for _, digest in sorted(carrier.digests.items())]) if is_first else b""
-            slices.append(SliceToCommit(extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use, inline, digests))
+            place = extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use
+            slices.append(SliceToCommit(*place, inline, digests, extent.storage_class or ""))
         if self._commits_stopped:  # checked last, because the session may have ended while we waited for slice numbers
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False

@@ -37,7 +37,7 @@ from keelfs.client.group.protocol import BlockRequest, MemberOp
 from keelfs.client.group.relay import Lingering, Transfer
 from keelfs.objects import block
 from keelfs.objects.block import BlockCorrupt
-from keelfs.objects.object_store import ObjectStore, ObjectStoreError, SecondCopies, UrlNeeded
+from keelfs.objects.object_store import ObjectArchived, ObjectStore, ObjectStoreError, SecondCopies, UrlNeeded
 
 _LOADS_MAX: Final = 4096  # including those that wait for memory
 _FULL_S: Final = 10.0
@@ -229,6 +229,8 @@ class OwnedBlocks:
                     self.fetched_bytes += len(data)
                     if held := await self._threads.run(self._hashed, key, data):
                         return held
+        except ObjectArchived:
+            return None  # the reader asks the store itself, and logs its file
         except ObjectStoreError as error:
             if self._loop.time() >= self._quiet_until_s:
                 self._quiet_until_s = self._loop.time() + _WARN_EVERY_S

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.write_classes import WriteClasses
 from keelfs.objects.slices import ZEROS, ChunkMap, SliceExtent, SliceToCommit
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import is_checkable
@@ -40,6 +41,7 @@ class MetaSliceService:
 
     def __init__(self, client: MetaClient, reservation: Reservation | None = None) -> None:
         self.now_ns = client.time.now_ns
+        self.write_classes = WriteClasses(client)
         self._client = client
         self._reservation = reservation
 
@@ -150,11 +152,12 @@ class MetaSliceService:
         return attr, found
 
     async def read_with_owners(self, ino: int, chunk: int) -> ChunkMap:
-        """The map of one chunk, with the number of owners of its shared slices."""
+        """The map of one chunk, with the number of owners of its shared slices, and the classes of its slices."""
         response = await self._client.read(
             pb.Request(read_slices=pb.ReadSlices(ino=ino, first_chunk=chunk, chunks=1, owners=True))
         )
-        return chunk_maps(response).get(chunk, ChunkMap((), {}))._replace(owners=dict(response.owners))
+        found = chunk_maps(response).get(chunk, ChunkMap((), {}))
+        return found._replace(owners=dict(response.owners), classes=dict(response.classes))
 
     async def digests(self, ino: int, chunk: int, slice_id: int) -> dict[int, bytes]:
         """The digests of a slice and of others near it, empty for those without; see meta.proto's ReadDigests."""
@@ -213,7 +216,7 @@ def _commit(
     for one in part:
         new = add(chunk=one.chunk, pos=one.pos, slice=one.slice, size=one.size, off=one.off, len=one.length, data=one.data)
         if one.digests:
-            new.digests = one.digests
+            new.digests, new.storage_class = one.digests, one.storage_class
     return request
 
 

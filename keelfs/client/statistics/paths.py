@@ -28,7 +28,7 @@ _UNKNOWN: Final = (0, b"")
 class InodePaths:
     """The names that one reader has needed so far."""
 
-    def __init__(self, mountpoint: Path, root: int, dirs: DirCache) -> None:
+    def __init__(self, mountpoint: Path | str, root: int, dirs: DirCache) -> None:
         self._mountpoint = os.fsencode(mountpoint)
         self._root = root
         self._dirs = dirs
@@ -59,6 +59,12 @@ class InodePaths:
                 place = found.get(ino, _UNKNOWN)
                 self._places.put(ino, place)
                 ino = place[0]
+
+    async def find_anew(self, ino: int) -> str:
+        """Forget all names, and search for the path of one inode. For a caller that sees no renames."""
+        self._places = Recent(_NAMES_MAX)
+        await self.search([ino])
+        return self.of(ino)
 
     def of(self, ino: int, name: bytes = b"") -> str:
         """The path of an inode, or of a name in it."""

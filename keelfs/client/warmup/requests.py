@@ -20,7 +20,7 @@ PREFIX: Final = b"keel.cache."
 PIECE_BYTES: Final = 8 << 20
 
 #: The errors that have a special meaning.
-NO_CACHE: Final = errno.ENOMEDIUM
+NO_CACHE: Final = errno.ENOTBLK
 NO_GROUP: Final = errno.ENXIO
 NOT_IN_GROUP: Final = errno.EHOSTDOWN  # the block's owner has not kept it
 NO_SPACE: Final = errno.ENOSPC

@@ -37,6 +37,7 @@ from keelfs.core.data.slices import chunk_at, put_chunk, release, share
 from keelfs.core.entry import CommitSlices, NewSlice, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import require_mutable
+from keelfs.core.lifecycle import new_data, slice_classes
 from keelfs.core.model import (
     CHUNK_BYTES,
     CHUNK_SLICES_MAX,
@@ -102,6 +103,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     for one in slices:
         if one.digests and one.slice and not (one.joins or one.data):
             digests.keep(txn, inode.volume, one.slice, one.size, one.digests)
+            _keep_class(txn, ctx, inode.volume, one)
     slice_allocations.write(txn, pages)
     if gained or laid.freed:
         share(txn, gained)
@@ -127,9 +129,16 @@ def write_whole(
     elif not data.joins:
         slice_allocations.require_in_store(settings, data.slice)
         digests.keep(txn, volume, data.slice, data.size, data.digests)
+        _keep_class(txn, ctx, volume, data)
     value, allocated = extents.of_small_file(data.length, data.slice, data.off, data.size, bool(data.data))
     txn.put(keys.chunk(ino, 0), value)
     return uses, allocated
+
+
+def _keep_class(txn: WriteTxn, ctx: Context, volume: int, new: NewSlice) -> None:
+    """Record the class of a new slice. A wrong class is ignored, because a refusal would lose the data."""
+    if new.storage_class and new_data.is_allowed(txn, volume, new.storage_class):
+        slice_classes.keep(txn, volume, new.slice, new.storage_class, ctx.now_ns)
 
 
 def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[NewSlice, ...]) -> tuple[NewSlice, ...]:

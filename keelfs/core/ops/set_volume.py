@@ -31,8 +31,8 @@ CHANGEABLE: Final = frozenset(
     {"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "data_access", "durability", "trash_days"}
     | {"prices", "user_snapshots"}
 )
-#: What commands record in the volume's settings: where its data is (keelfs/admin/stores/moving.py).
-NOTED: Final = frozenset({"store", "far_store", "slices_min", "store_lost"})
+#: What commands record in the volume's settings: where its data is (keelfs/admin/stores/moving.py, lifecycle/new_data.py).
+NOTED: Final = frozenset({"store", "far_store", "slices_min", "store_lost", "write_classes"})
 
 
 def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:

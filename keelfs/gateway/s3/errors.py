@@ -6,7 +6,7 @@ import errno
 import os
 from typing import Final
 
-from keelfs.base.errors import ClientError, FsError
+from keelfs.base.errors import ARCHIVED_ERRNO, ClientError, FsError
 
 _CODES: Final = {
     400: (
@@ -14,7 +14,10 @@ _CODES: Final = {
         *("InvalidBucketName", "InvalidDigest", "InvalidPart", "InvalidPartOrder", "InvalidRequest", "InvalidURI"),
         *("KeyTooLongError", "MalformedXML", "MetadataTooLarge", "XAmzContentSHA256Mismatch"),
     ),
-    403: ("AccessDenied", "InvalidAccessKeyId", "QuotaExceeded", "RequestTimeTooSkewed", "SignatureDoesNotMatch"),
+    403: (
+        *("AccessDenied", "InvalidAccessKeyId", "InvalidObjectState", "QuotaExceeded", "RequestTimeTooSkewed"),
+        "SignatureDoesNotMatch",
+    ),
     404: ("NoSuchBucket", "NoSuchKey", "NoSuchUpload", "NoSuchVersion"),
     409: ("BucketNotEmpty", "KeyConflict"),
     411: ("MissingContentLength",),
@@ -30,6 +33,7 @@ _OF_ERRNO: Final = {
     **dict.fromkeys((errno.EDQUOT, errno.ENOSPC), "QuotaExceeded"),
     **dict.fromkeys((errno.EISDIR, errno.ENOTDIR), "KeyConflict"),
     **dict.fromkeys((errno.EAGAIN, errno.ENOENT, errno.ESTALE, errno.ENFILE, errno.ENOLCK, errno.EBUSY), "SlowDown"),
+    ARCHIVED_ERRNO: "InvalidObjectState",
     errno.ENOTCONN: "ServiceUnavailable",
     errno.ENOTEMPTY: "BucketNotEmpty",
     errno.EINVAL: "InvalidArgument",

@@ -17,7 +17,7 @@ from wsgidav.dav_provider import DAVCollection, DAVNonCollection, DAVProvider
 
 from keelfs.api.paths import is_directory
 from keelfs.base.buffers import Buffer, as_bytes
-from keelfs.base.errors import FsError
+from keelfs.base.errors import ARCHIVED_ERRNO, FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import lacks_xattrs
 from keelfs.gateway.record import derived_etag, matches
@@ -46,7 +46,7 @@ _STATUS: Final = {
     **dict.fromkeys((errno.EINVAL, errno.ECONNRESET), 400),
     **dict.fromkeys((errno.EACCES, errno.EPERM, errno.EROFS), 403),
     errno.ENOENT: 404,
-    **dict.fromkeys((errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY), 409),
+    **dict.fromkeys((errno.EISDIR, errno.ENOTDIR, errno.ENOTEMPTY, ARCHIVED_ERRNO), 409),
     errno.EEXIST: 412,
     **dict.fromkeys((errno.EAGAIN, errno.EBUSY, errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN), 503),
     **dict.fromkeys((errno.EDQUOT, errno.ENOSPC, errno.E2BIG, errno.EFBIG), 507),
@@ -288,6 +288,7 @@ class _Reader:
     def __init__(self, provider: Provider, file: GatewayFile, environ: Environ) -> None:
         self._provider, self._file, self._scope = provider, file, environ["asgi.scope"]
         self._offset = 0
+        self._has_sent = False
 
     def seek(self, offset: int) -> None:
         self._offset = offset
@@ -296,6 +297,7 @@ class _Reader:
         size = 0 if is_gone(self._scope) else min(size, self._file.size - self._offset)
         data = as_bytes(self._provider.run(self._read(size))) if size > 0 else b""
         self._offset += len(data)
+        self._has_sent = True
         return data
 
     async def _read(self, size: int) -> Sequence[Buffer]:
@@ -303,6 +305,8 @@ class _Reader:
         try:
             return await self._file.read_exactly(self._offset, size)
         except FsError as error:
+            if error.errno == ARCHIVED_ERRNO and not self._has_sent:
+                raise
             log.warning("a download was cut off", path=self._scope["path"], why=str(error))
             abort_connection(self._scope)
             return ()

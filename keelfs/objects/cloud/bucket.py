@@ -140,10 +140,10 @@ class BucketUrl(NamedTuple):
         """The URL of an object, for messages. `key` includes the prefix."""
         return f"{self.scheme}://{self.bucket}/{key}"
 
-    def put_headers(self, size: int) -> dict[str, str]:
+    def put_headers(self, size: int, storage_class: str = "") -> dict[str, str]:
         """The signed headers of a presigned upload: it has exactly this size, and replaces no object."""
         limits = {name: value.format(size=size) for name, value in self.cloud.url_limits.items()}
-        return {"content-length": str(size), **limits, **dict(self.upload_headers)}
+        return {"content-length": str(size), **limits, **self.headers_for(storage_class)}
 
 
 def _options(cloud: Cloud, query: str) -> dict[str, str]:

@@ -89,11 +89,11 @@ class Native:
 
         return self._attempt("get", call) if _is_kept(key) else None
 
-    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> str | None:
+    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object], storage_class: str = "") -> str | None:
         """Upload an object and return its ETag, which obstore requires. `settings`: obstore's settings for the checksum."""
-        bucket, headers = self._connection.bucket, dict(self._connection.bucket.upload_headers)
+        bucket, headers = self._connection.bucket, self._connection.bucket.headers_for(storage_class)
         # For Azure, obstore signs only the headers that it has made itself.
-        storage_class = headers.pop(bucket.cloud.upload_options["storage_class"], None)
+        storage_class = headers.pop(bucket.cloud.class_header, "")
         attributes = {"Storage-Class": storage_class} if storage_class else None
 
         def call(client: Any) -> str:

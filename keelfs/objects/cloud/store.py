@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 from keelfs.base.buffers import Buffer
 from keelfs.objects.cloud import faults, listing, storage_classes
 from keelfs.objects.cloud.account import BucketRequest
-from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.bucket import OFFLINE, BucketUrl
 from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.cloud.http import BEYOND_END, range_header, range_of
 from keelfs.objects.cloud.native import Native
@@ -35,7 +35,7 @@ _SHA256_HEADER: Final = {**_SHA256, "checksum_algorithm": "sha256"}  # an object
 
 
 class CloudStore:
-    """An ObjectStore in a bucket, with ObjectClasses. Thread-safe. `keys` replace the credentials of this process."""
+    """An ObjectStore in a bucket, with ObjectClasses and ClassUploads. Thread-safe. `keys` replace this process's own."""
 
     def __init__(self, bucket: BucketUrl, *, keys: Keys = ()) -> None:
         self.bucket = bucket
@@ -57,11 +57,14 @@ class CloudStore:
         return self.connection.account().base
 
     def put(self, key: str, parts: Iterable[Buffer]) -> None:
+        self.put_in_class(key, parts, "")
+
+    def put_in_class(self, key: str, parts: Iterable[Buffer], storage_class: str) -> None:
         body, name = list(parts), self.bucket.prefix + key
         checksum = self.connection.retried(self._checksum) if self.connection.was_accepted else None
-        etag = self._native.put(name, body, checksum) if checksum is not None and self._has_etags else None
+        etag = self._native.put(name, body, checksum, storage_class) if checksum is not None and self._has_etags else None
         if etag is None:
-            request = BucketRequest("PUT", name, headers=dict(self.bucket.upload_headers), body=body)
+            request = BucketRequest("PUT", name, headers=self.bucket.headers_for(storage_class), body=body)
             etag = self.connection.ask(request, f"write {key}").headers.get("etag", "")
             self._has_etags = bool(etag)
         require_stored(body, etag, lambda: self._native.size(name) or self.size(key), f"write {key}")
@@ -105,7 +108,7 @@ class CloudStore:
         for page in listing.pages(self.connection, top + prefix, f"list {prefix or 'the bucket'}", after and top + after):
             for one in page:
                 if not after or one.key > top + after:
-                    yield ObjectInfo(one.key[len(top) :], one.size, one.modified_s)
+                    yield ObjectInfo(one.key[len(top) :], one.size, one.modified_s, one.storage_class in OFFLINE)
 
     def state_of(self, key: str) -> ObjectState:
         return storage_classes.state_of(self.connection, key)

@@ -13,7 +13,7 @@ import threading
 from typing import TYPE_CHECKING, Final
 
 from keelfs.objects.cloud.bucket import BucketUrl
-from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
+from keelfs.objects.object_store import ObjectArchived, ObjectDenied, ObjectMissing, ObjectStoreError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -63,6 +63,8 @@ class Sources:
             return self._bucket(place).read(key, etag, version, offset + start, length)
         except ObjectMissing as error:
             raise ObjectStoreError(f"{reference} has been deleted", transient=False) from error
+        except ObjectArchived as error:  # a recall changes only the volume's own objects
+            raise ObjectStoreError(f"{reference} is archived; restore it in its bucket", transient=False) from error
 
     def close(self) -> None:
         for one in self._opened.values():

@@ -1,0 +1,39 @@
+"""Logs the reads that fail because their data is archived. A program only gets an errno, so the log says what to do."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final
+
+from keelfs.base.log import get_logger
+
+if TYPE_CHECKING:
+    from keelfs.base.clock import Clock
+    from keelfs.base.tasks import BackgroundTasks
+    from keelfs.client.statistics.paths import InodePaths
+
+_WARN_EVERY_S: Final = 10.0
+
+_log = get_logger(__name__)
+
+
+class ArchivedReads:
+    """Logs at most one line in _WARN_EVERY_S. Without `paths`, a line has only the inode number."""
+
+    def __init__(self, clock: Clock, tasks: BackgroundTasks) -> None:
+        self.paths: InodePaths | None = None
+        self._clock = clock
+        self._tasks = tasks
+        self._quiet_until_s = -math.inf
+        self._count = 0
+
+    def note(self, ino: int) -> None:
+        """Count a failed read of this file, and log it if that is due. The read does not wait for the search for a path."""
+        self._count += 1
+        if self._clock.time() >= self._quiet_until_s:
+            self._quiet_until_s = self._clock.time() + _WARN_EVERY_S
+            self._tasks.start(self._warn(ino))
+
+    async def _warn(self, ino: int) -> None:
+        path = f"[inode {ino}]" if self.paths is None else await self.paths.find_anew(ino)
+        _log.warning("cannot read an archived file; bring it back with `keelfs file recall`", path=path, reads=self._count)

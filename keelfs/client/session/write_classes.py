@@ -1,0 +1,60 @@
+"""Finds the storage class for a client's new data (keelfs/core/lifecycle/new_data.py has the servers' part)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.base.bounded import BoundedMap
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
+from keelfs.core.lifecycle.new_data import ATTRIBUTE
+from keelfs.protos import meta_pb2 as pb
+
+if TYPE_CHECKING:
+    from keelfs.client.session.meta_client import MetaClient
+
+#: Smaller objects stay in the default class. S3 would bill them at this size, and elsewhere their requests cost more than
+#: they save.
+CLASS_BYTES_MIN: Final = 128 << 10
+FRESH_S: Final = 10.0
+_REFUSED_S: Final = 600.0
+_DIRECTORIES_MAX: Final = 4096
+
+_log = get_logger(__name__)
+
+
+class _Question(NamedTuple):
+    until_s: float
+    answer: asyncio.Future[pb.Response]
+
+
+class WriteClasses:
+    """Asks the servers once in FRESH_S for each directory, and never in a volume that has had no `write=` rule."""
+
+    def __init__(self, client: MetaClient) -> None:
+        self._client = client
+        self._questions: BoundedMap[int, _Question] = BoundedMap(_DIRECTORIES_MAX)
+        self._refused_until_s: dict[str, float] = {}
+
+    async def of(self, directory: int) -> str:
+        """The class for files in a directory; "" for the default class, and for directory 0."""
+        if not directory or not self._client.settings.write_classes:
+            return ""
+        now_s, question = asyncio.get_running_loop().time(), self._questions.get(directory)
+        if question is None or now_s >= question.until_s:
+            request = pb.Request(getxattr=pb.GetXattr(ino=directory, name=ATTRIBUTE))
+            self._questions.put(directory, question := _Question(now_s + FRESH_S, self._client.read(request)))
+        try:
+            name = (await asyncio.shield(question.answer)).data.decode(errors="replace")
+        except FsError as error:  # for example, the directory is gone. A class is not worth a failed write
+            _log.info("new data goes to the default storage class", directory=directory, why=str(error))
+            return ""
+        return name if now_s >= self._refused_until_s.get(name, now_s) else ""
+
+    def refused(self, name: str) -> None:
+        """Stop using a class for a while, because the store has accepted an upload only without it."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._refused_until_s.get(name, now_s):
+            self._refused_until_s[name] = now_s + _REFUSED_S
+            _log.warning("the store refuses a policy's class, so new data goes to the default class", rule=f"write={name}")

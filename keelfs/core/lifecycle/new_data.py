@@ -1,0 +1,51 @@
+"""The storage class of new data, which the `write=` rule of the nearest policy names.
+
+The volume's setting `write_classes` lists every class that such a rule has ever named. Clients ask for the class of a directory
+only if that list is not empty, and the servers sign uploads into no other class.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.context import load_known
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode.ancestors import LEVELS
+from keelfs.core.lifecycle import rules
+from keelfs.core.lifecycle.classes import StoreClasses
+from keelfs.core.model import Inode
+from keelfs.core.settings import parse_object, write_classes_in
+from keelfs.core.txn import ReadTxn
+
+#: The virtual attribute of a directory whose value is `class_below`.
+ATTRIBUTE: Final = b"system.keel.write_class"
+
+
+def class_below(txn: ReadTxn, directory: Inode) -> str:
+    """The class of new data in a directory; "" for the store's default. Raises CorruptState."""
+    for _ in LEVELS:
+        if (policy := rules.of(txn, directory)) is not None:
+            return policy.write_class if is_allowed(txn, directory.volume, policy.write_class) else ""
+        if directory.parent in (0, directory.ino) or not directory.nlink:
+            return ""
+        directory = load_known(txn, directory.parent)
+    raise CorruptState(f"directory {directory.ino} is its own ancestor")
+
+
+def is_allowed(txn: ReadTxn, volume: int, name: str) -> bool:
+    """Whether clients may upload into a class other than the default one."""
+    record = txn.get(keys.volume(volume))
+    return record is not None and name in _allowed(record)
+
+
+@lru_cache(64)
+def _allowed(record: bytes) -> frozenset[str]:
+    """The listed classes that the present store has. The volume may have moved to another cloud."""
+    text = codec.decode_volume(0, record).settings_json
+    try:
+        classes, listed = StoreClasses.of(text), write_classes_in(parse_object(text))
+    except FsError:  # fsck reports damaged settings
+        return frozenset()
+    return frozenset(name for name in listed if not classes.objection(name, for_new_data=True)) - {classes.default.name}
