@@ -210,6 +210,8 @@ def _check_inline(pieces: Iterable[meta_pb2.NewSlice], *, spills: bool) -> None:
     limit, extra = (SPILL_MAX, SPILL_EXTRA_BYTES) if spills else (INLINE_MAX, 0)
     total = 0
     for piece in pieces:
+        if len(piece.storage_class) > NAME_BYTES_MAX:
+            raise FsError(errno.EINVAL, "the name of a storage class is too long")
         size = len(piece.data)
         if size and piece.len + extra < size:  # quotas count only the used bytes
             raise FsError(errno.EINVAL, f"an inline slice has {size} bytes and uses {piece.len}; send only those")

@@ -7,6 +7,7 @@ more unnamed file, and each file shares its range of that.
 from __future__ import annotations
 
 import asyncio
+import os
 from itertools import accumulate
 from typing import Final
 
@@ -33,7 +34,7 @@ class _Pack:
     async def _store(self, tree: TransferTree, directory: int) -> None:
         await wait_at_most(self.is_closed, _WAIT_S)
         self.is_closed.set()
-        with await tree.unnamed(directory, 0o600) as whole:
+        with await tree.unnamed(directory, 0o600, os.O_EXCL) as whole:  # without the storage class of this one directory
             await whole.write(0, joined([data for _, data in self.files]))
             offsets = accumulate([len(data) for _, data in self.files], initial=0)
             sharing = [tree.share(whole, at, len(data), file) for (file, data), at in zip(self.files, offsets, strict=False)]

@@ -127,9 +127,9 @@ class TransferTree:
         """Open a file for reading."""
         return FileHandle(self._files, ino, (await self._files.io.open(ino, os.O_RDONLY, self._caller)).fh)
 
-    async def unnamed(self, parent: int, mode: int) -> FileHandle:
+    async def unnamed(self, parent: int, mode: int, flags: int = 0) -> FileHandle:
         """Create a file without a name. Unless it is published, the server removes it, also after a crash."""
-        attr, opened = await completed(self._files.io.tmpfile(parent, mode, self._umask, os.O_RDWR, self._caller))
+        attr, opened = await completed(self._files.io.tmpfile(parent, mode, self._umask, os.O_RDWR | flags, self._caller))
         return FileHandle(self._files, attr.ino, opened.fh)
 
     async def share(self, source: FileHandle, offset: int, length: int, file: FileHandle) -> None:

@@ -153,8 +153,6 @@ def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progre
     findings = fsck.run(_Restored(store, live), fsck.FsckOptions(), progress, lambda _: None)
     found.volumes, found.inodes, found.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
     found.warnings += findings.trouble[:_NAMED_MAX]
-    if findings.archived:
-        found.warnings.append(f"{findings.archived} objects are archived; a restore leaves them to `keelfs file recall`")
     _check_policies(store, found)
     if findings.counts:
         found.errors.append(_summary(findings))

@@ -61,7 +61,7 @@ def move(
     client: AdminClient, name: str, url: str, say: Callable[[str], None], *, force: bool = False, settle_s: float = SETTLE_S
 ) -> None:
     """Make `url` the volume's only store. `force`: begin even if it is a copy that lacks objects, or would lack those of
-    backups. Raises ClientError; calling it again continues."""
+    backups, or if objects are archived. Raises ClientError; calling it again continues."""
     volume = client.volume(name)
     began_at = store_owner.store_urls(volume)
     if began_at == [url]:
@@ -136,7 +136,7 @@ def _require_none_archived(client: AdminClient, volume: admin_pb2.Volume, url: s
     for piece in client.slices_in_use(copies=True):
         if any(owner == volume.id and one in archived for one, owner in zip(piece.used, piece.volumes, strict=True)):
             raise ClientError(
-                f"volume {volume.name} has archived data, which cannot be copied, so it is unchanged. Bring its files back with "
+                f"volume {volume.name} has archived data, which cannot be copied. Bring its files back with "
                 "`keelfs file recall`, also those in snapshots and in the trash, and repeat the command. With --force, the "
                 "volume uses both stores until then"
             )

@@ -225,7 +225,9 @@ def set_volume(
     compression: CompressionOption = None,
     price: _PriceOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store, or give the store's new address.")] = "",
-    force: Annotated[bool, typer.Option("--force", help="With --store: even if files or backups would lack data.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --store: even if files or backups would lack data, or are archived.")
+    ] = False,
     add_source: Annotated[
         list[str] | None,
         typer.Option(

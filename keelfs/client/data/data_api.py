@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
 
 class FileData(Protocol):
+    parent: int
+    """The directory whose policy gives new data its storage class; 0 = none. It can be set before the first write."""
+
     mtime_ns: int
     """The time that the next commit gives the file: that of the last write, unless a program's utimens has set it since. Not 0,
     which leaves it to the metadata service."""

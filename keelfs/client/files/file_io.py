@@ -105,6 +105,8 @@ class FileIo:
         file = self._table.opening(attr)
         file.holds += 1
         file.unlinked = True
+        if not flags & os.O_EXCL:  # otherwise it never gets a name there, and its data belongs in the default storage class
+            file.data.parent = parent
         return attr, self._opened(file, flags, attr)
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:

@@ -122,7 +122,11 @@ class LocalMeta:
         self.session = Session(FrameLimits())
         self._leases = leases
         self.settings = SimpleNamespace(
-            inline_bytes=json.loads(settings_json).get("inline_bytes", 4096), acl=True, encryption=None, block_bytes=4 << 20
+            inline_bytes=json.loads(settings_json).get("inline_bytes", 4096),
+            acl=True,
+            encryption=None,
+            block_bytes=4 << 20,
+            write_classes=(),
         )
         self.attachment = Attachment(root=ROOT, settings=self.settings)
         self.time = ServerTime()

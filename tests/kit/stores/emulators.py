@@ -150,6 +150,8 @@ class _XmlFront(FakeStore):
 
     def _object(self, call: Call, path: str, resource: str) -> None:
         status, found = self._json("GET", resource)
+        if call.headers["x-goog-copy-source"]:
+            return call.refuse(501, "NotImplemented")  # the emulator has no storage classes
         if call.command == "PUT":
             if status == 200 and call.headers["x-goog-if-generation-match"] == "0":
                 return call.refuse(412, "PreconditionFailed")

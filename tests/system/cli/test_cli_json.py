@@ -237,6 +237,7 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
         "freed_bytes",
         "spilled_bytes",
         "skipped_packs",
+        "other_class_bytes",
         "failed",
     )
     done = document("compact", here)

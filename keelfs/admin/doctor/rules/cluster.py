@@ -127,7 +127,7 @@ def mirror(fact: facts.MirrorFacts) -> Verdicts:
     if fact.trouble:
         yield problem(f"it does not follow its source: {fact.trouble}", advice)
     elif fact.data_trouble:
-        yield problem(f"it copies no data: {fact.data_trouble}", advice)
+        yield problem(f"it cannot copy all data: {fact.data_trouble}", advice)
     else:
         yield warning(text, advice) if fact.lag_ms > cluster_view.MIRROR_LAG_MAX_MS else ok(text)
 

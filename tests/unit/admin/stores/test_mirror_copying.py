@@ -23,7 +23,7 @@ from keelfs.objects.block import BlockId
 from keelfs.objects.garbage import Needed, ObjectKind, SliceSet
 from keelfs.objects.layout import block_size, object_key
 from keelfs.objects.local_dir import LocalDir
-from keelfs.objects.object_store import ObjectInfo, ObjectStoreError
+from keelfs.objects.object_store import ObjectArchived, ObjectInfo, ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
 
@@ -533,3 +533,23 @@ def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
     with pytest.raises(ClientError, match="not a mirror's"):
         take_ownership(mirror.source.url, "m1", [], adopt=False)
     take_ownership(mirror.source.url, "m1", [], adopt=True)  # of a source that was replaced
+
+
+def test_archived_blocks_delay_nothing_and_are_copied_after_their_recall(mirror: Mirror) -> None:
+    def get(store: LocalDir, key: str, *span: Any) -> Any:
+        if key == object_key("v", 1, 0, 7):
+            raise ObjectArchived(key)
+        return real(store, key, *span)
+
+    real, worker = LocalDir.get, mirror.worker(patient=True, sleep=lambda _: pytest.fail("it waits for the store"))
+    mirror.write(1, 7)
+    mirror.write(2, 7)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LocalDir, "get", get)
+        assert worker.once().archived == 1
+    told = mirror.reports[-1]
+    assert (mirror.kept(), told.lost_blocks, told.incomplete, told.data_index) == ([2], 0, [mirror.id], mirror.index)
+    assert "keelfs file recall" in told.trouble
+    worker.look_again(lambda: nullcontext(mirror))
+    worker.catch_up()
+    assert (mirror.kept(), mirror.reports[-1].incomplete, mirror.reports[-1].trouble) == ([1, 2], [], "")

@@ -402,3 +402,28 @@ async def test_an_identity_leaves_places_in_the_queue_of_a_store(scene: Scene, m
     goes.set()
     assert not any(one.errno for answers in (*await floods, [await other]) for one in answers)
     await until(lambda: not any(one.lane.held_bytes for one in streams))
+
+
+@with_faults
+@pytest.mark.parametrize("is_relayed", [False, True])
+async def test_an_archived_block_fails_after_one_request(scene: Scene, s3: StrictS3, is_relayed: bool) -> None:
+    own, other = await scene.file(scene.home), await scene.file(scene.admin.root if is_relayed else scene.home)
+    await scene.pack({own: b"own", other: b"other"})
+    s3.bucket.set_class("GLACIER")
+    file = await scene.opened(own)
+    with pytest.raises(FsError, match="ENOMEDIUM"):
+        await file.read(0, 3)
+    assert len(s3.bucket.refused) == 1
+    s3.bucket.set_class("STANDARD")
+    assert b"".join(await file.read(0, 3)) == b"own"
+
+
+async def test_a_client_cannot_choose_a_class_that_no_policy_names(scene: Scene) -> None:
+    number = await new_slice(scene.eve)
+    for name in ("STANDARD_IA", "GLACIER", "a\nb"):
+        assert (await scene.eve.read(slice_urls=pb.SliceUrls(slice=number, size=4, storage_class=name))).errno == errno.EACCES
+    ino, claimed = await scene.file(scene.home), pb.NewSlice(slice=number, size=4, len=4, digests=bytes(32))
+    for name, code in (("x" * 1000, errno.EINVAL), ("GLACIER", 0)):
+        claimed.storage_class = name
+        assert (await scene.eve.change(commit_slices=pb.CommitSlices(ino=ino, slices=[claimed]))).errno == code
+    assert not (await scene.eve.read(read_slices=pb.ReadSlices(ino=ino, chunks=1, owners=True))).classes

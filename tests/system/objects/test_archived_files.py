@@ -1,0 +1,144 @@
+"""What programs and commands do with a file whose objects are archived. The metadata does not know it, as after a restore."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from keelfs.admin.stores.moving import move
+from keelfs.base.errors import ClientError
+from tests.kit.real.cluster import VOLUME, Cluster, answer
+from tests.kit.real.gateways import Gateway, Keys, login, refused
+from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.stores.object_servers import CREDENTIALS
+from tests.kit.stores.strict_s3 import StrictS3, place
+from tests.kit.waiting import wait_for
+
+DATA = random.Random(1).randbytes(4 << 20)
+RECALL = "keelfs file recall"
+
+
+@pytest.fixture(scope="module")
+def s3() -> Iterator[StrictS3]:
+    with StrictS3().running() as server, pytest.MonkeyPatch.context() as patch:
+        for name, value in CREDENTIALS.items():
+            patch.setenv(name, value)
+        yield server
+        assert not server.bucket.restores
+
+
+@pytest.fixture(scope="module")
+def site(module_home: Path, s3: StrictS3) -> Iterator[Cluster]:
+    """old/cold is archived, and old/warm is not."""
+    with Cluster(module_home, store=place(s3)) as cluster:
+        (old := cluster.start_mounted() / "old").mkdir()
+        (old / "cold").write_bytes(DATA)
+        s3.bucket.set_class("GLACIER")
+        (old / "warm").write_bytes(DATA)
+        sync_file_system(old)
+        cluster.unmount("mnt")
+        cluster.mount("mnt")
+        yield cluster
+
+
+def assert_archived(path: Path, flags: int = 0, offset: int = 0) -> None:
+    with open(os.open(path, flags), "rb", buffering=0) as file, pytest.raises(OSError, match="No medium") as caught:
+        os.pread(file.fileno(), 4096, offset)
+    assert caught.value.errno == errno.ENOMEDIUM
+
+
+def test_a_read_fails_and_the_log_names_the_file(site: Cluster) -> None:
+    cold = site.mountpoint / "old/cold"
+    assert_archived(cold)
+    assert_archived(cold, os.O_DIRECT)
+    wait_for(lambda: RECALL in site.log("mnt"), "the log line")
+    assert str(cold) in site.log("mnt")
+    assert "object store" not in site.log("mnt")
+    warmed = site.keelfs("warmup", cold.parent, check=False)
+    assert warmed.returncode
+    assert RECALL in warmed.stderr
+
+
+def test_an_archived_file_can_be_cloned_and_written(site: Cluster) -> None:
+    site.keelfs("file", "clone", site.mountpoint / "old/cold", clone := site.mountpoint / "clone")
+    with clone.open("r+b", buffering=0) as file:
+        os.pwrite(file.fileno(), b"x" * 5000, 8190)
+        file.truncate(1 << 20)
+    with clone.open("ab") as file:
+        file.write(b"end")
+    with clone.open("rb", buffering=0) as file:
+        assert os.pread(file.fileno(), 4096, 8192) + os.pread(file.fileno(), 9, 1 << 20) == b"x" * 4096 + b"end"
+    assert_archived(clone, offset=4096)
+    compacted = site.keelfs("compact", clone, check=False)
+    assert compacted.returncode
+    assert RECALL in compacted.stderr
+    clone.unlink()
+
+
+def test_checks_count_archived_objects_and_find_no_damage(site: Cluster, s3: StrictS3) -> None:
+    found = answer(site, "fsck", "--deep", "--repair", "--yes", site.url)
+    assert (found["clean"], found["archived"], found["unread"]) == (True, 1, 1)
+    assert RECALL in str(found["repair"]["remarks"])
+    site.keelfs("gc", site.url, "--delete")
+    assert "GLACIER" in s3.bucket.classes().values()
+
+
+@pytest.mark.soak
+def test_rehearsals_pass_and_exports_and_mirrors_say_what_they_skip(site: Cluster, s3: StrictS3) -> None:
+    site.keelfs("backup", "verify", site.address)
+    exported = site.keelfs("export", f"{site.url}/old", place(s3, "out"), check=False)
+    assert exported.returncode
+    assert RECALL in exported.stderr
+    assert list(s3.bucket.classes("out/")) == ["out/warm"]
+    with site.mirror("far", "--store", f"file://{site.home}/copies") as far:
+        far.server.start()
+        wait_for(lambda: "1 archived blocks" in far.keelfs("mirror", "status", far.address, check=False).stdout, "the status")
+        copied = far.keelfs("mirror", "copy", far.address, "--json", check=False)
+        assert copied.returncode
+        assert RECALL in copied.stderr
+        assert json.loads(copied.stdout)["lost"] == []
+
+
+@pytest.mark.soak
+def test_gateways_refuse_with_a_status(site: Cluster) -> None:
+    (keys := Keys(site)).add("team")
+    with Gateway(keys) as gateway, refused("InvalidObjectState"):
+        gateway.client().get_object(Bucket="old", Key="cold")
+    with Gateway(keys, "webdav") as gateway:
+        status, body = gateway.send("GET", "/old/cold", login())
+        assert status == 409
+        assert RECALL.encode() in body
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("options", [("--cache-group", "ours"), ("--passthrough", "on")])
+def test_other_kinds_of_mounts(site: Cluster, options: tuple[str, ...]) -> None:
+    names = [f"{options[0][2:]}{number}" for number in range(2)]
+    for mount in [site.mount(name, *options) for name in names]:
+        assert_archived(mount / "old/cold")
+        assert (mount / "old/warm").read_bytes() == DATA
+        assert_archived(mount / "old/cold")
+    for name in names:
+        assert "cannot fetch" not in site.log(name)
+        site.unmount(name)
+
+
+def test_a_move_to_another_store_waits_for_the_recall(site: Cluster, s3: StrictS3) -> None:
+    """This test comes last, because it ends the archive."""
+    with site.admin() as client:
+        with pytest.raises(ClientError, match="has archived data"):
+            move(client, VOLUME, place(s3, "second"), print, settle_s=0)
+        with pytest.raises(ClientError, match="1 blocks are archived"):
+            move(client, VOLUME, place(s3, "second"), print, force=True, settle_s=0)
+        found = answer(site, "fsck", "--deep", site.url)
+        assert (found["clean"], found["unread"]) == (True, 1)
+        assert_archived(site.mountpoint / "old/cold")
+        s3.bucket.set_class("STANDARD")
+        move(client, VOLUME, place(s3, "second"), print, settle_s=0)
+    assert (site.mountpoint / "old/cold").read_bytes() == DATA

@@ -1,0 +1,41 @@
+"""The classes of a store, and their prices."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from keelfs.client.session.write_classes import CLASS_BYTES_MIN
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle.classes import ARCHIVE_CLASSES, StoreClasses
+from keelfs.core.settings import parse_settings
+from keelfs.objects.cloud.bucket import CLOUDS, OFFLINE
+
+
+def classes(store: str, **prices: float) -> StoreClasses:
+    return StoreClasses.of(json.dumps({"store": store, "prices": prices}))
+
+
+def test_the_core_and_the_clients_have_the_same_facts() -> None:
+    assert ARCHIVE_CLASSES == OFFLINE
+    for scheme, cloud in CLOUDS.items():
+        found = classes(f"{scheme}://bucket")
+        assert found.default.name == cloud.standard_class
+        assert max(one.minimum_bytes for one in found.known.values()) <= CLASS_BYTES_MIN
+
+
+def test_a_price_replaces_the_built_in_one_or_declares_a_class() -> None:
+    found = classes("s3://bucket?storage_class=STANDARD_IA", STANDARD_IA=8, DISKS=1)
+    assert found.named("").monthly_cost(1) == 1 / 1024  # as for 128 KiB
+    assert not found.objection("DISKS", for_new_data=True)
+    assert "--price TAPES=" in found.objection("TAPES")
+    assert not found.objection("GLACIER")
+    assert "move=GLACIER" in found.objection("GLACIER", for_new_data=True)
+    assert "is a directory" in classes("file:///objects", DISKS=1).objection("DISKS")
+
+
+@pytest.mark.parametrize("prices", ["[]", '{"A": -1}', '{"A": NaN}', '{"A": true}', '{"A": "1"}', '{"a b": 1}'])
+def test_wrong_prices_are_refused(prices: str) -> None:
+    with pytest.raises(FsError, match="price"):
+        parse_settings(f'{{"prices": {prices}}}')
