@@ -34,6 +34,8 @@ from keelfs.core.txn import ReadTxn
 PAYBACK_DAYS: Final = 365
 #: A recalled slice stays for the age that its rule names, and at least for this time.
 RECALLED_DAYS: Final = 7
+#: The owners of a slice are checked in one step.
+OWNERS_MAX: Final = 4096
 _MONTH_DAYS: Final = 30
 _GIB: Final = 1 << 30
 
@@ -45,6 +47,7 @@ class NotMoved(enum.StrEnum):
     MIRROR = "waiting until a mirror's store has copied it"
     TOO_MANY = "left for a later pass"
     SHARED = "shared with a file or a name that is not due"
+    CROWDED = f"shared by more than {OWNERS_MAX} files or names"
     BORROWED = "shared with another volume, or with the backups of a lost cluster"
     IN_USE = "open, or used or changed during the pass"
     SNAPSHOT = "in a held or mounted snapshot"
@@ -203,7 +206,9 @@ class MovePlan:
 
     def _add(self, slice_id: int, size: int, chunk: DueChunk) -> None:
         name, tally = (chunk.key, chunk.file.entry.directory.inode.ino, chunk.file.entry.cookie), chunk.file.tally
-        if (why := self._unfit(PlannedMove(slice_id, size, {name: chunk}))) or not self._is_sampled(slice_id):
+        is_crowded = (1 + slices.further_owners(self._txn, slice_id)) * chunk.file.entry.inode.nlink > OWNERS_MAX
+        why = NotMoved.CROWDED if is_crowded else self._unfit(PlannedMove(slice_id, size, {name: chunk}))
+        if why or not self._is_sampled(slice_id):
             tally.left_bytes[why or NotMoved.TOO_MANY] += chunk.length
             if why is NotMoved.NO_CLASS:
                 tally.failure = self.classes.objection(chunk.file.target.name)

@@ -20,10 +20,14 @@ DATA = random.Random(1).randbytes(2 << 20)
 USER = User(1234, 1234, ())
 
 
-@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.soak)])
-def test_move_archive_and_recall(home: Path, monkeypatch: pytest.MonkeyPatch, nodes: int) -> None:
+@pytest.fixture(autouse=True)
+def _keys(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.soak)])
+def test_move_archive_and_recall(home: Path, nodes: int) -> None:
     with StrictS3().running() as s3, Cluster(home, nodes, store=place(s3)) as site:
         (old := site.start_mounted() / "old").mkdir()
         for name in ("cool", "frozen", "frozen-private"):
@@ -34,16 +38,12 @@ def test_move_archive_and_recall(home: Path, monkeypatch: pytest.MonkeyPatch, no
         old = home / "fresh/old"
 
         site.keelfs("policy", "set", old, "move=STANDARD_IA unmodified=0s; move=GLACIER unmodified=0s name=frozen*", "--yes")
-        print(site.keelfs("policy", "run", old).stdout)
+        wait_for(lambda: site.keelfs("policy", "run", old) and len(s3.bucket.copies) == 3, "the moves")
         assert list(s3.bucket.classes().values()) == ["STANDARD_IA", "GLACIER", "GLACIER"]
         assert (old / "cool").read_bytes() == DATA
         with pytest.raises(OSError, match="No medium"):
             (old / "frozen").read_bytes()
-        assert "GLACIER: 2.0 MiB, archived" in keelfs_as(USER, "file", "info", old / "frozen").stdout
-
-        site.keelfs("volume", "dump", site.url, home / "dump")
-        site.keelfs("volume", "load", home / "dump", site.url_of("copy"))
-        assert answer(site, "file", "info", "old/frozen", "--url", site.url_of("copy"))["classes"][0]["state"] == "archived"
+        assert "GLACIER: 2 MiB, archived" in keelfs_as(USER, "file", "info", old / "frozen").stdout
 
         site.keelfs("snapshot", "create", old, "s")
         keelfs_as(USER, "file", "recall", old / ".snapshots/s/frozen", "--no-wait")
@@ -56,4 +56,30 @@ def test_move_archive_and_recall(home: Path, monkeypatch: pytest.MonkeyPatch, no
         assert "skipped 1 file" in done.stderr
         assert list(s3.bucket.classes().values()) == ["STANDARD", "STANDARD", "GLACIER"]
         assert (old / "frozen").read_bytes() == DATA
-        print(done.stderr, site.keelfs("policy", "run", old).stdout, site.keelfs("policy", "show", old).stdout)
+        assert "4 MiB: recently recalled" in site.keelfs("policy", "run", old).stdout
+
+
+@pytest.mark.soak
+def test_a_dump_keeps_the_classes_and_a_promoted_mirror_has_its_own(home: Path) -> None:
+    def state(cluster: Cluster, url: str) -> str:
+        return str(answer(cluster, "file", "info", "f", "--url", url)["classes"][0]["state"])
+
+    with StrictS3().running() as s3, Cluster(home, store=place(s3, "near")) as site:
+        (site.start_mounted() / "f").write_bytes(DATA)
+        site.unmount("mnt")
+        with site.mirror("far", "--store", place(s3, "far")) as far:
+            site.keelfs("policy", "set", site.url, "move=GLACIER unmodified=0s", "--yes")
+            far.server.start()
+            wait_for(lambda: site.keelfs("policy", "run", site.url) and s3.bucket.copies, "the move", 120)
+            assert list(s3.bucket.classes().values()) == ["STANDARD", "GLACIER"]
+            site.keelfs("volume", "dump", site.url, home / "dump")
+            wait_for(lambda: state(far, far.url) == "archived", "the record at the mirror")
+            far.keelfs("mirror", "promote", far.address, "--yes")
+            assert state(far, far.url) == "online"
+            assert (far.mount("mnt") / "f").read_bytes() == DATA
+
+            far.keelfs("volume", "load", home / "dump", copy := far.url_of("copy"))
+            assert state(far, copy) == "archived"
+            s3.bucket.restores_at_once = True
+            far.keelfs("file", "recall", copy)
+            assert (far.mount("copy", url=copy) / "f").read_bytes() == DATA

@@ -34,7 +34,7 @@ class Scene(AgingWorld):
 
     def copy(self, path: str) -> None:
         self.make(path, size=0)
-        assert not self.do(e.CopyRange(self.resolve("f"), 0, self.resolve(path), 0, MIB, cred=ROOT)).errno
+        assert not self.do(e.CopyRange(self.resolve("f"), 0, self.resolve(path), 0, MIB)).errno
 
     def begin(self, name: str) -> int:
         return self.serve(ChangeClasses(self.volume, name, (self.slice,), (MIB,), (keys.chunk(self.resolve("f"), 0),))).count

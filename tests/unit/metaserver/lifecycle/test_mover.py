@@ -62,8 +62,12 @@ class Site:
     async def run(self, text: str = ARCHIVE) -> Any:
         """Give the directory a policy and a pass, and return the report."""
         await self.set_policy(text)
+        return await until(self._pass, "a pass that finds the file old enough")
+
+    async def _pass(self) -> Any:
         await self.stub.RunPolicies(policy_pb2.RunPoliciesRequest(volume="vol"))
-        return (await self.stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies[0].last_pass
+        report = (await self.stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies[0].last_pass
+        return report if report.due_to_move else None
 
     async def recall(self, path: bytes = b"d", *, checks_all: bool = True) -> Any:
         return await self.stub.RecallFiles(admin_pb2.RecallFilesRequest(volume="vol", path=path, checks_all=checks_all))
@@ -101,7 +105,7 @@ def classes(s3: StrictS3) -> list[str]:
 def refuse_copies(s3: StrictS3, part: str) -> None:
     def fault(call: Call) -> None:
         if "x-amz-copy-source" in call.fields and part in call.key:
-            call.refuse(403, "AccessDenied")
+            call.refuse(400, "InvalidStorageClass")
 
     s3.fault = fault
 
@@ -129,7 +133,7 @@ async def test_the_next_leader_finishes_only_a_move_that_has_started(
     async with running(tmp_path, s3) as site:
         refuse_copies(s3, refused)
         report = await site.run()
-        assert "AccessDenied" in report.failure
+        assert "InvalidStorageClass" in report.failure
         assert report.not_moved == {NotMoved.FAILED: len(DATA)}
     s3.fault = lambda call: None
     async with running(tmp_path, s3) as site:
@@ -152,6 +156,15 @@ async def test_the_store_decides_what_needs_a_recall_also_in_snapshots_and_the_t
             assert not (await site.recall(path)).has_changed
             await site.settled()
             assert classes(s3).count("GLACIER") == archived
+
+
+async def test_a_file_that_is_deleted_halfway_leaves_no_change(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3, trash_days=0) as site:
+        refuse_copies(s3, "_1_")
+        await site.run()
+        assert await site.states() == [("STANDARD", "moving to GLACIER")]
+        await site.files.remove("d/f")
+        await site.settled()
 
 
 async def test_a_lost_block_is_reported_and_the_others_come_back(tmp_path: Path, s3: StrictS3) -> None:
