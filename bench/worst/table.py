@@ -124,7 +124,7 @@ def _policies(w: Inputs) -> Iterator[None]:
     """Expire checkpoints at the bottom of a chain, below a policy at its top."""
     top = {"volume": VOLUME, "path": b"%s/%s" % (TENANT.encode(), long_name(w.chains[0][0]))}
     for _ in range(4):
-        w.tenant.do("fallocate", ino=w.file(name=b"ckpt" + w.name()[:-4]), length=1)
+        w.tenant.do("fallocate", ino=w.file(name=b"ckpt" + w.name()[4:]), length=1)
     yield
     w.admin.call("Admin.SetPolicy", **top, policy="; ".join(["remove name=ckpt* keep=1"] * RULES_MAX))
     for method in ("PreviewPolicy", "RunPolicies", "ListPolicies", "SetPolicy"):

@@ -96,8 +96,6 @@ class PolicyAdmin(AdminPortService):
         is_change = request.HasField("policy")
         target = (self._to_change if is_change else self._target)(request.volume, request.path, call)
         inode, txn = target.inode, self._after(target.inode, request.policy) if is_change else self._txn
-        if target.scope is not None:
-            target.scope.require_usage_shown(inode)
         found = _nearest(txn, target)
         inside = await self._inside(inode, policy_index.of_volume(self._txn, inode.volume))
         nearer = await self._visible([ino for ino in inside if ino != inode.ino], target.scope)
@@ -121,6 +119,8 @@ class PolicyAdmin(AdminPortService):
 
     def _target(self, volume: str, path: bytes, call: Call) -> _Target:
         inode, scope = self._seen(admin_pb2.InodeInfoRequest(volume=volume, path=path), call)
+        if scope is not None and not scope.shows_usage(inode):
+            raise Denied("you may not list this directory; check its mode and owner")
         names = tuple(components(path))
         if {b".", b".."} & set(path.split(b"/")):
             raise FsError(errno.EINVAL, "the path has . or .. in it; write it without them")

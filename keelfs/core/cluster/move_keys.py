@@ -58,6 +58,8 @@ def changes(txn: ReadTxn, volume: Volume, key: bytes, shift_ns: int) -> list[Cha
         return [(key, None)]
     if shift := _SHIFTS.get(key[:1]):
         return [(key, shift(volume, value, shift_ns))]
+    if key[:1] == keys.VOLUME:  # at the target, a missing record of the clock would vouch for the target's clock
+        return [(key, value), (steps := keys.clock_steps(volume.id), clock.shifted(txn.get(steps), shift_ns))]
     held = extents.slices(history.chunk_of(key, value) or extents.EMPTY)
     others = [prefix + one.slice.to_bytes(8) for one in held for prefix in OF_SLICES]
     return [(key, value), *[(other, found) for other in others if (found := txn.get(other)) is not None]]

@@ -77,7 +77,7 @@ def note(txn: WriteTxn, volume: int, steady_ns: int, wall_ns: int) -> None:
     txn.put(keys.clock_steps(volume), _encode(steps))
 
 
-def shifted(value: bytes, shift_ns: int) -> bytes:
+def shifted(value: bytes | None, shift_ns: int) -> bytes:
     """The record for a Raft group whose steady time is `shift_ns` ahead."""
     return _encode([ClockStep(step.since_ns + shift_ns, step.ahead_ns - shift_ns) for step in _steps(value)])
 

@@ -33,6 +33,8 @@ def apply(txn: WriteTxn, ctx: Context, op: FinishLoad) -> Result:
             raise FsError(errno.EINVAL, f"{there} were loaded, the dump has {wanted}")
         txn.delete(keys.load(op.volume))
         volume = _with_trash(txn, ctx, volume)
+        # A dump tells neither when its files were read nor whether its clock was right. So their ages count from now.
+        ctx.accounting.move_tree(volume.root, 0, ctx.wall_ns)
         txn.put(keys.volume(op.volume), codec.encode_volume(volume._replace(loading=False)))
         moves.store(txn, op.volume, moves.Move(arrived_ns=ctx.entry_ns))
     return Result(inode=load_known(txn, volume.root))

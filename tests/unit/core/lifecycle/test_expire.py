@@ -9,11 +9,12 @@ import pytest
 
 from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
+from keelfs.core.cluster import move_keys
 from keelfs.core.entry import ROOT, Item
 from keelfs.core.inode.inode_flags import APPEND, IMMUTABLE, TRASHED
 from keelfs.core.inode.xattrs import POLICY
 from keelfs.core.lifecycle import due, policy_index, rules
-from keelfs.core.lifecycle.uses import UseMap
+from keelfs.core.lifecycle.uses import DAY_NS, UseMap
 from keelfs.core.model import Inode, Limits
 from keelfs.core.ops import expire
 from keelfs.core.repair.plan import plan
@@ -171,6 +172,22 @@ def test_a_loaded_volume_keeps_its_policies_and_its_files_count_as_new(world: Sc
     assert (len(list(world.txn.scan(keys.POLICY))), world.errnos(), world.proposals()) == (2, [], [])
     world.wait(31)
     assert world.errnos(*world.proposals()) == [0]
+
+
+def test_a_move_to_a_raft_group_whose_clock_was_always_ahead_expires_nothing_more(world: Scratch) -> None:
+    world.make("s/new")
+    for key, value in move_keys.changes(
+        world.txn, reads.volume(world.txn, world.volume), keys.volume(world.volume), 99 * DAY_NS
+    ):
+        world.txn.put(key, value or b"")
+    world.wait(99)
+    assert [op.name for op in world.proposals()] == [b"f"]
+
+
+def test_clones_of_old_files_count_as_new(world: Scratch) -> None:
+    for source, name in (("s/d", b"tree"), ("s/d/f", b"file")):
+        assert not StagedClone(world, world.resolve(source), world.resolve("s"), name).run().errno
+    assert list(world.due(PURGE, "s")) == ["d/f"]
 
 
 @pytest.mark.parametrize(("damage", "left"), [("listing", PURGE), ("stray", PURGE), ("lost", "exempt"), ("text", "exempt")])

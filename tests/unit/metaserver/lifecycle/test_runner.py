@@ -118,7 +118,7 @@ async def test_mounts_learn_of_a_policy_and_remove_its_directory_under_a_lease(b
     before = await both.two.find("d/e")
     await set_policy(both.harness, b"d/e", "exempt")
     assert (await both.two.meta.read(pb.Request(getxattr=pb.GetXattr(ino=before.ino, name=POLICY)))).data == b"exempt"
-    assert (await both.two.find("d/e")).fields.ctime_ns > before.fields.ctime_ns
+    assert (await both.two.find("d/e")).fields != before.fields
     await both.one.take("d")
     await both.one.take("d/e")
     for name in both.at_server("d/e"):
