@@ -1,4 +1,4 @@
-"""The admin port's read-only calls about files. A command makes them there, or through a mount."""
+"""The admin port's calls about files that change no file. A command makes them there, or through a mount."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ import math
 from collections.abc import Iterator
 from typing import Any, Final
 
-from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos import admin_pb2, changelog_pb2, policy_pb2
 
 #: The type of each call's replies.
 REPLIES: Final[dict[str, Any]] = {
+    "ListPolicies": policy_pb2.PolicyPage,
+    "PreviewPolicy": policy_pb2.PreviewPage,
     "GetQuota": admin_pb2.Quota,
     "ListQuotas": admin_pb2.QuotaPage,
     "Summary": admin_pb2.SummaryReply,
+    "RecallFiles": admin_pb2.RecallFilesReply,
     "InodeInfo": admin_pb2.InodeInfoReply,
     "ListJunctions": admin_pb2.JunctionPage,
     "Changelog.Stat": changelog_pb2.StatReply,
@@ -28,6 +31,23 @@ class FileCalls(abc.ABC):
         """Describe an inode. Only with `at_leader` does that include who has it open or holds it exclusively."""
         request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino, at_leader=at_leader)
         return self._call("InodeInfo", request, reads=True)  # type: ignore[no-any-return]
+
+    def policies(self, volume: str, path: bytes, *, nearest: bool = False) -> list[policy_pb2.PolicyInfo]:
+        """The policies at and below a directory, by path; or the `nearest` one at or above a path."""
+        request, found = policy_pb2.ListPoliciesRequest(volume=volume, path=path, nearest=nearest), []
+        while True:
+            page: policy_pb2.PolicyPage = self._call("ListPolicies", request, reads=True)
+            found += list(page.policies)
+            if not page.after:
+                return sorted(found, key=lambda one: one.path)
+            request.after = page.after
+
+    def preview_policy(self, request: policy_pb2.PreviewRequest) -> Iterator[policy_pb2.PreviewPage]:
+        return self._pieces("PreviewPolicy", request)
+
+    def recall_files(self, request: admin_pb2.RecallFilesRequest) -> admin_pb2.RecallFilesReply:
+        """Start the recall of a tree, or ask how far it has come. Repeating it is harmless."""
+        return self._call("RecallFiles", request, timeout_s=math.inf, reads=True)  # type: ignore[no-any-return]
 
     def quota(self, whose: admin_pb2.QuotaRequest) -> admin_pb2.Quota:
         return self._call("GetQuota", whose, reads=True)  # type: ignore[no-any-return]
