@@ -1678,6 +1678,7 @@ class InodeInfoReply(_message.Message):
     SYMLINK_FIELD_NUMBER: _builtins.int
     OPEN_BY_FIELD_NUMBER: _builtins.int
     TRUNCATED_FIELD_NUMBER: _builtins.int
+    READ_DAY_FIELD_NUMBER: _builtins.int
     SHARED_BY_FIELD_NUMBER: _builtins.int
     SHARED_WITH_FIELD_NUMBER: _builtins.int
     LEASED_TO_FIELD_NUMBER: _builtins.int
@@ -1687,6 +1688,8 @@ class InodeInfoReply(_message.Message):
     symlink: _builtins.bytes
     open_by: _builtins.int
     truncated: _builtins.bool
+    read_day: _builtins.int
+    """of its last read (keelfs/core/inode/use_pages.py)"""
     shared_by: _builtins.int
     leased_to: _builtins.str
     leased_directory: _builtins.bytes
@@ -1713,6 +1716,7 @@ class InodeInfoReply(_message.Message):
         symlink: _builtins.bytes = ...,
         open_by: _builtins.int = ...,
         truncated: _builtins.bool = ...,
+        read_day: _builtins.int = ...,
         shared_by: _builtins.int = ...,
         shared_with: _abc.Iterable[_builtins.str] | None = ...,
         leased_to: _builtins.str = ...,
@@ -1721,7 +1725,7 @@ class InodeInfoReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "chunks", b"chunks", "leased_directory", b"leased_directory", "leased_to", b"leased_to", "open_by", b"open_by", "paths", b"paths", "settings_json", b"settings_json", "shared_by", b"shared_by", "shared_with", b"shared_with", "symlink", b"symlink", "truncated", b"truncated", "xattr_names", b"xattr_names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "chunks", b"chunks", "leased_directory", b"leased_directory", "leased_to", b"leased_to", "open_by", b"open_by", "paths", b"paths", "read_day", b"read_day", "settings_json", b"settings_json", "shared_by", b"shared_by", "shared_with", b"shared_with", "symlink", b"symlink", "truncated", b"truncated", "xattr_names", b"xattr_names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

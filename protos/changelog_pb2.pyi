@@ -1067,6 +1067,8 @@ class ReportRequest(_message.Message):
     OWN_STORE_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
+    USED_VOLUME_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
     index: _builtins.int
@@ -1083,11 +1085,16 @@ class ReportRequest(_message.Message):
     announced: _builtins.bool
     in_part: _builtins.bool
     own_store: _builtins.bool
+    used_volume: _builtins.int
     @_builtins.property
     def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def incomplete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """as in CopyReport"""
+
+    @_builtins.property
+    def used(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """as in NoteReads, from sessions that only the mirror has"""
 
     def __init__(
         self,
@@ -1105,10 +1112,12 @@ class ReportRequest(_message.Message):
         own_store: _builtins.bool = ...,
         covers: _abc.Iterable[_builtins.str] | None = ...,
         incomplete: _abc.Iterable[_builtins.int] | None = ...,
+        used_volume: _builtins.int = ...,
+        used: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "own_store", b"own_store", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "own_store", b"own_store", "site", b"site", "source", b"source", "through", b"through", "used", b"used", "used_volume", b"used_volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1119,9 +1128,11 @@ class ReportReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LAPSED_FIELD_NUMBER: _builtins.int
+    USED_RECORDED_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     lapsed: _builtins.bool
+    used_recorded: _builtins.bool
     cluster: _builtins.str
     source: _builtins.str
     """the source's id, and the admin addresses that its nodes have now"""
@@ -1129,12 +1140,13 @@ class ReportReply(_message.Message):
         self,
         *,
         lapsed: _builtins.bool = ...,
+        used_recorded: _builtins.bool = ...,
         cluster: _builtins.str = ...,
         source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "lapsed", b"lapsed", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "lapsed", b"lapsed", "source", b"source", "used_recorded", b"used_recorded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2645,22 +2645,31 @@ Global___SetFlags: _TypeAlias = SetFlags  # noqa: Y015
 
 @_typing.final
 class NoteReads(_message.Message):
+    """-> count: whose atime moved"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INODES_FIELD_NUMBER: _builtins.int
     ATIME_NS_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
     atime_ns: _builtins.int
+    """they were read, the last of them then"""
     @_builtins.property
     def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def used(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """they were read today, whatever their access times say (docs/internals/last-use.md)"""
+
     def __init__(
         self,
         *,
         inodes: _abc.Iterable[_builtins.int] | None = ...,
         atime_ns: _builtins.int = ...,
+        used: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atime_ns", b"atime_ns", "inodes", b"inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atime_ns", b"atime_ns", "inodes", b"inodes", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

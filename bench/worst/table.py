@@ -259,7 +259,7 @@ def _deletes(w: Inputs) -> Iterator[None]:
 
 def _note_reads(w: Inputs) -> Fields:
     inodes = [ino for pair in zip(*map(reversed, w.chains), strict=True) for ino in pair]
-    return {"inodes": inodes[: wire.READS_MAX], "atime_ns": 1 << 62}
+    return {"inodes": inodes[: wire.READS_MAX], "atime_ns": 1 << 62, "used": inodes[: wire.READS_MAX]}
 
 
 def _setxattr(w: Inputs) -> Iterator[None]:

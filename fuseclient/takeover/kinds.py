@@ -24,6 +24,8 @@ CONDITION: Final = 13  # the session has expired, and a file's writes must not o
 #: A release drops unknown records from this kind on. So a later one may add such kinds without a new format.
 OPTIONAL: Final = 128
 NOTE: Final = 129  # head: the name; data: the value
+UNREPORTED: Final = 130  # a page of the inodes whose reads the servers have not recorded
+CACHED: Final = 131  # a page of those that the kernel reads without a request
 
 #: How the names of the notes about junctions begin.
 SECTION_NOTE: Final = b"js"  # then an attached volume's name; value: the number of its section, in decimal
@@ -42,5 +44,6 @@ OUTCOME_HEAD: Final = struct.Struct("<Q")  # unique; then the name of the operat
 TRIES_HEAD: Final = struct.Struct("<QId")  # unique, its blame (driver.py), when it last came (monotonic seconds)
 HANDLE_HEAD: Final = struct.Struct("<QQQ")  # inode, handle, unique
 LOCK_HEAD: Final = struct.Struct("<QBQQ")  # inode, kind, owner, handle
+PAGE_HEAD: Final = struct.Struct("<Q")  # the number of the page; data: its bitmap
 WAIT_HEAD: Final = struct.Struct("<Q")  # seq
 CONDITION_HEAD: Final = struct.Struct("<QQ")  # inode, Request.seen

@@ -3,6 +3,7 @@
     requests.py   outcomes of the kernel's unanswered requests        changes.py     the session, and its unanswered changes
     writes.py     written data that is not committed                  here           open files and locks
     notes.py      what other parts leave for the successor            tree_notes.py  junctions, and the volumes of inodes
+    inode_sets.py the files that were read
 
 The invariants are T1 to T7 in docs/internals/invariants.md.
 """
@@ -22,6 +23,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.changes import RecordedChanges
+from keelfs.fuseclient.takeover.inode_sets import RecordedSet
 from keelfs.fuseclient.takeover.notes import WorkerNotes
 from keelfs.fuseclient.takeover.requests import RecordedRequests
 from keelfs.fuseclient.takeover.slots import DamagedRecords, Section, SlotRecord, Slots
@@ -57,6 +59,7 @@ class VolumeRecords:
         self.waits: dict[int, int] = {}  # the slots by seq
         self.conditions: dict[int, tuple[int, int]] = {}  # `Request.seen` and the slot, by inode
         self.waking_slot: int | None = None
+        self.unreported, self.cached = RecordedSet(slots, kinds.UNREPORTED), RecordedSet(slots, kinds.CACHED)
         self._load(found)
         #: What earlier workers held, even if the session turns out to be over.
         self.inherited_locks = [(key, fh) for key, handles in self.locks.items() for fh in handles]
@@ -80,6 +83,8 @@ class VolumeRecords:
             kinds.LOSS: self._load_loss,
             kinds.WAKING: self._load_waking,
             kinds.CONDITION: self._load_condition,
+            kinds.UNREPORTED: self.unreported.load,
+            kinds.CACHED: self.cached.load,
         }
         for record in found:
             if record.kind in loaders:
@@ -243,6 +248,8 @@ class TakeoverRecords:
         for fh in list(records.handles):
             records.closed(fh)
         records.changes.loss_reported()
+        records.unreported.close()
+        records.cached.close()
         self.notes.set(kinds.SECTION_NOTE + name.encode(), None)
 
 

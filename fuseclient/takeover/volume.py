@@ -63,9 +63,12 @@ class RecordedVolume(VolumeLog):
         records.writes.store = data.store
         records.writes.version_of = lambda ino: file.version if (file := files.cache.files.get(ino)) is not None else 0
         files.locks.log = records
+        records.unreported.attach(files.times.uses.unreported)
+        records.cached.attach(files.times.uses.cached)
         session.meta.drop_caches = files.cache.forget_all
         if self.continues:
             await recover(records, session, files, self._released)
+            files.times.schedule_uses()
         if records.changes.loss_slot is not None:
             session.report_loss()
         self._recovered = data, files

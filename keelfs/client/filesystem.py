@@ -112,9 +112,9 @@ class FileSystem:
         self.entry_ttl_s, self.attr_ttl_s = options.entry_ttl_s, options.attr_ttl_s
         self._data = data
         cache = self.cache = _caches(meta, data, reservation, options)
-        times = self._times = AccessTimes(cache, options.atime, diratime=options.diratime)
+        times = self.times = AccessTimes(cache, options.atime, diratime=options.diratime)
         self.listings = Listings(cache, times, clock, options.page_entries, options.entry_ttl_s, options.prefetch)
-        self.names = Namespace(cache, self.listings)
+        self.names = Namespace(cache, self.listings, times)
         self.table = FileTable(cache)
         self.io = FileIo(cache, self.table, self.names, self.listings, times)
         self.reopening = Reopening(cache, self.table)
@@ -175,6 +175,7 @@ class FileSystem:
             pages.drop(ino)
             attrs.former.drop(ino)
             attrs.pinned.pop(ino, None)
+        self.times.uses.cached.discard_all(inodes)
 
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
         return self.io.written_before(ino, fh, count)
@@ -203,7 +204,7 @@ class FileSystem:
 
     async def close(self) -> None:
         """Store dirty data and finish pending operations. Then `has_lost` tells whether anything could not be stored."""
-        self._times.close()
+        self.times.close()
         await self.cache.settled()
         self.has_lost |= bool(await self._data.close())
         self.cache.reservation.close()

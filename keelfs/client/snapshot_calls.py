@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, NoReturn, TypeVar
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, size_of
 from keelfs.client.data.data_api import FileData
 from keelfs.client.filesystem import FileSystem
@@ -105,7 +106,18 @@ class SnapshotCalls(OperationsWrapper):
     # files
 
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
+        self._files.times.note_use(ino, is_cached=True)
         return self._with_file(ino, lambda data: data.read(offset, size))
+
+    def readlink(self, ino: int) -> bytes | Awaitable[bytes]:
+        self._files.times.note_use(ino, is_cached=True)
+        return self._files.names.readlink(ino)
+
+    def _shown(self, attr: Attr | None) -> Attr | None:
+        """Count an empty file as read when the kernel learns of it, because a read of it causes no request."""
+        if attr is not None and not size_of(attr):
+            self._files.times.note_use(attr.ino, is_cached=True)
+        return attr
 
     def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
         return self._with_file(ino, lambda data: data.seek(offset, whence))
@@ -126,6 +138,9 @@ class SnapshotCalls(OperationsWrapper):
 
     # directories
 
+    async def lookup(self, parent: int, name: bytes, caller: Caller) -> Attr | None:
+        return self._shown(await result_of(self._files.names.lookup(parent, name, caller)))
+
     async def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem]:
         """List a directory. Each reader gets its own handle, for its window on a directory too large for the cache."""
         listings = self._files.listings
@@ -134,6 +149,8 @@ class SnapshotCalls(OperationsWrapper):
         try:
             found = listings.readdir(ino, fh, cookie, plus=plus)
             items = await found if isinstance(found, Awaitable) else found
+            for item in items:
+                self._shown(item.attr)
             return items
         finally:
             if items:

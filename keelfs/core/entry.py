@@ -465,13 +465,13 @@ class SetFlags(Op):
 
 
 @operation("note_reads", "ops.note_reads.apply", Does.NOTHING, DiskUse.SAVES, Despite.NOTHING, visible=False, since=0,
-    volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=False))  # fmt: skip
+    volume="of_used", sent=Sent(Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=False))  # fmt: skip
 class NoteReads(Op):
-    """Record that these inodes were read, the last of them at `atime_ns`."""
+    """Record reads: `inodes` get the access time `atime_ns`, and `used` get the entry's day in the use map."""
 
     inodes: tuple[Ino, ...]
     atime_ns: int
+    used: tuple[Ino, ...] = ()
 
 
 @operation("clone", "ops.clone.apply", Does.ADD_NAME | Does.BRING_DATA | Does.COPY_TREE | Does.SUM_UP, DiskUse.GROWS,

@@ -63,6 +63,10 @@ def of_inodes(txn: ReadTxn, op: ops.Reap) -> int:
     return _first(_of_inode(txn, ino) for ino in op.inodes)
 
 
+def of_used(txn: ReadTxn, op: ops.NoteReads) -> int:
+    return _first(_of_inode(txn, ino) for ino in op.used)
+
+
 def of_slices(txn: ReadTxn, op: ops.FinishDeletes) -> int:
     return _first(of_key(txn, keys.pending_deletion(one)) for one in op.slices)
 
@@ -134,6 +138,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.HISTORY: lambda txn, key, value: history.decode(value).volume,
     **dict.fromkeys((keys.SNAPSHOT, keys.SNAPSHOT_NAME, keys.SNAPSHOT_AGE, keys.SNAPSHOT_HEAD), _volumes),
     **dict.fromkeys((keys.SNAPSHOT_SPACE, keys.DELETED_SNAPSHOT, keys.SCHEDULE), _volumes),
+    keys.USE_PAGE: _volumes,
     keys.CHUNK: _inodes,
     keys.DENTRY: _inodes,
     keys.LISTING: _inodes,

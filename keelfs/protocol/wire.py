@@ -151,7 +151,7 @@ _LIMITS: Final = {
     "AllocateIds.returned": (RETURNED_MAX, errno.E2BIG),
     "CommitSlices.slices": (SLICES_MAX, errno.E2BIG),
     "FinishDeletes.slices": (FINISHED_MAX, errno.E2BIG),
-    "NoteReads.inodes": (READS_MAX, errno.E2BIG),
+    **dict.fromkeys(("NoteReads.inodes", "NoteReads.used"), (READS_MAX, errno.E2BIG)),
     "Run.steps": (ops.STEPS_MAX, errno.E2BIG),
     "SetXattr.value": (XATTR_VALUE_MAX, errno.E2BIG),
     "digests": (FRAME_BYTES_MAX, errno.E2BIG),

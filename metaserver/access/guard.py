@@ -12,7 +12,7 @@ from __future__ import annotations
 import errno
 import hmac
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -40,6 +40,8 @@ from keelfs.protos import meta_pb2 as pb
 #: Running a program reads it.
 _CONTENTS: Final = (READ, EXEC)
 _PARENT: Final = (EXEC,)
+#: A hidden inode counts like a missing one, so that E2BIG does not tell them apart.
+_REFUSED_WORK: Final = REACH // 16
 _V: Final = SetAttrValid
 _NOW: Final = int(_V.ATIME_NOW | _V.MTIME_NOW)
 _TOUCH: Final = int(_NOW | _V.ATIME | _V.MTIME)
@@ -311,9 +313,28 @@ def _set_lock(guard: Guard, m: pb.SetLock) -> None:
 
 
 def _note_reads(guard: Guard, m: pb.NoteReads) -> None:
-    """Remove the files that the session may not read from the request, and those that take too long to check."""
+    """Remove the files that the session may not read from the request, and access times that take too long to check."""
+    if guard.grant.mode is Mode.READ_ONLY:
+        m.ClearField("inodes")
+    if not guard.subtree.is_whole and len(m.used) <= wire.READS_MAX:  # decoding refuses more
+        m.used[:] = _readable(guard, m.used)
     found, limit = footprint.find_all(guard.txn, m.inodes[: wire.READS_MAX]), guard.subtree.work + REACH
     m.inodes[:] = [one.ino for one in found if guard.subtree.work <= limit and guard.may_read(one)]
+
+
+def _readable(guard: Guard, inodes: Iterable[int]) -> list[int]:
+    """The inodes that the session may read. E2BIG if they take too long to check: a dropped use could let a file expire."""
+    readable, work = [], 0
+    for ino in inodes:
+        if work > REACH:
+            raise FsError(errno.E2BIG, "the files take too long to check; report fewer at a time")
+        before, inode = guard.subtree.work, footprint.find(guard.txn, ino)
+        if inode is not None and guard.may_read(inode):
+            readable.append(ino)
+            work += guard.subtree.work - before
+        else:
+            work += _REFUSED_WORK
+    return readable
 
 
 def _probe_store(guard: Guard, m: pb.ProbeStore) -> None:

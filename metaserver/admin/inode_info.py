@@ -9,6 +9,7 @@ from typing import Final
 from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.inode.permission import READ
+from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent, Inode, Volume
 from keelfs.core.tree import inode_paths
 from keelfs.core.txn import ReadTxn
@@ -32,6 +33,7 @@ async def described(
     is_session = scope is not None and scope.is_session
     names = [name for name in reads.listxattr(txn, inode.ino) if not (is_session and name.startswith(b"trusted."))]
     reply = admin_pb2.InodeInfoReply(attr=wire.encode_attr(inode), xattr_names=names)
+    reply.read_day = UseMap(txn, inode.volume).day(inode.ino)
     if inode.is_symlink:
         reply.symlink = reads.readlink(txn, inode.ino)
     elif inode.is_reg and (scope is None or scope.subtree.permits(inode, READ)):

@@ -19,7 +19,7 @@ from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.mirror_state import MirrorState
-from keelfs.metaserver.mirror import new_source, node_grants, promotion
+from keelfs.metaserver.mirror import local_uses, new_source, node_grants, promotion
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.mirror_store import require_data
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
@@ -304,8 +304,9 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         )
         async with leader_state.granting:
             await node_grants.add_own(self._resources, leader_state.writes)
+        recorded = await local_uses.record(self._txn, leader_state.writes, request)
         return changelog_pb2.ReportReply(
-            lapsed=not counts, cluster=self._resources.cluster_id(), source=self._resources.admins()
+            lapsed=not counts, used_recorded=recorded, cluster=self._resources.cluster_id(), source=self._resources.admins()
         )
 
     @answering

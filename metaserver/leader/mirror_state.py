@@ -48,7 +48,7 @@ class MirrorState(ElectedState):
         self.follower: Final = Follower(resources)
         self.reports: Final = Reports(resources, source, self.follower)
         self._forwarded = ForwardedSessions(resources, source, self.sessions, self.follower, self.reports)
-        self._serve_as(self._forwarder(self._forwarded, _NoObstacles(), self.barrier, why_read_only))
+        self._serve_as(self._forwarder(self._forwarded, _NoObstacles(), self.barrier, why_read_only, self.reports.uses))
 
     @property
     def observers(self) -> Observers:

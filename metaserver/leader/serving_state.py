@@ -16,6 +16,7 @@ from keelfs.metaserver.data import cache_groups
 from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.tasks import LeaderTasks
+from keelfs.metaserver.mirror.local_uses import LocalUses
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import listing_pages
@@ -75,11 +76,18 @@ class ServingState(SessionOwner):
         )
 
     def _forwarder(
-        self, forwarding: Forwarding, obstacles: Obstacles, barrier: Barrier | None, why_read_only: str
+        self,
+        forwarding: Forwarding,
+        obstacles: Obstacles,
+        barrier: Barrier | None,
+        why_read_only: str,
+        uses: LocalUses | None = None,
     ) -> ServingRole:
         """The role of a proxy or a mirror."""
         queries = self._queries(Authority(), obstacles)
-        requests = Requests(self._resources, self.tables, self.supervision, queries, RefusedChanges(queries, why_read_only))
+        requests = Requests(
+            self._resources, self.tables, self.supervision, queries, RefusedChanges(queries, why_read_only, uses)
+        )
         return Forwarder(self.tables, forwarding, barrier, requests)
 
     # --- lifecycle ---

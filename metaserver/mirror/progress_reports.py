@@ -20,6 +20,7 @@ from keelfs.core.errors import FsError
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.mirror import new_source
 from keelfs.metaserver.mirror.follower import Follower
+from keelfs.metaserver.mirror.local_uses import LocalUses
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
@@ -39,6 +40,7 @@ class Reports:
         self._cluster = mirrors.cluster
         self._source = OtherCluster(mirrors.source, resources.config.tls)
         self._between = OtherCluster(mirrors.through, resources.config.tls) if mirrors.through else None
+        self.uses: Final = LocalUses(resources)
         self.lapsed = False  # the source keeps no deleted data for this mirror
         self.trouble = ""  # why the source cannot be reached directly; empty: the last report arrived
         self._last_failure = ""  # why the last report did not arrive by any way
@@ -80,6 +82,7 @@ class Reports:
             through=self._between.source if self._between is not None else "",
             **mirror.holdings(txn, at)._asdict(),
         )
+        self.uses.fill(request)
         self.trouble = failure = await self._tell(self._source, request)
         if failure and self._between is not None:
             request.of = self._cluster
@@ -95,6 +98,8 @@ class Reports:
         except CallFailed as error:
             return str(error)
         self.lapsed = reply.lapsed
+        if reply.used_recorded:
+            self.uses.recorded(request)
         await self._learn(reply, cluster.leader)
         return ""
 

@@ -227,6 +227,11 @@ class Writes:
         return self._clock_ns()
 
     @property
+    def wall_ns(self) -> int:
+        """The time of day that the next entry would get."""
+        return self._wall_ns() or self._clock_ns()
+
+    @property
     def stalled_s(self) -> float:
         """How long the entries in progress have been without a result."""
         return self._clock() - self._progress_s if self._in_progress else 0.0

@@ -22,6 +22,7 @@ from keelfs.core.entry import (
     CommitSlices,
     Item,
     MkDir,
+    NoteReads,
     Op,
     Result,
     Run,
@@ -30,6 +31,7 @@ from keelfs.core.entry import (
     steps_of,
 )
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.operations import types_that
 from keelfs.metaserver.access.caller import name_of
@@ -37,6 +39,7 @@ from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.mirror.local_uses import LocalUses
 from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.metaserver.serving import read_only
 from keelfs.metaserver.serving.queries import Queries
@@ -105,11 +108,14 @@ class RefusedChanges:
 
     queries: Queries
     why: str
+    uses: LocalUses | None = None  # at a mirror
 
     def execute(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
         try:
             op = _accept(request, kind)
             result = _answer_in_snapshot(self.queries, session, op) if read_only.may_concern(op) else None
+            if self.uses is not None and request.note_reads.used:
+                result = self.uses.add(session.volume, request.note_reads.used)
             _encode(stream, request, result or Result(errno.EROFS, self.why))
         except FsError as error:
             _encode(stream, request, error)
@@ -147,6 +153,12 @@ class LoggedChanges:
             raw = request.SerializeToString()
         try:
             op = _accept(request, kind)
+            if type(op) is NoteReads:
+                op = self._without_recorded(session, request.note_reads, op)
+                if not (op.inodes or op.used):
+                    _encode(stream, request, Result())
+                    return
+                raw = request.SerializeToString()
         except FsError as error:
             self.refuse(session, stream, request, error)
             return
@@ -161,6 +173,14 @@ class LoggedChanges:
                 _encode(stream, request, error)
                 return
         self._submit(session, stream, request, kind, raw, item)
+
+    def _without_recorded(self, session: LiveSession, message: meta_pb2.NoteReads, op: NoteReads) -> NoteReads:
+        """Remove the uses that would change nothing from an operation and its message. Raises FsError."""
+        try:
+            message.used[:] = new = UseMap(self.queries.txn, session.volume).unrecorded(op.used, self.writes.wall_ns)
+        except CorruptState as damage:
+            raise self.queries.damaged(session, op.declared.kind, damage) from damage
+        return NoteReads(op.inodes, op.atime_ns, new)
 
     def refuse(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, error: FsError) -> bool:
         """Answer a change that must not be logged. False if it was sent before: then it gets the result of its first copy."""

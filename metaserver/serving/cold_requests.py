@@ -16,6 +16,7 @@ from typing import Any, Final
 from keelfs.core import footprint, keys, name_order, reads
 from keelfs.core.data import digests
 from keelfs.core.entry import ROOT
+from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.model import NAME_MAX
 from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.space import quotas
@@ -68,6 +69,10 @@ def _acquire_lease(txn: ReadTxn, _: Stream, m: pb.AcquireLease) -> None:
         records.names_after(txn, m.ino, m.list_after)
 
 
+def _note_reads(txn: ReadTxn, stream: Stream, m: pb.NoteReads) -> None:
+    UseMap(txn, stream.volume).unrecorded(m.used[: wire.READS_MAX], 0)
+
+
 def _change(kind: str, txn: ReadTxn, _: Stream, m: Any) -> None:
     """The usual reads of a change. The applier prefetches any others, but then later changes and reads wait too."""
     for parent, name in footprint.names(kind, m):
@@ -97,6 +102,7 @@ READS: Final[dict[str, _Row]] = {
 _ROWS: Final[dict[str, _Row]] = {
     **{kind: partial(_change, kind) for kind in footprint.FIELDS},
     "acquire_lease": _acquire_lease,
+    "note_reads": _note_reads,
     **READS,
 }
 

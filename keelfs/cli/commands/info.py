@@ -7,6 +7,7 @@ import os
 import stat
 from collections.abc import Sequence
 from contextlib import closing
+from datetime import date, timedelta
 from typing import Annotated, Any
 
 import typer
@@ -19,6 +20,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount, volume_path
 from keelfs.core.inode.junctions import INODE
+from keelfs.core.inode.use_pages import UNKNOWN_DAY
 from keelfs.mount_client import MountCalls, calls_for
 from keelfs.objects.slices import ZEROS
 from keelfs.protocol.file_calls import FileCalls
@@ -47,6 +49,7 @@ def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> di
         "mtime_ns": f.mtime_s * 10**9 + f.mtime_nsec,
         "ctime_ns": f.ctime_s * 10**9 + f.ctime_nsec,
         "btime_ns": f.btime_ns,
+        "last_read": _day_text(reply.read_day) if reply.read_day else None,
         "version": f.version >> VERSION_SHIFT,
         "data_version": f.data_version >> VERSION_SHIFT,
         "open_by": reply.open_by,
@@ -66,6 +69,10 @@ def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> di
             for chunk in reply.chunks
         ],
     }
+
+
+def _day_text(day: int) -> str:
+    return "unknown" if day == UNKNOWN_DAY else str(date(1970, 1, 1) + timedelta(days=day))
 
 
 def _show(facts: dict[str, Any]) -> None:

@@ -1,4 +1,6 @@
-"""Access times, reported to the metadata service in the background and in batches. Reads never wait for that.
+"""Reports reads to the metadata service, in the background and in batches. Reads never wait for that.
+
+Every read counts for the use map (used_files.py). The rest of this text is about access times.
 
 Under `relatime` a read counts when the access time is not later than the last change, or is a day old, as in Linux. Under
 `strictatime` the first read of every open counts. Reads do not count under `noatime`, on a read-only mount, in snapshots, and
@@ -14,11 +16,17 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from keelfs.base.chance import CHANCE
 from keelfs.base.clock import Alarm
+from keelfs.base.log import get_logger
+from keelfs.base.number_set import PAGES_MAX
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.attr import NS, Attr, times_of, with_atime
+from keelfs.client.attr import Attr, times_of, with_atime
 from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.files.open_files import OpenFile
+from keelfs.client.files.used_files import BATCH_MAX, UsedFiles
 from keelfs.client.operations import NOATIME_FL
+from keelfs.core.inode.use_pages import DAY_NS
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
@@ -26,12 +34,13 @@ RELATIME: Final = "relatime"
 STRICTATIME: Final = "strictatime"
 NOATIME: Final = "noatime"
 
-#: Interval of the batches, and the largest number of inodes in one (wire.READS_MAX).
+#: The interval of the batches of access times, and the longest one for uses.
 BATCH_S: Final = 1.0
-BATCH_MAX: Final = 1024
-#: How long an unmount waits for the service to accept access times.
+USES_S: Final = 60.0
+#: How long an unmount waits for the service to accept the last reads.
 CLOSE_S: Final = 5.0
-_DAY_NS: Final = 24 * 3600 * NS
+
+_log = get_logger(__name__)
 
 
 class AccessTimes:
@@ -40,7 +49,10 @@ class AccessTimes:
         self._strict = policy == STRICTATIME
         self._read: dict[int, None] = {}
         self._last_ns = 0
-        self._alarm = Alarm(self._send)
+        self._alarm = Alarm(self._ring)
+        self.uses: Final = UsedFiles(cache)
+        self._uses_due_s: float | None = None  # by the loop's clock
+        self._uses_report: asyncio.Task[object] | None = None
         self._reporting = BackgroundTasks(awaited=True)
         self.counted = policy != NOATIME
         self.counts_listings = self.counted and diratime
@@ -52,7 +64,7 @@ class AccessTimes:
         if self._strict:
             return True
         atime, mtime, ctime = times_of(attr)
-        return atime <= mtime or atime <= ctime or self._cache.meta.time.now_ns() - atime >= _DAY_NS
+        return atime <= mtime or atime <= ctime or self._cache.meta.time.now_ns() - atime >= DAY_NS
 
     def note(self, ino: int) -> None:
         """Record that the inode was read."""
@@ -63,9 +75,9 @@ class AccessTimes:
             attrs.put(ino, with_atime(attr, now_ns), attrs.tick)
         self._read[ino] = None
         if len(self._read) >= BATCH_MAX:
-            self._send()
-        elif not self._alarm.is_set:
-            self._alarm.set(BATCH_S)
+            self._ring()
+        elif len(self._read) == 1:
+            self._alarm.reset(BATCH_S)
 
     def note_unasked(self, ino: int) -> None:
         """Note a read that the kernel sent no READ for, and invalidate its cached access time, which only a READ drops."""
@@ -85,15 +97,61 @@ class AccessTimes:
         if attr is not None and self.due(attr):
             self.note(ino)
 
+    def note_use(self, ino: int, *, is_cached: bool = False) -> None:
+        """Record a read for the use map. `is_cached`: the kernel repeats it without a request until it forgets the inode."""
+        if self.uses.note(ino, is_cached) and len(self.uses.unreported.pages) == PAGES_MAX // 2:
+            self._report_uses()
+        if self._uses_due_s is None:
+            self.schedule_uses()
+
+    def note_reader(self, file: OpenFile) -> None:
+        """Count an open file as read, on every day until it is closed."""
+        file.is_read = True
+        self.note_use(file.ino)
+
+    def schedule_uses(self) -> None:
+        """Set the alarm for the next report. The delay is random, because the nodes of a job read the same files together."""
+        now_s = asyncio.get_running_loop().time()
+        if self._uses_due_s is None:
+            self._uses_due_s = now_s + CHANCE.uniform(USES_S * 0.75, USES_S)
+        self._alarm.set(self._uses_due_s - now_s)
+
     def close(self) -> None:
-        """Send the remaining access times in the background. Closing waits for that, but not forever."""
+        """Send the remaining reads in the background. Closing waits for that, but not forever."""
+        self._alarm.close()
         if self._read:
             self._send()
+        if self._uses_report is not None:
+            self._uses_report.cancel()
+        self.uses.follow_day()
+        if self.uses.unreported:
+            self._reporting.add(self._cache.run_in_background(self._report_last_uses(), "reporting reads"))
         for task in self._reporting:
             asyncio.get_running_loop().call_later(CLOSE_S, task.cancel)
 
+    async def _report_last_uses(self) -> None:
+        try:
+            if self._cache.meta.connected:
+                await self.uses.report()
+        finally:
+            if self.uses.unreported:
+                _log.warning("the servers have not recorded this client's last reads; policies may treat those files as unused")
+
+    def _ring(self) -> None:
+        if self._read:
+            self._send()
+        if self._uses_due_s is not None and self._uses_due_s < asyncio.get_running_loop().time() + BATCH_S:
+            self._uses_due_s = None
+            self._report_uses()
+        if self._uses_due_s is not None or not self.uses.is_idle:
+            self.schedule_uses()
+
+    def _report_uses(self) -> None:
+        self.uses.follow_day()
+        if self.uses.unreported and (self._uses_report is None or self._uses_report.done()):
+            self._uses_report = self._cache.run_in_background(self.uses.report(), "reporting reads")
+
     def _send(self) -> None:
-        self._alarm.cancel()
         reads = pb.NoteReads(inodes=self._read, atime_ns=self._last_ns)
         self._read = {}
         self._reporting.add(self._cache.run_in_background(self._send_reads(reads), "reporting access times"))

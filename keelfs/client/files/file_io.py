@@ -176,6 +176,8 @@ class FileIo:
         if attr.inode_flags & SYNC_FL:
             flags |= os.O_SYNC
         times = self._times
+        if flags & os.O_ACCMODE != os.O_WRONLY:
+            times.note_reader(file)
         if times.counted and flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_NOATIME and times.due(attr):
             if keep and size_of(attr):
                 times.note_unasked(ino)
@@ -200,7 +202,7 @@ class FileIo:
 
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         file = self._files.get(ino)
-        if file is None or file.stale:
+        if file is None or file.stale or not file.is_read:
             return self._read(ino, fh, offset, size)
         if file.atime_due:
             self._first_read(file)
@@ -218,6 +220,7 @@ class FileIo:
 
     async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
         file = await self._table.current(ino, fh)
+        self._times.note_reader(file)  # another process may have opened it
         if file.atime_due:
             self._first_read(file)
         file.has_pages = True

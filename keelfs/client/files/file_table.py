@@ -141,6 +141,7 @@ class FileTable:
         file.refresh(attr)
         for fh in handles:
             file.opens += 1
+            file.is_read |= flags_of(fh) & os.O_ACCMODE != os.O_WRONLY
             self._handles.files[fh] = Handle(file, flags_of(fh))
         return file
 

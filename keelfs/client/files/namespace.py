@@ -17,6 +17,7 @@ from typing import Final
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, type_of
 from keelfs.client.cache.directory import CachedDirectory
+from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.operations import Caller, DirItem
@@ -40,7 +41,8 @@ def cred_of(caller: Caller) -> pb.Cred:
 
 
 class Namespace:
-    def __init__(self, cache: MetadataCache, listings: Listings) -> None:
+    def __init__(self, cache: MetadataCache, listings: Listings, times: AccessTimes) -> None:
+        self._times = times
         self._cache = cache
         self._meta = cache.meta
         self._attrs = cache.attrs
@@ -184,6 +186,7 @@ class Namespace:
     async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
         """Clone a file or a tree to a new name. Only the Python API calls this: the kernel has no such request."""
         await self.make(pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=name, cred=cred_of(caller))), parent, name)
+        self._times.note_use(ino)
 
     async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
         await self._remove(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=cred_of(caller))), parent, name)
@@ -288,6 +291,7 @@ class Namespace:
     # symbolic links
 
     def readlink(self, ino: int) -> bytes | Awaitable[bytes]:
+        self._times.note_use(ino, is_cached=self._cache.kernel is not None)
         target = self._cache.targets.get(ino)
         return self._readlink(ino) if target is None else target
 

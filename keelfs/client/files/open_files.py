@@ -57,6 +57,7 @@ class OpenFile:
     fixed: int = 0  # its immutable and append-only flags
     # reading
     has_pages: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
+    is_read: bool = False  # a program has had it open for reading
     atime_due: bool = False  # the next read counts for the access time
     # writing
     killing: bool = False  # a write that clears setuid and setgid is not committed yet

@@ -371,8 +371,7 @@ class Router:
 
     def _pass_through(self, request: pb.Request, kind: str) -> _Answer:
         """Send a change that leaves the local state valid."""
-        if kind == "note_reads" and self.state.inodes:
-            reads = request.note_reads
+        if (reads := request.note_reads).inodes and self.state.inodes:
             self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self._link.time.now_ns())
         # A caller that waits for a lock needs the request's seq at once. It has waited for the journal itself.
         only_takes_numbers = kind == "allocate_ids" and not request.allocate_ids.returned

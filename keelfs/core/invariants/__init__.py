@@ -23,6 +23,7 @@ from keelfs.core.invariants import (
     snapshots,
     succession,
     trash,
+    uses,
     volumes,
 )
 from keelfs.core.invariants.state import State, Violation
@@ -78,6 +79,7 @@ RULES: Final[dict[int, str]] = {
     50: "A saved version has a snapshot, a history with a saved inode, and a key in the list of changes; "
     "a listed key has a version.",
     60: "A junction is an immutable directory that names a volume, and exactly the junctions are listed.",
+    62: "Only existing inodes have a day in the use map of their volume.",
 }
 
 
@@ -99,6 +101,7 @@ GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
     clients.check,
     clones.check,
     succession.check,
+    uses.check,
     attributes.check,
     junctions.check,
 )

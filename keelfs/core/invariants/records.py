@@ -15,6 +15,7 @@ from keelfs.core.cluster import backups, formats, mirror, moves, positions, succ
 from keelfs.core.cluster import catalog as groups
 from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
+from keelfs.core.inode import use_pages
 from keelfs.core.lock import locks
 from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
 from keelfs.core.snapshots import catalog, history, schedule
@@ -165,6 +166,7 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.HISTORY: _exactly(_U64, _value(history.decode)),
     keys.VERSION: RecordKind(2 * _U64 + 2, 2 * _U64 + 2 + NAME_MAX, _version),
     keys.CHANGED: RecordKind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
+    keys.USE_PAGE: _exactly(_U32 + _U64, _value(use_pages.decode)),
     keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),
     keys.MOVE: RecordKind(1 + _U32, 2 + 3 * _U64 + NAME_MAX, _move),
     keys.JUNCTION: RecordKind(_U32 + 1, _U32 + _VOLUME_NAME_MAX, _value(codec.decode_counter)),

@@ -1,24 +1,38 @@
-"""The day on which each file was last read."""
+"""Tells when files were last read (docs/internals/last-use.md)."""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterable
 
-from keelfs.core import keys
+from keelfs.core import codec, keys
+from keelfs.core.inode.use_pages import DAY_NS as DAY_NS
+from keelfs.core.inode.use_pages import day_at, day_of
+from keelfs.core.model import Ino
+from keelfs.core.snapshots.numbering import split
 from keelfs.core.txn import ReadTxn
-
-DAY_NS: Final = 86_400 * 10**9
 
 
 class UseMap:
-    """Reads the days of one volume."""
+    """Reads the days of one volume. An inode of a snapshot stands for the live one. Methods raise CorruptState."""
 
     def __init__(self, txn: ReadTxn, volume: int) -> None:
         self._txn = txn
         self._volume = volume
 
+    def day(self, ino: int) -> int:
+        """The day on which the file was last read; 0 if it never was."""
+        return day_of(self._txn, self._volume, split(ino)[1])
+
     def read_ns(self, ino: int) -> int:
         """The end of the day (UTC) on which the file was last read; 0 if it never was."""
-        page, at = self._txn.get(keys.use_page(self._volume, ino >> 8)) or b"", 1 + 2 * (ino & 255)
-        day = int.from_bytes(page[at : at + 2], "little")
+        day = self.day(ino)
         return day and (day + 1) * DAY_NS
+
+    def unrecorded(self, inodes: Iterable[int], wall_ns: int) -> tuple[Ino, ...]:
+        """The live numbers of those inodes whose read at this time would change the map."""
+        today, live = day_at(wall_ns), sorted({split(ino)[1] for ino in inodes})
+        return tuple([Ino(ino) for ino in live if self.day(ino) != today and self._is_file(ino)])
+
+    def _is_file(self, ino: int) -> bool:
+        value = self._txn.get(keys.inode(ino))
+        return value is not None and (inode := codec.decode_inode(ino, value)).volume == self._volume and not inode.is_dir

@@ -26,6 +26,7 @@ from keelfs.core.repair import (
     snapshots,
     succession,
     trash,
+    uses,
     values,
     volumes,
 )
@@ -44,6 +45,7 @@ class RepairPlan(NamedTuple):
 #: The stages in order, each with the numbers of the invariants that it repairs.
 STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, RepairNotes], None]], ...]] = (
     (frozenset({1, 49, 50}), snapshots.repair),
+    (frozenset({1}), uses.replace_damaged),
     (frozenset({1}), values.repair),
     (frozenset({35}), trash.unlist),
     (frozenset({20}), volumes.repair_roots),
@@ -61,6 +63,7 @@ STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Repai
     (frozenset({14}), volumes.recount),
     (frozenset({27, 28, 29}), accounts.recount),
     (frozenset({48}), trash.recount),
+    (frozenset({62}), uses.drop_missing),
     (frozenset({40, 41}), succession.repair),
     (frozenset({44}), volumes.release),
 )

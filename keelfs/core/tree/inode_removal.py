@@ -9,7 +9,7 @@ from keelfs.core import keys
 from keelfs.core.context import Context
 from keelfs.core.data import extents
 from keelfs.core.data.slices import release
-from keelfs.core.inode import acl_store, junctions
+from keelfs.core.inode import acl_store, junctions, use_pages
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.lock import lock_table
 from keelfs.core.model import Inode
@@ -83,5 +83,6 @@ def _remove(txn: WriteTxn, inode: Inode, *, locked: bool) -> int:
         work += lock_table.drop_inode(txn, inode.ino)
     if not inode.nlink:
         txn.delete(keys.orphan(inode.ino))
+    use_pages.set_day(txn, inode.volume, inode.ino, 0)
     txn.delete(keys.inode(inode.ino))
     return work

@@ -142,7 +142,7 @@ def other_requests(there: Sample) -> dict[str, Any]:
         "report the store's owner": pb.StoreOwner(),
         "probe the store": pb.ProbeStore(writing=True),
         "get URLs to upload": pb.SliceUrls(slice=1, size=1),
-        "note reads": pb.NoteReads(inodes=[there.file], atime_ns=1 << 62),
+        "note reads": pb.NoteReads(inodes=[there.file], atime_ns=1 << 62, used=[there.file]),
         "take deletes": pb.TakeDeletes(limit=9),
         "delete a snapshot": pb.DeleteSnapshot(number=1),
         "hold a snapshot": pb.HoldSnapshot(number=1, hold="job"),

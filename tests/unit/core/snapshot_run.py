@@ -173,7 +173,7 @@ class Run:
             (2, lambda: e.RemoveXattr(self.pick(lambda one: one.xattr_bytes > 0), draw.choice(XATTRS), ROOT)),
             (2, lambda: e.SetXattr(self.pick(), draw.choice([*acl.NAMES]), acl_text.to_bytes(draw.choice(LISTS)), 0, ROOT)),
             (1, lambda: e.SetFlags(self.pick(), draw.choice([0, inode_flags.NODUMP]), ROOT)),
-            (1, lambda: e.NoteReads((file,), self.world.now_ns)),
+            (1, lambda: e.NoteReads((file,), self.world.now_ns, (file,))),
             (1, lambda: e.SetQuota(volume, e.QUOTA_DIRECTORY, self.place()[0], Limits(1 << 40))),
             (1, lambda: e.RemoveTree(*self.entry(), draw.random() < 0.5, ROOT)),
             (2, lambda: e.SetJunction(self.place()[0], b"j", draw.choice(["", "one", "two"]))),

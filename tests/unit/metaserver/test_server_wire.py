@@ -64,7 +64,10 @@ OPS = {
         {"ino": U64, "offset": U64, "ino2": U64, "offset2": U64, "length": U64, "kill_priv": st.booleans()},
     ),
     "tmpfile": (ops.TmpFile, {"parent": U64, "mode": U32, "umask": U32, "cred": CRED, "ino": U64}),
-    "note_reads": (ops.NoteReads, {"inodes": st.lists(U64, max_size=5).map(tuple), "atime_ns": I64}),
+    "note_reads": (
+        ops.NoteReads,
+        {"inodes": st.lists(U64, max_size=5).map(tuple), "atime_ns": I64, "used": st.lists(U64, max_size=5).map(tuple)},
+    ),
     "set_flags": (ops.SetFlags, {"ino": U64, "flags": U32, "cred": CRED}),
     "clone": (ops.Clone, {"ino": U64, "parent": U64, "name": NAME, "cred": CRED}),
     "create_snapshot": (ops.CreateSnapshot, {"ino": U64, "name": NAME, "cred": CRED, "path": NAME, "scope": U32}),

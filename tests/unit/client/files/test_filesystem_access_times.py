@@ -99,10 +99,10 @@ async def test_an_open_of_kept_pages_counts_since_the_kernel_says_no_more(meta: 
     ino = set_times(meta, 5, 5, 5)
     first = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     fs.locks.release(ino, first.fh)
-    assert not fs._times._read
+    assert not fs.times._read
     second = await answer(fs.io.open(ino, os.O_RDONLY, USER))
     assert second.keep_cache
-    assert list(fs._times._read) == [ino]
+    assert list(fs.times._read) == [ino]
     await fs.close()
 
 
@@ -115,7 +115,7 @@ async def test_a_listing_counts(fs: FileSystem, meta: LocalMeta) -> None:
 
 async def test_a_full_batch_goes_at_once(fs: FileSystem, meta: LocalMeta) -> None:
     for ino in range(1000, 1000 + BATCH_MAX + 1):
-        fs._times.note(ino)
+        fs.times.note(ino)
     await fs.cache.settled()
     assert noted(meta) == BATCH_MAX
     assert await reads(fs, meta) == 1

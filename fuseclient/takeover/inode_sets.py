@@ -1,0 +1,49 @@
+"""Records the sets of inodes that a mount has read, so that its successor reports them (keelfs/client/files/used_files.py)."""
+
+from __future__ import annotations
+
+from keelfs.base.number_set import PAGE_NUMBERS, NumberSet
+from keelfs.fuseclient.takeover import kinds
+from keelfs.fuseclient.takeover.slots import MISSING, Section, SlotRecord
+
+
+class RecordedSet:
+    """The records of one kind, each of which is a page of a set. Implements PageLog."""
+
+    def __init__(self, slots: Section, kind: int) -> None:
+        self._slots = slots
+        self._kind = kind
+        self._pages: dict[int, int] = {}  # the slots by page
+        self._is_closed = False
+
+    def load(self, record: SlotRecord) -> None:
+        self._replace(kinds.PAGE_HEAD.unpack(record.head)[0], record.slot)
+
+    def attach(self, inodes: NumberSet) -> None:
+        """Add the recorded inodes to a set, and record its changes from now on."""
+        for page, slot in self._pages.items():
+            inodes.add_page(page, int.from_bytes(self._slots.data(slot)))
+        inodes.log = self
+
+    def save(self, page: int, bits: int) -> None:
+        if not bits or self._is_closed:
+            self._replace(page, None)
+            return
+        slots = self._slots
+        slot = slots.put(self._kind, slots.next_order(), kinds.PAGE_HEAD.pack(page), bits.to_bytes(PAGE_NUMBERS // 8))
+        if slot == MISSING:
+            slots.drop(slot)  # otherwise a successor would distrust the records of written data too
+        else:
+            self._replace(page, slot)
+
+    def close(self) -> None:
+        """Drop all records, and add none: their section is about to end."""
+        self._is_closed = True
+        for page in list(self._pages):
+            self._replace(page, None)
+
+    def _replace(self, page: int, slot: int | None) -> None:
+        if page in self._pages:
+            self._slots.drop(self._pages.pop(page))
+        if slot is not None:
+            self._pages[page] = slot

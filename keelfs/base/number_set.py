@@ -1,0 +1,69 @@
+"""A bounded set of numbers. It takes about two bits for each if they are close together, as inode numbers usually are."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final, Protocol
+
+PAGE_NUMBERS: Final = 1024
+#: At most 15 MB.
+PAGES_MAX: Final = 1 << 16
+
+
+class PageLog(Protocol):
+    """Saves a set for another process."""
+
+    def save(self, page: int, bits: int) -> None:
+        """Replace a page; remove it if `bits` is 0."""
+
+
+class NumberSet:
+    """A set that is stored as bitmaps. `pages`: by their numbers; none is 0."""
+
+    def __init__(self) -> None:
+        self.pages: dict[int, int] = {}
+        self.log: PageLog | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self.pages)
+
+    def __contains__(self, number: int) -> bool:
+        return bool(self.pages.get(number // PAGE_NUMBERS, 0) >> number % PAGE_NUMBERS & 1)
+
+    def __iter__(self) -> Iterator[int]:
+        """Yield the numbers in order. The set may change meanwhile, and the result may not show that."""
+        for page in sorted(self.pages):
+            bits = self.pages.get(page, 0)
+            while bits:
+                lowest = bits & -bits
+                yield page * PAGE_NUMBERS + lowest.bit_length() - 1
+                bits ^= lowest
+
+    def add(self, number: int) -> bool:
+        """Add a number. False if the set has no room for it."""
+        return self.add_page(number // PAGE_NUMBERS, 1 << number % PAGE_NUMBERS)
+
+    def add_page(self, page: int, bits: int) -> bool:
+        """Add the numbers of a bitmap. False if the set has no room for them."""
+        old = self.pages.get(page, 0)
+        if not old and len(self.pages) >= PAGES_MAX:
+            return False
+        if (new := old | bits) != old:
+            self._put(page, new)
+        return True
+
+    def discard_all(self, numbers: Iterable[int]) -> None:
+        left: dict[int, int] = {}
+        for number in filter(self.__contains__, numbers) if self.pages else ():
+            page, bit = divmod(number, PAGE_NUMBERS)
+            left[page] = left.get(page, self.pages[page]) & ~(1 << bit)
+        for page, bits in left.items():
+            self._put(page, bits)
+
+    def _put(self, page: int, bits: int) -> None:
+        if bits:
+            self.pages[page] = bits
+        else:
+            del self.pages[page]
+        if self.log is not None:
+            self.log.save(page, bits)
