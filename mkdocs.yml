@@ -161,6 +161,7 @@ nav:
           - internals/peer-protocol.md
           - internals/cache-group-protocol.md
           - internals/keyspace.md
+          - internals/last-use.md
           - internals/wal.md
           - internals/state-images.md
           - internals/objects.md

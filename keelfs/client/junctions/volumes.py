@@ -316,6 +316,9 @@ class AttachedVolumes:
     async def _end(self, volume: AttachedVolume, client: VolumeClient) -> None:
         assert client.close is not None
         client.files.cache.forget_all()  # without a session, nothing would invalidate what the kernel has cached
+        if (kernel := client.files.cache.kernel) is not None and not self._is_closed:
+            for link in client.files.times.uses.cached:  # nor would anything count the reads of cached symbolic links
+                kernel.invalidate_inode(link, data=True)
         try:
             if (cleared := client.files.cache.in_effect(())) is not None:
                 await cleared

@@ -12,7 +12,7 @@ from keelfs.client.snapshot_calls import LISTINGS_MAX, SnapshotCalls
 from keelfs.fuseclient.kernel.negotiation import is_safe_without_opens
 from tests.kit.client.kernel_calls import answer
 from tests.kit.client.local_meta import ROOT, LocalMeta
-from tests.kit.client.local_mount import mount
+from tests.kit.client.local_mount import USER, mount
 
 NAMES = [b"n%d" % number for number in range(400)]
 
@@ -58,3 +58,16 @@ async def test_only_the_files_that_were_read_last_stay_open(meta: LocalMeta, mon
 def test_kernels_that_can_deadlock_without_opens_keep_them() -> None:
     assert all(map(is_safe_without_opens, ("5.4.0", "6.8.0-51-generic", "6.18.3", "7.3.0-fc")))
     assert not any(map(is_safe_without_opens, ("6.9-rc1", "6.14.0-37-generic", "6.18.2")))
+
+
+async def test_what_the_kernel_can_read_unseen_counts_as_in_use_until_it_forgets_it(meta: LocalMeta) -> None:
+    files = mount(meta)
+    calls, (read, unread, empty) = SnapshotCalls(files, meta), (meta.path(name).ino for name in NAMES[:3])
+    for ino in (read, unread):
+        meta.foreign_write(ino, b"contents")
+    for name in NAMES[:3]:
+        await calls.lookup(ROOT, name, USER)
+    await answer(calls.read(read, 0, 0, 10))
+    assert list(files.times.uses.cached) == [read, empty]
+    calls.forget([read, empty])
+    assert not files.times.uses.cached

@@ -82,7 +82,7 @@ async def test_a_read_costs_no_request_of_its_own_and_shows_at_once(fs: FileSyst
     assert seen.mtime_s == 5
     await read_once(fs, ino)  # the answer to the open knows the old time still
     assert await reads(fs, meta) == 1
-    assert meta.changes == 1
+    assert meta.changes == 2  # the access time, and the use
     assert meta.inode(ino).atime_ns > 5 * NS
 
 

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from keelfs.base.number_set import NumberSet
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.junctions.routing import Junctions
@@ -114,3 +115,16 @@ async def test_a_loss_is_reported_once_after_a_second_crash(
     tree.begin_serving("v")
     changes.loss_reported()
     assert tree_of(reopen()).of_volume("v").records.changes.loss_slot is None
+
+
+def test_the_inodes_that_were_read_last_until_their_volume_closes(reopen: Reopen) -> None:
+    first, second = NumberSet(), NumberSet()
+    reopen().add("a").cached.attach(first)
+    for ino in (5, 6, 5000, 1 << 60):
+        first.add(ino)
+    first.discard_all([6, 5000])
+    (records := reopen()).attached["a"].cached.attach(second)
+    assert list(second) == [5, 1 << 60]
+    records.remove("a")
+    second.add(7)
+    assert reopen().top.changes.loss_slot is None  # a record without a volume would count as damage

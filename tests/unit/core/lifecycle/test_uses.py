@@ -1,0 +1,65 @@
+"""The use map in the state: its days, the end of its pages, and its repair."""
+
+from __future__ import annotations
+
+import pytest
+
+from keelfs.core import entry as e
+from keelfs.core import invariants, keys
+from keelfs.core.cluster import move_keys
+from keelfs.core.errors import CorruptState
+from keelfs.core.lifecycle.uses import DAY_NS, UseMap
+from keelfs.core.repair.plan import plan
+from keelfs.core.volumes import keep_only
+from tests.kit.core.aging_world import AgingWorld
+
+
+@pytest.fixture
+def world() -> AgingWorld:
+    """Three old files, of which `a` and `b` were just read."""
+    made = AgingWorld()
+    made.make("a", "b", "c")
+    made.wait(40)
+    made.do(e.NoteReads((), 0, (made.resolve("a"), made.resolve("b"), 999)))
+    return made
+
+
+def pages(world: AgingWorld) -> list[bytes]:
+    assert not invariants.check(world.txn)
+    return [key for key, _ in world.txn.scan(keys.USE_PAGE)]
+
+
+def test_a_read_counts_until_the_end_of_its_day(world: AgingWorld) -> None:
+    assert UseMap(world.txn, world.volume).read_ns(world.resolve("a")) == (world.now_ns // DAY_NS + 1) * DAY_NS
+    assert list(world.due("remove unused=30d")) == ["c"]
+
+
+def test_a_page_goes_with_the_last_file_that_has_a_day(world: AgingWorld) -> None:
+    for name in ("a", "b"):
+        assert len(pages(world)) == 1
+        ino = world.resolve(name)
+        world.do(e.Unlink(*world.place(name), e.ROOT))
+        world.serve(e.Reap((ino,), 10))
+    assert not pages(world)
+
+
+def test_pages_go_with_a_destroyed_volume(world: AgingWorld) -> None:
+    while world.serve(e.DestroyVolume(world.volume, 10)).count:
+        pass
+    assert not pages(world)
+
+
+def test_moves_take_the_pages_and_partial_mirrors_drop_them(world: AgingWorld) -> None:
+    assert pages(world)[0] in move_keys.scan(world.txn, world.volume)
+    list(keep_only(world.txn, [world.volume + 1]))
+    assert not list(world.txn.scan(keys.USE_PAGE))
+
+
+def test_a_damaged_page_expires_nothing_even_after_its_repair(world: AgingWorld) -> None:
+    world.txn.put(pages(world)[0], b"\x01noise")
+    with pytest.raises(CorruptState):
+        world.due("remove unused=30d")
+    planned = plan(world.txn)
+    (change,) = planned.changes
+    world.txn.put(change.key, change.new)
+    assert (len(planned.losses), len(pages(world)), world.due("remove unused=30d")) == (1, 1, {})

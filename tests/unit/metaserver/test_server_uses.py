@@ -1,0 +1,125 @@
+"""What the servers make of reported reads: how little they log, what grants allow, and the way from a mirror."""
+
+from __future__ import annotations
+
+import errno
+import random
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from keelfs.client.files.used_files import UsedFiles
+from keelfs.client.session.server_time import ServerTime
+from keelfs.core import keys
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle.uses import UseMap
+from keelfs.core.model import Mode
+from keelfs.metaserver.access import guard
+from keelfs.metaserver.mirror import progress_reports
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.granted import secured
+from tests.kit.servers.mirrored import equal, sites
+from tests.kit.servers.samples import mkdir, sample
+from tests.kit.servers.stream_peer import Peer, ino_of, serving
+from tests.kit.waiting import until
+
+
+@pytest.fixture
+def logged(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """The reports that enter the log. The leader's day stands still."""
+    found, submit = list[bytes](), Writes.submit
+
+    def recording(self, item, request, *rest) -> None:
+        if item.op.declared.kind == "note_reads":
+            found.append(request)
+        submit(self, item, request, *rest)
+
+    monkeypatch.setattr(Writes, "submit", recording)
+    for module in ("inode.use_pages", "lifecycle.uses"):
+        monkeypatch.setattr(f"keelfs.core.{module}.day_at", lambda _: 7)
+    return found
+
+
+async def read(peer: Peer, inodes: list[int]) -> None:
+    """Report reads as a new client does."""
+
+    async def change(request: pb.Request) -> None:
+        if number := (await peer.change(note_reads=request.note_reads)).errno:
+            raise FsError(number)
+
+    uses = UsedFiles(SimpleNamespace(meta=SimpleNamespace(change=change, drained=lambda: None, time=ServerTime()), files={}))
+    for ino in inodes:
+        uses.note(ino, False)
+    await uses.report()
+    assert not uses.unreported
+
+
+@pytest.mark.parametrize(("count", "nodes"), [(2000, 10), pytest.param(200_000, 200, marks=pytest.mark.soak)])
+async def test_shuffled_epochs_log_each_file_once(tmp_path: Path, logged: list[bytes], count: int, nodes: int) -> None:
+    async with serving(tmp_path) as harness:
+        peer, files = await harness.peer(), list[int]()
+        for first in range(1, count, 1000):
+            made = {seq: pb.MkNod(parent=peer.root, name=b"%d" % seq, mode=0o100644) for seq in range(first, first + 1000)}
+            files += map(ino_of, await peer.ask([pb.Request(seq=n, mknod=m) for n, m in made.items()], acked_seq=first - 1))
+        readers = [await harness.peer() for _ in range(nodes)]
+        for epoch in range(3):
+            random.Random(epoch).shuffle(files)
+            for number, reader in enumerate(readers):
+                await read(reader, files[number::nodes])
+        store = harness.server.store
+        assert all(map(UseMap(store, peer.attached.volume_id).day, files))
+        assert len(logged) == nodes
+        assert sum(map(len, logged)) < 3 * count
+        assert sum(len(key + value) for key, value in store.scan(keys.USE_PAGE)) < 2.2 * count
+
+
+async def test_a_read_only_grant_marks_only_what_it_may_read(
+    tmp_path: Path, logged: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        await site.admin.make_volume("other")
+        root = await site.admin.peer()
+        own, outside = await sample(root, b"own"), await sample(root, b"outside")
+        foreign = await sample(await site.admin.peer(volume="other"), b"d")
+        secret = ino_of(await root.change(mknod=pb.MkNod(parent=own.top, name=b"secret", mode=0o100600)))
+        reader = await site.mounted("reader", path=b"own", mode=Mode.READ_ONLY, users=(5,), groups=(5,))
+        uses = UseMap(site.server.store, root.attached.volume_id)
+
+        for ino in (outside.file, foreign.file, secret, 1 << 40, 2**64 - 1):
+            reports = [pb.NoteReads(inodes=[own.file], atime_ns=1 << 62, used=[ino] * count) for count in (1, 17, 18, 2000)]
+            answers = [await reader.change(note_reads=one) for one in reports]
+            assert [(one.errno, one.count) for one in answers] == [(0, 0), (0, 0), (errno.E2BIG, 0), (errno.E2BIG, 0)]
+        await read(root, [foreign.file, own.dir, 1 << 40])
+        assert not logged
+
+        spread = [ino_of(await root.create(b"f", await mkdir(root, b"%d" % n, own.top))) for n in range(12)]
+        monkeypatch.setattr(guard, "REACH", 2)
+        await read(reader, [own.file, own.link, outside.file, *spread])
+        assert all(map(uses.day, [own.file, own.link, *spread]))
+        assert not uses.day(outside.file)
+
+
+async def test_a_read_in_a_snapshot_counts_for_the_live_file_and_saves_nothing(tmp_path: Path) -> None:
+    async with serving(tmp_path) as harness:
+        peer, store = await harness.peer(), harness.server.store
+        made = await sample(peer, b"d")
+        assert not (await peer.change(create_snapshot=pb.CreateSnapshot(ino=made.top, name=b"s", path=b"/d"))).errno
+        reader = await harness.peer(subdir=b"d@s")
+        await read(reader, [ino_of(await reader.lookup(b"file"))])
+        assert UseMap(store, peer.attached.volume_id).day(made.file)
+        assert not [*store.scan(keys.VERSION), *store.scan(keys.CHANGED)]
+
+
+async def test_reads_at_a_mirror_reach_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(progress_reports, "REPORT_S", 0.02)
+    async with sites(tmp_path, "far") as (source, far):
+        peer = await source.peer()
+        made, uses = await sample(peer, b"d"), UseMap(source.server.store, peer.attached.volume_id)
+        await equal(source, far)
+        await read(await far.peer(), [made.link])
+        await read(await far.peer(consistency=pb.LOCAL), [made.file])
+        await until(lambda: uses.day(made.file) and uses.day(made.link))
+        await equal(source, far)
