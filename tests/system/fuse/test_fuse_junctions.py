@@ -551,3 +551,20 @@ def test_a_restored_copy_has_empty_directories_for_the_junctions_of_its_backup(s
     assert site.json("volume", "junctions", restored) == []
     assert site.json("volume", "junctions", url) == [{"path": "new", "volume": inner}]
     run("fsck", restored)
+
+
+@pytest.mark.soak
+def test_a_cached_link_of_an_idle_volume_is_read_again_so_that_it_counts_as_used(site: Site) -> None:
+    name = site.attach("j")
+    site.cluster.mount_patch = late_mount.__name__
+    try:
+        mount = site.cluster.mount("idle", url=site.url)
+    finally:
+        site.cluster.mount_patch = ""
+    (mount / "j/link").symlink_to("target")
+    link, sessions = os.open(mount / "j/link", os.O_PATH | os.O_NOFOLLOW), site.sessions(name)
+    os.readlink("", dir_fd=link)
+    wait_for(lambda: site.sessions(name) < max(sessions, 1), "the idle session to end", every_s=0.5)
+    wait_for(lambda: os.readlink("", dir_fd=link) and site.sessions(name) >= max(sessions, 1), "a new session")
+    os.close(link)
+    site.cluster.unmount("idle")

@@ -41,7 +41,7 @@ def test_the_reads_of_a_noatime_mount_and_of_the_api_count(cluster: Cluster, tmp
         (top / "leased").mkdir()
         (top / "leased/new").write_bytes(b"new")
         (top / "leased/new").read_bytes()
-    with keelfs.connect(cluster.url, read_only=True) as volume, volume.open("uses/api", "rb") as file:
+    with keelfs.Volume(cluster.url, read_only=True) as volume, volume.open("uses/api", "rb") as file:
         file.read()
     assert read_among(cluster, "uses") == {"read", "empty", "link", "source", "api"}
     assert read_among(cluster, "uses/leased") == {"new"}
