@@ -18,6 +18,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import parse_address
+from keelfs.core.lifecycle.uses import UseMap
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.proxy import proxied_session, proxied_sessions
 from keelfs.metaserver.proxy.link import ProxyLink
@@ -33,7 +34,7 @@ from keelfs.protos.framing import framed
 from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
 from keelfs.protos.report_pb2 import MountReport
 from tests.kit.logs import capture_logs
-from tests.kit.servers.stream_peer import DEADLINE_S
+from tests.kit.servers.stream_peer import DEADLINE_S, ino_of
 from tests.kit.waiting import until
 from tests.unit.metaserver.proxy.proxied_client import client, look, patient, site, state_at
 from tests.unit.metaserver.proxy_site import Site
@@ -371,3 +372,11 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
         assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
         if leads_next:  # no change waits out the lease of the stream at the proxy
             assert session not in state_at(proxy).stream_handler._former  # noqa: SLF001
+
+
+async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:
+    async with client(site, site.followers[0], site.followers[0].listen) as meta:
+        ino = ino_of(await meta.change(pb.Request(mknod=pb.MkNod(parent=meta.root, name=b"used", mode=0o100644))))
+        for _ in range(2):  # the leader answers the second one without an entry
+            await meta.change(pb.Request(note_reads=pb.NoteReads(used=[ino])))
+        assert UseMap(site.leader.server.store, meta.attachment.volume_id).day(ino)
