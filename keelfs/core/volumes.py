@@ -138,7 +138,6 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.HISTORY: lambda txn, key, value: history.decode(value).volume,
     **dict.fromkeys((keys.SNAPSHOT, keys.SNAPSHOT_NAME, keys.SNAPSHOT_AGE, keys.SNAPSHOT_HEAD), _volumes),
     **dict.fromkeys((keys.SNAPSHOT_SPACE, keys.DELETED_SNAPSHOT, keys.SCHEDULE), _volumes),
-    keys.USE_PAGE: _volumes,
     keys.CHUNK: _inodes,
     keys.DENTRY: _inodes,
     keys.LISTING: _inodes,

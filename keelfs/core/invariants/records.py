@@ -168,7 +168,6 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.VERSION: RecordKind(2 * _U64 + 2, 2 * _U64 + 2 + NAME_MAX, _version),
     keys.CHANGED: RecordKind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
     keys.USE_PAGE: _exactly(_U32 + _U64, _value(use_pages.decode)),
-    keys.USE_PAGE: _exactly(_U32 + _U64, _value(bytes)),
     keys.CLOCK_STEPS: _exactly(_U32, _value(clock.decode)),
     keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),
     keys.MOVE: RecordKind(1 + _U32, 2 + 3 * _U64 + NAME_MAX, _move),
