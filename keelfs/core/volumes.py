@@ -64,6 +64,10 @@ def of_inodes(txn: ReadTxn, op: ops.Reap) -> int:
     return _first(_of_inode(txn, ino) for ino in op.inodes)
 
 
+def of_used(txn: ReadTxn, op: ops.NoteReads) -> int:
+    return _first(_of_inode(txn, ino) for ino in op.used)
+
+
 def of_slices(txn: ReadTxn, op: ops.FinishDeletes) -> int:
     return _first(of_key(txn, keys.pending_deletion(one)) for one in op.slices)
 

@@ -13,6 +13,7 @@ from keelfs.core.data.extents import decode
 from keelfs.core.inode.permission import READ
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lifecycle.classes import StoreClasses
+from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent, Inode, Volume
 from keelfs.core.paging import Paged
 from keelfs.core.tree import inode_paths
@@ -37,6 +38,7 @@ async def described(
     is_session = scope is not None and scope.is_session
     names = [name for name in reads.listxattr(txn, inode.ino) if not (is_session and name.startswith(b"trusted."))]
     reply = admin_pb2.InodeInfoReply(attr=wire.encode_attr(inode), xattr_names=names)
+    reply.read_day = UseMap(txn, inode.volume).day(inode.ino)
     if inode.is_symlink:
         reply.symlink = reads.readlink(txn, inode.ino)
     elif inode.is_reg and (scope is None or scope.subtree.permits(inode, READ)):

@@ -24,6 +24,7 @@ from keelfs.core.invariants import (
     snapshots,
     succession,
     trash,
+    uses,
     volumes,
 )
 from keelfs.core.invariants.state import State, Violation
@@ -80,6 +81,7 @@ RULES: Final[dict[int, str]] = {
     "a listed key has a version.",
     60: "A junction is an immutable directory that names a volume, and exactly the junctions are listed.",
     61: "A policy is valid and belongs to a directory, and exactly these directories are listed.",
+    62: "Only existing inodes have a day in the use map of their volume.",
 }
 
 
@@ -101,6 +103,7 @@ GROUPS: Final[tuple[Callable[[State], Iterator[Violation]], ...]] = (
     clients.check,
     clones.check,
     succession.check,
+    uses.check,
     attributes.check,
     junctions.check,
     policies.check,
