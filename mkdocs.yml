@@ -94,6 +94,7 @@ nav:
           - concepts/junctions.md
           - concepts/trash.md
           - concepts/policies.md
+          - concepts/storage-classes.md
           - concepts/protection.md
           - concepts/snapshots.md
           - concepts/clones.md

@@ -223,6 +223,21 @@ async def test_archiving_waits_for_a_mirror_and_then_checks_the_policy_again(
         assert classes(s3) == [expected] * 2
 
 
+async def test_a_read_through_a_snapshot_stops_a_planned_move(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mover, "SHORT_PLAN_S", 0)
+    async with running(tmp_path, s3) as site:
+        await site.files.create_snapshot("d", "s")
+        await site.leader.followed_by.report("far", "far:1", 1, 1, held=Holdings(own_store=True))
+        await site.run()
+        async with AsyncVolume(site.files.url, insecure=True, cache_size=0) as reader:
+            await reader.read_bytes("d/.snapshots/s/f")
+        await site.leader.followed_by.forget("far")
+        await until(lambda: not site.leader.background.mover.of(1).planned_chunks)
+        assert not s3.bucket.copies
+
+
 async def test_objects_that_others_need_or_own_and_references_stay(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         with closing(open_store(place(s3))) as store:
