@@ -93,6 +93,8 @@ nav:
           - concepts/quotas.md
           - concepts/junctions.md
           - concepts/trash.md
+          - concepts/policies.md
+          - concepts/storage-classes.md
           - concepts/protection.md
           - concepts/snapshots.md
           - concepts/clones.md
@@ -161,6 +163,7 @@ nav:
           - internals/peer-protocol.md
           - internals/cache-group-protocol.md
           - internals/keyspace.md
+          - internals/last-use.md
           - internals/wal.md
           - internals/state-images.md
           - internals/objects.md

@@ -46,6 +46,9 @@ from keelfs.core.declaration import (
     value,
 )
 from keelfs.core.declaration import Op as Op
+from keelfs.core.lifecycle_entry import ChangeClasses as ChangeClasses
+from keelfs.core.lifecycle_entry import Expire as Expire
+from keelfs.core.lifecycle_entry import SetPolicy as SetPolicy
 from keelfs.core.loaded import LoadedNode, LoadedOwner, LoadOrigin
 from keelfs.core.model import RENAME_EXCHANGE as RENAME_EXCHANGE
 from keelfs.core.model import RENAME_NOREPLACE as RENAME_NOREPLACE
@@ -246,6 +249,7 @@ class NewSlice:
     data: bytes = b""  # inline data; empty = the slice is stored in objects
     joins: bool = False  # an earlier commit of the session gave the slice an owner, and it still has one
     digests: bytes = b""  # data/digests.py
+    storage_class: str = ""  # lifecycle/new_data.py
 
 
 @operation("commit_slices", "ops.commit_slices.apply", Does.WRITE | Does.RESIZE | Does.ADD_SLICES, DiskUse.GROWS,
@@ -467,13 +471,13 @@ class SetFlags(Op):
 
 
 @operation("note_reads", "ops.note_reads.apply", Does.NOTHING, DiskUse.SAVES, Despite.NOTHING, visible=False, since=0,
-    volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=False))  # fmt: skip
+    volume="of_used", sent=Sent(Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=False))  # fmt: skip
 class NoteReads(Op):
-    """Record that these inodes were read, the last of them at `atime_ns`."""
+    """Record reads: `inodes` get the access time `atime_ns`, and `used` get the entry's day in the use map."""
 
     inodes: tuple[Ino, ...]
     atime_ns: int
+    used: tuple[Ino, ...] = ()
 
 
 @operation("clone", "ops.clone.apply", Does.ADD_NAME | Does.BRING_DATA | Does.COPY_TREE | Does.SUM_UP, DiskUse.GROWS,
@@ -593,7 +597,7 @@ class SetVolume(Op):
     @property
     def changes_rules(self) -> bool:
         """Whether this changes what mounts need to know to execute operations themselves."""
-        rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes", "sources"}
+        rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes", "sources", "write_classes"}
         return not rules.isdisjoint(json.loads(self.settings_json))
 
 

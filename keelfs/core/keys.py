@@ -35,6 +35,8 @@ ORPHAN: Final = b"O"
 DELETE_QUEUE: Final = b"D"
 SLICE_REFS: Final = b"K"
 DIGESTS: Final = b"h"
+SLICE_CLASS: Final = b"7"
+CLASS_CHANGE: Final = b"8"
 SESSION: Final = b"S"
 SESSION_ACKED: Final = b"A"
 RESULT: Final = b"R"
@@ -79,6 +81,7 @@ PLACE: Final = b"1"
 MOVE: Final = b"2"
 JUNCTION: Final = b"3"
 REVOKED_TOKEN: Final = b"4"
+POLICY: Final = b"5"
 USE_PAGE: Final = b"6"
 CLOCK_STEPS: Final = b"9"
 
@@ -98,6 +101,8 @@ TABLE: Final = (
     KeyKind(DELETE_QUEUE, "delete queue", "slice u64", "size, volume, time queued"),
     KeyKind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
     KeyKind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
+    KeyKind(SLICE_CLASS, "storage class of a slice", "slice u64", "volume, its store, since when, the class; absent = default"),
+    KeyKind(CLASS_CHANGE, "change of a slice's class", "volume u32, slice u64", "size, the new class"),
     KeyKind(SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened"),
     KeyKind(
         SESSION_ACKED,
@@ -185,6 +190,7 @@ TABLE: Final = (
     ),
     KeyKind(JUNCTION, "junction", "volume u32, name of the attached volume", "ino u64"),
     KeyKind(REVOKED_TOKEN, "revoked token", "its ID", "its expiry in seconds u64"),
+    KeyKind(POLICY, "directory with a policy", "volume u32, ino u64", "version u8"),
     KeyKind(USE_PAGE, "days of the last reads", "volume u32, ino / 256 u64", "version u8, 256 days"),
     KeyKind(CLOCK_STEPS, "steps of the clock", "volume u32", "version u8; pairs of a steady time and an offset, i64 each"),
 )
@@ -248,6 +254,9 @@ orphan: Final = partial(_ONE, ORPHAN)
 pending_deletion: Final = partial(_ONE, DELETE_QUEUE)
 slice_refs: Final = partial(_ONE, SLICE_REFS)
 digests: Final = partial(_ONE, DIGESTS)
+slice_class: Final = partial(_ONE, SLICE_CLASS)
+class_change: Final = partial(_LIMITED, CLASS_CHANGE)
+class_changes: Final = partial(_VOLUME, CLASS_CHANGE)
 session: Final = partial(_ONE, SESSION)
 session_acked: Final = partial(_ONE, SESSION_ACKED)
 result: Final = partial(_TWO, RESULT)
@@ -287,6 +296,8 @@ history: Final = partial(_ONE, HISTORY)
 changes: Final = partial(_ONE, CHANGED)
 schedule: Final = partial(_LIMITED, SCHEDULE)
 schedules: Final = partial(_VOLUME, SCHEDULE)
+policy: Final = partial(_LIMITED, POLICY)
+policies: Final = partial(_VOLUME, POLICY)
 junctions: Final = partial(_VOLUME, JUNCTION)
 use_page: Final = partial(_LIMITED, USE_PAGE)
 clock_steps: Final = partial(_VOLUME, CLOCK_STEPS)

@@ -21,6 +21,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
 from keelfs.core.inode.inode_flags import APPEND, JUNCTION, require_mutable, require_unprotected
 from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed, require
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lock import lock_table
 from keelfs.core.lock.locks import Lock
 from keelfs.core.model import (
@@ -232,6 +233,17 @@ def shared_slices(txn: ReadTxn, found: Slices) -> dict[int, int]:
     return {number: 1 + further for number in numbers if (further := further_owners(txn, number))}
 
 
+def classes_of_slices(txn: ReadTxn, found: Slices) -> dict[int, str]:
+    """The storage class of each of these slices that is outside the default class, or is leaving it."""
+    classes = {}
+    for number in dict.fromkeys(one.slice for row in found.chunks.values() for one in row):
+        if (record := slice_classes.find(txn, number)) is not None:
+            change = slice_classes.change_of(txn, record.volume, number)
+            if name := (change and change.name) or record.name:
+                classes[number] = name
+    return classes
+
+
 def _inline_bytes(txn: ReadTxn, extent: Extent) -> bytes:
     data = txn.get(keys.inline(extent.slice))
     if data is None or len(data) != extent.size:
@@ -243,7 +255,7 @@ def getxattr(txn: ReadTxn, ino: int, name: bytes, cred: Cred = ROOT) -> bytes:
     """The value; ENODATA if the attribute does not exist."""
     if name in (junctions.TARGET, junctions.ANY):
         return _about_junctions(txn, load(txn, ino), name)
-    space = xattrs.require_name(name)
+    space = xattrs.SYSTEM if name == xattrs.POLICY else xattrs.require_name(name)
     inode = load(txn, ino)
     xattrs.require_sight(txn, inode, space, cred)
     if name in acl.NAMES:
@@ -272,7 +284,7 @@ def listxattr(txn: ReadTxn, ino: int) -> list[bytes]:
     inode = load(txn, ino)
     if not inode.xattr_bytes:
         return []
-    names = [key[9:] for key, _ in txn.scan(keys.xattrs(ino)) if key[9:] != junctions.TARGET]
+    names = [key[9:] for key, _ in txn.scan(keys.xattrs(ino)) if key[9:] not in (junctions.TARGET, xattrs.POLICY)]
     lists = [name for name in acl.NAMES if acl_change.number_of(inode, name)]
     return sorted(names + lists) if lists and usage.ledger(txn, inode.volume).settings.acl else names
 

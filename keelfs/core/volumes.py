@@ -18,6 +18,7 @@ from keelfs.core import codec, keys, numbers
 from keelfs.core import entry as ops
 from keelfs.core.data import extents, slice_uses
 from keelfs.core.errors import CorruptState
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.snapshots import history
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -51,16 +52,20 @@ def named(txn: ReadTxn, op: ops.CreateVolume | ops.BeginLoad) -> int:
     return NEW if value is None else codec.decode_count(value)
 
 
-def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CreateSnapshot) -> int:
+def of_ino(txn: ReadTxn, op: ops.RemoveXattr | ops.Recharge | ops.CreateSnapshot | ops.SetPolicy) -> int:
     return _of_inode(txn, op.ino)
 
 
-def of_parent(txn: ReadTxn, op: ops.RemoveTree | ops.Rename | ops.SetJunction) -> int:
+def of_parent(txn: ReadTxn, op: ops.RemoveTree | ops.Rename | ops.SetJunction | ops.Expire) -> int:
     return _of_inode(txn, op.parent)
 
 
 def of_inodes(txn: ReadTxn, op: ops.Reap) -> int:
     return _first(_of_inode(txn, ino) for ino in op.inodes)
+
+
+def of_used(txn: ReadTxn, op: ops.NoteReads) -> int:
+    return _first(_of_inode(txn, ino) for ino in op.used)
 
 
 def of_slices(txn: ReadTxn, op: ops.FinishDeletes) -> int:
@@ -160,6 +165,8 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.SESSION_ACKED: lambda txn, key, value: codec.decode_acked(value).volume,
     keys.ACL_NUMBER: lambda txn, key, value: of_key(txn, keys.acl(codec.decode_counter(value))),
     keys.ACL: _acl,
+    keys.CLASS_CHANGE: _volumes,
+    keys.SLICE_CLASS: lambda txn, key, value: slice_classes.decode(value).volume,
     keys.DELETE_QUEUE: lambda txn, key, value: codec.decode_pending_deletion(value).volume,
     keys.VOLUME_NAME: lambda txn, key, value: codec.decode_count(value),
     keys.VOLUME: _volumes,
@@ -167,6 +174,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.USE_PAGE: _volumes,
     keys.CLOCK_STEPS: _volumes,
     keys.OWNER: _volumes,
+    keys.POLICY: _volumes,
     keys.LIMITED: _volumes,
     keys.JUNCTION: _volumes,
     keys.LOAD: _volumes,

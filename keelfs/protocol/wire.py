@@ -151,7 +151,7 @@ _LIMITS: Final = {
     "AllocateIds.returned": (RETURNED_MAX, errno.E2BIG),
     "CommitSlices.slices": (SLICES_MAX, errno.E2BIG),
     "FinishDeletes.slices": (FINISHED_MAX, errno.E2BIG),
-    "NoteReads.inodes": (READS_MAX, errno.E2BIG),
+    **dict.fromkeys(("NoteReads.inodes", "NoteReads.used"), (READS_MAX, errno.E2BIG)),
     "Run.steps": (ops.STEPS_MAX, errno.E2BIG),
     "SetXattr.value": (XATTR_VALUE_MAX, errno.E2BIG),
     "digests": (FRAME_BYTES_MAX, errno.E2BIG),
@@ -210,6 +210,8 @@ def _check_inline(pieces: Iterable[meta_pb2.NewSlice], *, spills: bool) -> None:
     limit, extra = (SPILL_MAX, SPILL_EXTRA_BYTES) if spills else (INLINE_MAX, 0)
     total = 0
     for piece in pieces:
+        if len(piece.storage_class) > NAME_BYTES_MAX:
+            raise FsError(errno.EINVAL, "the name of a storage class is too long")
         size = len(piece.data)
         if size and piece.len + extra < size:  # quotas count only the used bytes
             raise FsError(errno.EINVAL, f"an inline slice has {size} bytes and uses {piece.len}; send only those")
@@ -270,7 +272,7 @@ def _setattr(m: meta_pb2.SetAttr) -> ops.Op:
 
 
 def _slice(s: meta_pb2.NewSlice) -> ops.NewSlice:
-    return ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests)
+    return ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests, s.storage_class)
 
 
 def _create_file(m: meta_pb2.CreateFile) -> ops.Op:

@@ -15,7 +15,8 @@ from keelfs.core.cluster import backups, formats, mirror, moves, positions, succ
 from keelfs.core.cluster import catalog as groups
 from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
-from keelfs.core.lifecycle import clock
+from keelfs.core.inode import use_pages
+from keelfs.core.lifecycle import clock, slice_classes
 from keelfs.core.lock import locks
 from keelfs.core.model import NAME_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX
 from keelfs.core.snapshots import catalog, history, schedule
@@ -129,6 +130,8 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.DELETE_QUEUE: _exactly(_U64, _value(codec.decode_pending_deletion)),
     keys.SLICE_REFS: _exactly(_U64, _value(codec.decode_counter)),
     keys.DIGESTS: _exactly(_U64, _value(digests.decode)),
+    keys.SLICE_CLASS: _exactly(_U64, _value(slice_classes.decode)),
+    keys.CLASS_CHANGE: _exactly(_U32 + _U64, slice_classes.decode_change),
     keys.SESSION: _exactly(_U64, _session),
     keys.SESSION_ACKED: _exactly(_U64, _value(codec.decode_acked)),
     keys.RESULT: _exactly(2 * _U64, _value(codec.decode_result)),
@@ -148,6 +151,7 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.TREE: _exactly(_U64, _value(codec.decode_account)),
     keys.OWNER: _exactly(2 * _U32 + 1, _value(codec.decode_account)),
     keys.LIMITED: _exactly(_U32 + _U64, _mark),
+    keys.POLICY: _exactly(_U32 + _U64, _mark),
     keys.SLICE_ALLOCATION: _exactly(_U64, _value(codec.decode_ranges)),
     keys.SLICE_USES: _exactly(_U64, _value(slice_uses.session_of)),
     keys.TRASH: _exactly(_U32 + _U64, _trash),
@@ -166,7 +170,7 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.HISTORY: _exactly(_U64, _value(history.decode)),
     keys.VERSION: RecordKind(2 * _U64 + 2, 2 * _U64 + 2 + NAME_MAX, _version),
     keys.CHANGED: RecordKind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
-    keys.USE_PAGE: _exactly(_U32 + _U64, _value(bytes)),
+    keys.USE_PAGE: _exactly(_U32 + _U64, _value(use_pages.decode)),
     keys.CLOCK_STEPS: _exactly(_U32, _value(clock.decode)),
     keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),
     keys.MOVE: RecordKind(1 + _U32, 2 + 3 * _U64 + NAME_MAX, _move),

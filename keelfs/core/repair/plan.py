@@ -23,9 +23,11 @@ from keelfs.core.repair import (
     junctions,
     links,
     lost,
+    policies,
     snapshots,
     succession,
     trash,
+    uses,
     values,
     volumes,
 )
@@ -44,6 +46,7 @@ class RepairPlan(NamedTuple):
 #: The stages in order, each with the numbers of the invariants that it repairs.
 STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, RepairNotes], None]], ...]] = (
     (frozenset({1, 49, 50}), snapshots.repair),
+    (frozenset({1}), uses.replace_damaged),
     (frozenset({1}), values.repair),
     (frozenset({35}), trash.unlist),
     (frozenset({20}), volumes.repair_roots),
@@ -54,6 +57,7 @@ STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Repai
     (frozenset({3, 4, 6, 7, 8}), links.repair),
     (frozenset({10, 11, 12, 13}), contents.repair),
     (frozenset({60}), junctions.repair),
+    (frozenset({61}), policies.repair),
     (frozenset({18, 19, 21, 22, 23, 24}), attributes.repair),
     (frozenset({16, 17, 25, 26, 36}), clients.repair),
     (frozenset({15}), volumes.raise_counters),
@@ -61,6 +65,7 @@ STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Repai
     (frozenset({14}), volumes.recount),
     (frozenset({27, 28, 29}), accounts.recount),
     (frozenset({48}), trash.recount),
+    (frozenset({62}), uses.drop_missing),
     (frozenset({40, 41}), succession.repair),
     (frozenset({44}), volumes.release),
 )

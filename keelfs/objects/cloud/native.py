@@ -21,7 +21,7 @@ from keelfs.base.log import get_logger
 from keelfs.objects.cloud import faults, http
 from keelfs.objects.cloud.account import CloudAccount, Secret
 from keelfs.objects.cloud.connection import BucketConnection
-from keelfs.objects.object_store import ObjectMissing
+from keelfs.objects.object_store import ObjectArchived, ObjectMissing
 
 T = TypeVar("T")
 
@@ -30,6 +30,7 @@ _FAILURES_MAX: Final = 3
 _TRIAL: Final = 32
 _FORKED_WITHOUT_EXEC: Final = 0x40  # among the flags in proc_pid_stat(5)
 _MISSING: Final = re.compile(f"<Code>({'|'.join(faults.MISSING)})</Code>")
+_ARCHIVED: Final = re.compile(f"<Code>({'|'.join(faults.ARCHIVED)})</Code>")
 _NOWHERE: Final = "http://127.0.0.1:0"  # redirects to other hosts end here. A search domain could resolve a name
 _QUERY: Final = re.compile(r"\?\S*")
 
@@ -73,9 +74,11 @@ class Native:
         def call(client: Any) -> Got:
             try:
                 answer = client.get(key, options=options)
-            except FileNotFoundError as error:
-                if _MISSING.search(str(error)):  # and not the bucket
+            except Exception as error:
+                if isinstance(error, FileNotFoundError) and _MISSING.search(str(error)):  # and not the bucket
                     raise ObjectMissing(name) from None
+                if _ARCHIVED.search(str(error)):
+                    raise ObjectArchived(name) from None
                 raise
             start, end = answer.range
             if end - start > http.ANSWER_BYTES_MAX or len(data := memoryview(answer.bytes())) != end - start:
@@ -86,11 +89,11 @@ class Native:
 
         return self._attempt("get", call) if _is_kept(key) else None
 
-    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> str | None:
+    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object], storage_class: str = "") -> str | None:
         """Upload an object and return its ETag, which obstore requires. `settings`: obstore's settings for the checksum."""
-        bucket, headers = self._connection.bucket, dict(self._connection.bucket.upload_headers)
+        bucket, headers = self._connection.bucket, self._connection.bucket.headers_for(storage_class)
         # For Azure, obstore signs only the headers that it has made itself.
-        storage_class = headers.pop(bucket.cloud.upload_options["storage_class"], None)
+        storage_class = headers.pop(bucket.cloud.class_header, "")
         attributes = {"Storage-Class": storage_class} if storage_class else None
 
         def call(client: Any) -> str:
@@ -121,7 +124,7 @@ class Native:
                 return None
         try:
             result = call(self._client(settings, headers))
-        except (ObjectMissing, KeyboardInterrupt, SystemExit):
+        except (ObjectMissing, ObjectArchived, KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:  # a panic of Rust is not an Exception
             self._misses[kind] += 1

@@ -88,6 +88,7 @@ STATUS = {
     "backups": list,
     "stores_lost": list,
     "schedules_overdue": list,
+    "policies_failing": list,
     "set_aside": list,
     "clock_jump_s": int,
     "stalls": list,
@@ -237,6 +238,7 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
         "freed_bytes",
         "spilled_bytes",
         "skipped_packs",
+        "other_class_bytes",
         "failed",
     )
     done = document("compact", here)

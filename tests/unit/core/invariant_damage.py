@@ -128,7 +128,13 @@ DAMAGE = {
         put(keys.pending_deletion(1), codec.encode_pending_deletion(10, 1, 0)),
         put(keys.chunk(4, 1), extents.encode([SLICE])),
     ],
-    13: [drop(keys.inline(2)), put(keys.inline(3), b"x"), put(keys.inline(2), b"x")],
+    13: [
+        drop(keys.inline(2)),
+        put(keys.inline(3), b"x"),
+        put(keys.inline(2), b"x"),
+        put(keys.slice_class(2), b"\1" + bytes(14)),
+        put(keys.class_change(1, 2), b"\1" + bytes(4)),
+    ],
     14: [
         put(keys.ledger(1), codec.encode_ledger(Ledger(Usage(8192, 6), StateSettings(0, 0, 4096)))),
         drop(keys.ledger(1)),
@@ -241,5 +247,6 @@ DAMAGE = {
     ],
     49: [put(keys.snapshot_age(1, 2, 0, 99), codec.MARK)],
     50: [put(keys.changed(99, keys.inode(3)), codec.encode_count(1))],
+    62: [put(keys.use_page(1, 9), b"\x01" * 513)],
     60: [put(keys.junction(1, "other"), codec.encode_counter(3))],
 }

@@ -64,7 +64,10 @@ OPS = {
         {"ino": U64, "offset": U64, "ino2": U64, "offset2": U64, "length": U64, "kill_priv": st.booleans()},
     ),
     "tmpfile": (ops.TmpFile, {"parent": U64, "mode": U32, "umask": U32, "cred": CRED, "ino": U64}),
-    "note_reads": (ops.NoteReads, {"inodes": st.lists(U64, max_size=5).map(tuple), "atime_ns": I64}),
+    "note_reads": (
+        ops.NoteReads,
+        {"inodes": st.lists(U64, max_size=5).map(tuple), "atime_ns": I64, "used": st.lists(U64, max_size=5).map(tuple)},
+    ),
     "set_flags": (ops.SetFlags, {"ino": U64, "flags": U32, "cred": CRED}),
     "clone": (ops.Clone, {"ino": U64, "parent": U64, "name": NAME, "cred": CRED}),
     "create_snapshot": (ops.CreateSnapshot, {"ino": U64, "name": NAME, "cred": CRED, "path": NAME, "scope": U32}),
@@ -142,6 +145,7 @@ PIECE = st.builds(
 )
 SERVICE_OPS = st.one_of(
     st.builds(ops.GrowClone, U64, U64, U32, U64, U64, st.lists(PIECE, max_size=3).map(tuple)),
+    st.just(ops.ChangeClasses(1, "Cool", (2,), (3,), (b"C",), (4,), ("Hot",), (5,))),
     st.builds(ops.DropClone, U64, U64),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),
@@ -150,6 +154,8 @@ SERVICE_OPS = st.one_of(
     st.just(ops.ReceiveVolume(1, 2, "vol", 2, 3, 1 << 60, 4, (b"I1",), (b"",), (b"I2",), "one", "other")),
     st.just(ops.RaiseNumbers((1, 2, 1 << 50), 7)),
     st.just(ops.SetGroup(2, ("n1", "n2"), "founder", True)),
+    st.just(ops.SetPolicy(Ino(5), "exempt")),
+    st.just(ops.Expire(Ino(5), b"f", "remove keep=1", (3, 4), (1, 5), b"digest")),
     st.just(ops.SetPlace("vol", 2, 3, 1, 4)),
     st.just(ops.SetJunction(Ino(5), b"j", "other")),
     st.just(ops.JoinCatalog(2, (5, 1 << 50))),
