@@ -25,6 +25,7 @@ from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import charged_attributes
 from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, CopiedRange, Ino
 from keelfs.core.ops import repack
+from keelfs.core.settings import CLASS_NAME
 from keelfs.protos import decoding, meta_pb2, wide_times
 from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
 from keelfs.protos.session_limits import HELD_MAX, RANDOM_BYTES
@@ -210,8 +211,8 @@ def _check_inline(pieces: Iterable[meta_pb2.NewSlice], *, spills: bool) -> None:
     limit, extra = (SPILL_MAX, SPILL_EXTRA_BYTES) if spills else (INLINE_MAX, 0)
     total = 0
     for piece in pieces:
-        if len(piece.storage_class) > NAME_BYTES_MAX:
-            raise FsError(errno.EINVAL, "the name of a storage class is too long")
+        if piece.storage_class and not CLASS_NAME.fullmatch(piece.storage_class):
+            raise FsError(errno.EINVAL, "the name of a storage class is invalid")
         size = len(piece.data)
         if size and piece.len + extra < size:  # quotas count only the used bytes
             raise FsError(errno.EINVAL, f"an inline slice has {size} bytes and uses {piece.len}; send only those")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import json
 from collections.abc import AsyncGenerator, Iterable
 from typing import Final, NamedTuple
 
@@ -16,6 +17,7 @@ from keelfs.core.lifecycle import clock, policy_index, rules
 from keelfs.core.lifecycle.rules import DirectoryPolicy
 from keelfs.core.model import Inode
 from keelfs.core.ops import set_policy
+from keelfs.core.settings import parse_object, write_classes_in
 from keelfs.core.txn import ReadTxn
 from keelfs.core.write_buffer import WriteBuffer
 from keelfs.metaserver.access.policy import Denied
@@ -64,6 +66,8 @@ class PolicyAdmin(AdminPortService):
         others = [1 async for ino in paced(policy_index.of_volume(self._txn, inode.volume)) if ino != inode.ino]
         if text and len(others) >= POLICIES_MAX:
             raise FsError(errno.ENOSPC, f"a volume has at most {POLICIES_MAX} policies; set one on a directory further up")
+        if name := text and rules.parse(text).write_class:
+            await self._list_write_class(request.volume, name, call)
         async with leader_state.leasing.suspended(inode.volume, tops=[inode.ino]):
             if {request.ino or inode.ino, self._to_change(request.volume, request.path, call).inode.ino} != {inode.ino}:
                 raise FsError(errno.ESTALE, "the path now leads to another directory; repeat the command")
@@ -108,6 +112,13 @@ class PolicyAdmin(AdminPortService):
                 async for page in preview.pages(*one):
                     yield page
         yield policy_pb2.PreviewPage(totals=preview.totals.values(), nearer=len(nearer), ino=inode.ino)
+
+    async def _list_write_class(self, volume: str, name: str, call: Call) -> None:
+        """Add a class to the volume's `write_classes` if it is new there, which makes the volume's clients attach again."""
+        found = self._find(volume)
+        if name not in write_classes_in(parse_object(found.settings_json)):
+            change = ops.SetVolume(found.id, json.dumps({"write_classes": [name]}))
+            require_success(await self._owner_state().writes.call(change, by=call.identity))
 
     def _after(self, directory: Inode, text: str) -> ReadTxn:
         """The state as it would be with this policy; without one, if `text` is empty."""

@@ -92,8 +92,8 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
         flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
     if "prices" in flat:
         flat["prices"] = " ".join(f"{name}={price:g}" for name, price in flat["prices"].items())
-    if "sources" in flat:
-        flat["sources"] = " ".join(flat["sources"])
+    for names in flat.keys() & {"sources", "write_classes"}:
+        flat[names] = " ".join(flat[names])
     flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"

@@ -23,7 +23,7 @@ from keelfs.core.data import encoding, sources
 from keelfs.core.entry import Arrivals, Result, SetVolume
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle import slice_classes
-from keelfs.core.settings import parse_object, parse_settings
+from keelfs.core.settings import parse_object, parse_settings, write_classes_in
 from keelfs.core.tree import trash
 from keelfs.core.txn import WriteTxn
 
@@ -49,6 +49,8 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
     if changes.get("store_lost") == "":
         del changes["store_lost"]
         old.pop("store_lost", None)
+    if "write_classes" in changes:  # the list only grows, so that concurrent calls cannot undo each other
+        changes["write_classes"] = sorted({*write_classes_in(old), *write_classes_in(changes)})
     if not encoding.SETTINGS.isdisjoint(changes):
         changes = encoding.changed(old, changes, numbers.counter(txn, keys.NEXT_SLICE))
     if changes.get("far_store"):

@@ -6,6 +6,9 @@ import errno
 import json
 import os
 import random
+import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -60,6 +63,9 @@ def test_a_read_fails_and_the_log_names_the_file(site: Cluster) -> None:
     wait_for(lambda: RECALL in site.log("mnt"), "the log line")
     assert str(cold) in site.log("mnt")
     assert "object store" not in site.log("mnt")
+    mapping = "import mmap; mmap.mmap(0, 0, prot=mmap.PROT_READ)[0]"
+    with cold.open() as file:
+        assert subprocess.call([sys.executable, "-c", mapping], stdin=file, cwd=site.home) == -signal.SIGBUS
     warmed = site.keelfs("warmup", cold.parent, check=False)
     assert warmed.returncode
     assert RECALL in warmed.stderr
@@ -105,6 +111,11 @@ def test_rehearsals_pass_and_exports_and_mirrors_say_what_they_skip(site: Cluste
         assert json.loads(copied.stdout)["lost"] == []
 
 
+def test_prices_are_set_and_removed(site: Cluster) -> None:
+    site.keelfs("volume", "set", site.url, "--price", "GLACIER=0.5", "--price", "STANDARD=2")
+    assert answer(site, "volume", "set", site.url, "--price", "STANDARD=")["settings"]["prices"] == {"GLACIER": 0.5}
+
+
 @pytest.mark.soak
 def test_gateways_refuse_with_a_status(site: Cluster) -> None:
     (keys := Keys(site)).add("team")
@@ -117,13 +128,17 @@ def test_gateways_refuse_with_a_status(site: Cluster) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("options", [("--cache-group", "ours"), ("--passthrough", "on")])
+@pytest.mark.parametrize("options", [("--cache-group", "ours"), ("--passthrough", "64MiB")])
 def test_other_kinds_of_mounts(site: Cluster, options: tuple[str, ...]) -> None:
     names = [f"{options[0][2:]}{number}" for number in range(2)]
     for mount in [site.mount(name, *options) for name in names]:
         assert_archived(mount / "old/cold")
         assert (mount / "old/warm").read_bytes() == DATA
         assert_archived(mount / "old/cold")
+        site.keelfs("file", "clone", mount / "old/cold", clone := mount / mount.name)
+        with clone.open("r+b", buffering=0) as file:
+            file.write(b"written")
+        clone.unlink()
     for name in names:
         assert "cannot fetch" not in site.log(name)
         site.unmount(name)

@@ -157,3 +157,16 @@ def test_a_mirror_in_another_cloud(emulators: Emulators, home: Path, monkeypatch
             mirror.server.start()
             wait_for(lambda: sum(one.size for one in copies.list("test/chunks/")) > len(DATA), "the copies")
             assert run(cluster, "fsck", mirror.url_of("test"), "--deep")["clean"]
+
+
+@pytest.mark.parametrize(
+    ("name", "wanted", "access"), [("minio", "REDUCED_REDUNDANCY", "presigned"), ("azurite", "Cool", "direct")]
+)
+def test_a_mount_uploads_into_the_class_of_a_policy(
+    home: Path, emulators: Emulators, monkeypatch: pytest.MonkeyPatch, name: str, wanted: str, access: str
+) -> None:
+    with Cluster(home, store=emulators.new_bucket(name, monkeypatch)) as cluster, closing(open_store(cluster.store)) as store:
+        cluster.start("--data-access", access, "--trash-days", 1)
+        cluster.keelfs("policy", "set", cluster.url, f"write={wanted}", "--yes")
+        (cluster.mount("mnt") / "file").write_bytes(DATA)
+        assert [store.state_of(one.key).storage_class == wanted for one in store.list("test/chunks/")] == [True, True, False]
