@@ -22,8 +22,8 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.open_files import OpenFiles
 
-#: Of one batch, in entries that its operations check. Some 8 ordinary files fit, which block requests for about 2 ms.
-BATCH_WORK: Final = 256
+#: Of one batch, in entries that its operations check. Some 32 ordinary files fit, which take as long as a sweeper's step.
+BATCH_WORK: Final = 1024
 _REMOVAL_WORK: Final = 30
 _GRACE_LOOK_S: Final = 0.1
 

@@ -121,15 +121,13 @@ async def test_mounts_learn_of_a_policy_and_remove_its_directory_under_a_lease(b
     assert (await both.two.find("d/e")).fields != before.fields
     await both.one.take("d")
     await both.one.take("d/e")
-    for name in both.at_server("d/e"):
-        await both.one.unlink(f"d/e/{name.decode()}")
     await answer(both.one.fs.names.rmdir(*await both.one.place("d/e"), USER))
     assert await run(both.harness) == (2, {})
 
 
 async def test_a_new_leader_continues_once_it_knows_the_open_files(tmp_path, monkeypatch):
     async with cluster(tmp_path) as nodes:
-        held, *others, _ = await checkpoints(nodes["n1"], count=20)
+        held, *others, _ = await checkpoints(nodes["n1"], count=40)
         old = (await nodes["n1"].peer()).attached
         monkeypatch.setattr(runner, "LOOK_S", 0.01)
         nodes.log.lead("n2")
