@@ -127,6 +127,7 @@ INFO = {
     "open_by": int,
     "shared_by": int,
     "shared_with": list,
+    "last_read": str | None,
     "leased_to": str | None,
     "leased_directory": str | None,
     "symlink": str | None,

@@ -31,7 +31,7 @@ APPENDS = {
         "touch",
     ),
     *("link from there", "link to there", "clone a file from there", "clone a tree from there", "clone to there"),
-    *("append", "write at the end", "allocate numbers", "note reads", "get URLs to upload", "report the store's owner"),
+    *("append", "write at the end", "allocate numbers", "get URLs to upload", "report the store's owner"),
     "check a copy",
 }
 OVERWRITES = {
