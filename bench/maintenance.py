@@ -64,7 +64,7 @@ class Row(NamedTuple):
         return self.p99_us / self.idle_p99_us
 
 
-def _latencies(client: Client, cached: Sequence[pb.Request], goes_on: Callable[[], bool]) -> dict[str, float]:
+def lookup_latencies(client: Client, cached: Sequence[pb.Request], goes_on: Callable[[], bool]) -> dict[str, float]:
     taken = []
     for request in cycle(cached):
         began_s = time.monotonic()
@@ -106,7 +106,7 @@ def measure(home: Path, files: int, name: str, memory_bytes: int) -> Row:
         cached = [client.lookup() for _ in range(200)]
         client.ask(cached)
         until_s = time.monotonic() + _IDLE_S
-        idle = _latencies(client, cached, lambda: time.monotonic() < until_s)
+        idle = lookup_latencies(client, cached, lambda: time.monotonic() < until_s)
 
         (arguments, is_right), output = TOOLS[name], Path(scratch, "output")
         words = [word.format(url=f"keel://{address}/big", scratch=scratch) for word in arguments.split()]
@@ -116,7 +116,7 @@ def measure(home: Path, files: int, name: str, memory_bytes: int) -> Row:
             tool = subprocess.Popen(command, stdout=out, env=os.environ | {"TMPDIR": scratch}, preexec_fn=enter)
         threading.Thread(target=_watch_memory, args=(tool, sizes), daemon=True).start()
         try:
-            latencies = _latencies(client, cached, lambda: tool.poll() is None)
+            latencies = lookup_latencies(client, cached, lambda: tool.poll() is None)
         finally:
             tool.kill()
             tool.wait()

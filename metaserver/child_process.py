@@ -26,7 +26,8 @@ class ChildProcess:
     async def read(self, most: int) -> bytes:
         """The next bytes that it writes, b"" at its end. For one whose output is `piped`."""
         assert self._process.stdout is not None
-        return await asyncio.to_thread(self._process.stdout.read, most)
+        await _readable(self._process.stdout.fileno())  # waiting in threads would use up the pool
+        return self._process.stdout.read(most)
 
     async def complaint(self) -> str:
         """The last line that it wrote to stderr. For one whose output is `piped`, after its end."""
@@ -37,15 +38,21 @@ class ChildProcess:
     async def wait(self) -> int:
         """Wait for the process to end, and return its exit code."""
         if self._process.returncode is None:
-            loop, ended = asyncio.get_running_loop(), asyncio.Event()
             pidfd = pidfd_open(self._process.pid)
-            loop.add_reader(pidfd, ended.set)
             try:
-                await ended.wait()
+                await _readable(pidfd)
             finally:
-                loop.remove_reader(pidfd)
                 os.close(pidfd)
         return self._process.wait()
+
+
+async def _readable(fd: int) -> None:
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(fd, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(fd)
 
 
 @contextlib.asynccontextmanager

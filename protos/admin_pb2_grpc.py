@@ -5,6 +5,7 @@ import warnings
 
 from keelfs.protos import admin_pb2 as keelfs_dot_protos_dot_admin__pb2
 from keelfs.protos import raft_pb2 as keelfs_dot_protos_dot_raft__pb2
+from keelfs.protos import scan_pb2 as keelfs_dot_protos_dot_scan__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -119,6 +120,11 @@ class AdminStub:
                 '/keelfs.admin.v1.Admin/ListQuotas',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.QuotaPage.FromString,
+                _registered_method=True)
+        self.Scan = channel.unary_stream(
+                '/keelfs.admin.v1.Admin/Scan',
+                request_serializer=keelfs_dot_protos_dot_scan__pb2.ScanRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_scan__pb2.ScanPiece.FromString,
                 _registered_method=True)
         self.Summary = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/Summary',
@@ -414,6 +420,12 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListQuotas(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Scan(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -762,6 +774,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ListQuotas,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.QuotaPage.SerializeToString,
+            ),
+            'Scan': grpc.unary_stream_rpc_method_handler(
+                    servicer.Scan,
+                    request_deserializer=keelfs_dot_protos_dot_scan__pb2.ScanRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_scan__pb2.ScanPiece.SerializeToString,
             ),
             'Summary': grpc.unary_unary_rpc_method_handler(
                     servicer.Summary,
@@ -1413,6 +1430,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/ListQuotas',
             keelfs_dot_protos_dot_admin__pb2.ListQuotasRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.QuotaPage.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Scan(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/Scan',
+            keelfs_dot_protos_dot_scan__pb2.ScanRequest.SerializeToString,
+            keelfs_dot_protos_dot_scan__pb2.ScanPiece.FromString,
             options,
             channel_credentials,
             insecure,

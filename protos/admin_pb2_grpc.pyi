@@ -7,6 +7,7 @@ from collections import abc as _abc
 from grpc import aio as _aio
 from keelfs.protos import admin_pb2 as _admin_pb2
 from keelfs.protos import raft_pb2 as _raft_pb2
+from keelfs.protos import scan_pb2 as _scan_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -51,6 +52,7 @@ class AdminStub:
     SetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]
     GetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.QuotaRequest, _admin_pb2.Quota]
     ListQuotas: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]
+    Scan: _grpc.UnaryStreamMultiCallable[_scan_pb2.ScanRequest, _scan_pb2.ScanPiece]
     Summary: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]
     SetJunction: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetJunctionRequest, _admin_pb2.Junction]
     ListJunctions: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListJunctionsRequest, _admin_pb2.JunctionPage]
@@ -145,6 +147,7 @@ class AdminAsyncStub(AdminStub):
     SetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]  # type: ignore[assignment]
     GetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.QuotaRequest, _admin_pb2.Quota]  # type: ignore[assignment]
     ListQuotas: _aio.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]  # type: ignore[assignment]
+    Scan: _aio.UnaryStreamMultiCallable[_scan_pb2.ScanRequest, _scan_pb2.ScanPiece]  # type: ignore[assignment]
     Summary: _aio.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]  # type: ignore[assignment]
     SetJunction: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetJunctionRequest, _admin_pb2.Junction]  # type: ignore[assignment]
     ListJunctions: _aio.UnaryStreamMultiCallable[_admin_pb2.ListJunctionsRequest, _admin_pb2.JunctionPage]  # type: ignore[assignment]
@@ -338,6 +341,13 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListQuotasRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.QuotaPage], _abc.AsyncIterator[_admin_pb2.QuotaPage]]: ...
+
+    @_abc_1.abstractmethod
+    def Scan(
+        self,
+        request: _scan_pb2.ScanRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_scan_pb2.ScanPiece], _abc.AsyncIterator[_scan_pb2.ScanPiece]]: ...
 
     @_abc_1.abstractmethod
     def Summary(

@@ -517,6 +517,7 @@ WORST: Final[dict[str, Row]] = {
     "Admin.GetQuota": _once("Admin.GetQuota", lambda w: {"volume": VOLUME, "number": w.bottom}),
     "Admin.ListQuotas": _in_volume("Admin.ListQuotas", all=True),
     "Admin.Summary": _in_volume("Admin.Summary", depth=summaries.DEPTH_MAX, entries=summaries.ENTRIES_MAX),
+    "Admin.Scan": _in_volume("Admin.Scan", find={"details": True}),
     "Admin.GetVolume": _in_volume("Admin.GetVolume", "name"),
     **_rows("Admin.SetVolume SetVolume", _in_volume("Admin.SetVolume", "name", settings_json='{"trash_days": 2}')),
     **_rows("Admin.AddGrant AddGrant Admin.RevokeGrant RevokeGrant", _grants),

@@ -62,6 +62,8 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "snapshot release": CommandEntry("snapshot.release", _TLS_TOKEN),
         "snapshot schedule": CommandEntry("snapshot.schedule", _TLS_TOKEN),
         "snapshot restore": CommandEntry("snapshot_restore.restore", _TLS_TOKEN),
+        "find": CommandEntry("scans.find", _TLS),
+        "usage": CommandEntry("scans.usage", _TLS),
         "watch": CommandEntry("watch.watch", _TLS),
         "warmup": CommandEntry("warmup.warmup"),
         "import": CommandEntry("transfer.import_objects", _DATA),

@@ -10,12 +10,13 @@ before 1677 or after 2262). Its number is only in the key, and fields that only 
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from typing import Final, NamedTuple
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
 
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import Dentry, Ino, Inode, Limits, SessionRecord, StateSettings, Usage, Volume
+from keelfs.core.model import Dentry, Ino, Inode, Limits, SessionRecord, StateSettings, Usage, Volume, inode_from
 from keelfs.core.result import Result
 
 VERSION: Final = 1
@@ -247,6 +248,21 @@ def _decode_inode(ino: int, value: bytes) -> Inode:
     return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare)
 
 
+#: The key of a regular file, its value in the short form, and a zero; and where each field of Inode is in that.
+_file_unpack: Final = struct.Struct(f">xQx{_INODE.format[2:]}B").unpack
+_file_fields: Final[Callable[[tuple[int, ...]], Any]] = itemgetter(*range(8), -1, 8, -1, *range(9, 15), *[-1] * len(_RARE))
+
+
+def decode_inodes(keys: Iterable[bytes], values: Iterable[bytes | None]) -> list[Inode]:
+    """Decode many inodes, faster than one by one if most are regular files. A missing value is damage."""
+    return [
+        inode_from(_file_fields(_file_unpack(key + value + b"\0")))
+        if value and len(value) == _INODE_BYTES and value[0] == VERSION and value[1] >> 4 == _REG >> 12
+        else _decode_inode(int.from_bytes(key[1:]), value or b"")
+        for key, value in zip(keys, values, strict=True)
+    ]
+
+
 def inode_version(value: bytes) -> int:
     """The version of an encoded inode. Checks nothing, and so takes a tenth of the time of decoding."""
     at = _WIDE_VERSION_AT if len(value) == _INODE_WIDE.size else _VERSION_AT
@@ -299,6 +315,10 @@ def decode_listing(value: bytes) -> tuple[Ino, int, bytes]:
         raise _corrupt("listing", value)
     first, ino = _LISTING.unpack_from(value)
     return ino, first & 15, value[9:]
+
+
+#: The name in a listing's value. Checks nothing.
+listed_name: Final[Callable[[bytes], bytes]] = itemgetter(slice(_LISTING.size, None))
 
 
 def entry_ino(value: bytes) -> int:

@@ -2,6 +2,7 @@
 
 - An answer is kept for a moment, for the same login only. All requests that want it meanwhile share one call.
 - Questions that scan something may take about a quarter of the time, the others have a fixed rate. Names take turns.
+- Questions that read a whole tree have their own threads, and their answers are kept for long.
 - If the cluster is slow or silent, a page gets the last answer and its age. A refusal removes that answer.
 """
 
@@ -37,6 +38,7 @@ PENDING_MAX: Final = 32  # for each name
 _SCAN_FRESH: Final = 20  # times its duration, so that an open page takes little of the leader's time
 _WORK_MAX_S: Final = 0.5  # scans are bounded, so one that takes longer has waited for a busy leader
 _FRESH_MAX_S: Final = 30.0
+TREE_FRESH_S: Final = 900.0
 _WAIT_S: Final = 15.0
 _WAIT_WITH_ANSWER_S: Final = 0.7
 _KEPT_MAX: Final = 512
@@ -50,6 +52,7 @@ class Question(Generic[T_co]):
     ask: Callable[..., T_co | Gathered[T_co]]
     scans: bool = False  # its cost grows with the sessions, files or changes
     perishes: bool = False  # an old answer would mislead
+    reads_tree: bool = False  # it may take minutes
 
 
 class CachedAnswer(NamedTuple, Generic[T]):
@@ -98,10 +101,10 @@ class AnswerCache:
         self._clock = clock
         self._kept: BoundedMap[Hashable, _Kept] = BoundedMap(_KEPT_MAX)
         self._paces = {scans: CostLimiter(clock) for scans in (False, True)}
-        self._turns: defaultdict[tuple[str, bool], asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(2))
+        self._turns: defaultdict[Hashable, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(2))
         self._calls = BackgroundTasks(awaited=True)  # they outlast their requests, and their entries in `_kept`
         self._pending: Counter[str] = Counter()
-        self._threads = {scans: ThreadPoolExecutor(_THREADS, "ask") for scans in (False, True)}
+        self._threads = defaultdict[Hashable, ThreadPoolExecutor](lambda: ThreadPoolExecutor(_THREADS, "ask"))
 
     def expire(self) -> None:
         """Drop all answers after an action, so that the next page shows its effect."""
@@ -131,9 +134,10 @@ class AnswerCache:
     async def _refresh(
         self, kept: _Kept, line: VisitorAccess, question: Question[Any], arguments: tuple[Hashable, ...]
     ) -> None:
-        pace, threads, fresh_s = self._paces[question.scans], self._threads[question.scans], FRESH_S
+        lane, fresh_s = (question.scans, question.reads_tree), TREE_FRESH_S if question.reads_tree else FRESH_S
+        pace, threads = self._paces[question.scans], self._threads[lane]
         try:
-            async with self._turns[line.name, question.scans]:
+            async with self._turns[line.name, lane]:
                 await asyncio.sleep(pace.charge(CALL_COST_S))
                 began_s = self._clock()
                 try:

@@ -28,10 +28,14 @@ class Clients:
         self.addresses = tuple(addresses)
         self.tls: Final = tls
         self.groups: Sequence[admin_pb2.RaftGroup] = ()  # as last found; none in a cluster with one Raft group
+        self.is_stopping = False  # long calls should end
         self._groups_until_s = 0.0
         self._insecure = insecure
         self._idle: dict[tuple[str, ...], list[AdminClient]] = {}
         self._lock = threading.Lock()
+
+    def close(self) -> None:
+        self.is_stopping = True
 
     def learn(self, members: Sequence[str]) -> None:
         """Ask these nodes first, in this order. So the dashboard outlives the nodes that it was started with."""

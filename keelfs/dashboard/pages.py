@@ -15,7 +15,7 @@ from keelfs.changes import Position
 from keelfs.core.access.grant import Role, components
 from keelfs.core.tree.trash import NAME as TRASH_NAME
 from keelfs.dashboard import advice, change_search, drawing, questions
-from keelfs.dashboard.answers import is_refusal
+from keelfs.dashboard.answers import is_refusal, is_silence
 from keelfs.dashboard.kubernetes import known, kubernetes
 from keelfs.dashboard.visit import Visit
 from keelfs.protos import activity_pb2, admin_pb2
@@ -33,6 +33,7 @@ SPANS_S: Final = {"hour": 3600, "day": 86400, "week": 7 * 86400, "month": 30 * 8
 SORTS: Final = ("latency", "operations", "read", "written", "errors", "hits", "host")
 _GAP_S: Final = 35.0  # the leader's periods are 20 s apart
 _SHORT_SPAN_S: Final = 600  # of the charts of a new leader
+_YEAR_S: Final = 365 * 86400
 _PAGE_MAX: Final = 1_000_000
 _IN_TRASH: Final = re.compile(rb"^/%b/[^/]+/[^/]+/\d+-\d+-" % re.escape(TRASH_NAME))
 
@@ -158,6 +159,21 @@ async def space(visit: Visit) -> Shown:
         "entries": entries,
         "tiles": list(zip(drawn, drawing.treemap([one.bytes for one in drawn]), strict=True)),
     }
+
+
+async def usage(visit: Visit) -> Shown:
+    shown = await _chosen(visit) | {"live": False}
+    if not (name := shown["volume"]):
+        return shown
+    path = visit.path(name)
+    await visit.ask(questions.SPACE, name, path)  # the visitor may have lost access since the scan
+    found = await visit.attempt(questions.USAGE, name, path)
+    history = await visit.attempt(questions.HISTORY, name, _YEAR_S) if visit.has(_OPERATOR) else None
+    if isinstance(history, activity_pb2.HistoryReply) and len(history.samples) > 1:
+        first, last = history.samples[0], history.samples[-1]
+        growth = drawing.chart([[(one.time_s, one.bytes) for one in history.samples]], 1024, (first.time_s, last.time_s))
+        shown |= {"growth": growth, "first": first, "last": last}
+    return shown | {"path": path, "found": found, "live": isinstance(found, ClientError) and is_silence(found)}
 
 
 async def sessions(visit: Visit) -> Shown:
@@ -304,6 +320,7 @@ PAGES: Final = (
     WebPage("/volumes", "Volumes", volumes, (*_OPERATOR, Role.MIRROR)),
     WebPage("/volume", "Volume", volume, _OPERATOR, below="/volumes"),
     WebPage("/space", "Space", space, _TENANT),
+    WebPage("/usage", "Usage", usage, _TENANT),
     WebPage("/quotas", "Quotas", quotas, _TENANT),
     WebPage("/sessions", "Sessions", sessions, _OPERATOR),
     WebPage("/session", "Session", session, _OPERATOR, below="/sessions"),

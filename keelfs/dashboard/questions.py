@@ -14,7 +14,7 @@ from keelfs.admin.node.group_activity import Leaders
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.core.access import grant
-from keelfs.dashboard import change_search, snapshots
+from keelfs.dashboard import change_search, snapshots, usage
 from keelfs.dashboard.answers import Question, is_refusal
 from keelfs.dashboard.clients import VisitorAccess
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
@@ -123,6 +123,7 @@ MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_groups(_mounts, _mounts,
 VOLUME_MOUNTS: Final[Question[activity_pb2.MountsReply]] = _of_cluster(_mounts, scans=True)
 QUOTAS: Final = _of_cluster(_quotas, scans=True)
 SPACE: Final = _of_cluster(_space, scans=True)
+USAGE: Final = Question(usage.scanned, perishes=True, reads_tree=True)
 TRASH: Final = _of_cluster(AdminClient.recent_trash, scans=True)
 SNAPSHOTS: Final = _of_cluster(snapshots.listed, scans=True)
 DIFFERENCES: Final = _of_cluster(snapshots.compared, scans=True)

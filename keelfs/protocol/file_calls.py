@@ -7,12 +7,15 @@ import math
 from collections.abc import Iterator
 from typing import Any, Final
 
-from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.protos import admin_pb2, changelog_pb2, scan_pb2
 
 #: The type of each call's replies.
 REPLIES: Final[dict[str, Any]] = {
     "GetQuota": admin_pb2.Quota,
     "ListQuotas": admin_pb2.QuotaPage,
+    "Scan": scan_pb2.ScanPiece,
     "Summary": admin_pb2.SummaryReply,
     "InodeInfo": admin_pb2.InodeInfoReply,
     "ListJunctions": admin_pb2.JunctionPage,
@@ -37,6 +40,20 @@ class FileCalls(abc.ABC):
         the user gets its own, those of the directories that it can find, and those on the way to `path`."""
         for page in self._pieces("ListQuotas", admin_pb2.ListQuotasRequest(volume=volume, all=everybody, path=path)):
             yield from page.quotas
+
+    def scan(self, request: scan_pb2.ScanRequest) -> Iterator[scan_pb2.ScanPiece]:
+        """Scan a tree. A search for files continues after an interruption, as servers and mounts give up on a slow reader."""
+        while True:
+            has_advanced = False
+            try:
+                for piece in self._pieces("Scan", request):
+                    if piece.position and request.HasField("find"):
+                        request.find.position[:], has_advanced = piece.position, True
+                    yield piece
+                return
+            except ClientError as error:
+                if not has_advanced or error.exit_code != ExitCode.UNAVAILABLE:
+                    raise
 
     def summary(self, volume: str, *, path: bytes, ino: int, depth: int, entries: int) -> admin_pb2.SummaryReply:
         request = admin_pb2.SummaryRequest(volume=volume, path=path, ino=ino, depth=depth, entries=entries)

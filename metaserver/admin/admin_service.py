@@ -40,6 +40,7 @@ from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
 from keelfs.metaserver.admin.move_admin import MoveAdmin
+from keelfs.metaserver.admin.scan_admin import ScanAdmin
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.admin.volume_descriptions import VolumeDescriber
 from keelfs.metaserver.errors import AdminError
@@ -59,7 +60,7 @@ _STALL_BYTES_MAX: Final = 16 << 10
 RENEW_S: Final = 0.1  # a large repair has many steps; clients reconnect once, after the last one
 
 
-class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServicer):
+class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, ScanAdmin, admin_pb2_grpc.AdminServicer):
     """Implements protos/admin.proto."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:

@@ -135,6 +135,7 @@ RULES: Final[dict[str, CallRule]] = {
     "Admin.Members": CallRule(_MIRROR + _OPERATOR),
     "Admin.GetVolume": CallRule(_MIRROR + _OPERATOR, hide=_hide_in_volumes),
     "Admin.ListVolumes": CallRule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
+    "Admin.Scan": CallRule(_MOUNT),
     "Admin.SaveImage": CallRule(_MIRROR, logged=True),
     "Admin.InodeInfo": CallRule(_MIRROR + _MOUNT),
     **_rows("Admin", "Summary ListJunctions GetQuota ListQuotas ReadSnapshots SetQuota", CallRule(_MOUNT)),
@@ -166,7 +167,7 @@ _OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume"
 #: The calls that a dashboard may make for a visitor: for its pages, and for its actions.
 VISITS: Final = frozenset(
     {"Admin.OwnGrants", "Admin.Status", "Admin.Members", "Admin.ListVolumes", "Admin.ListQuotas", "Admin.Summary"}
-    | {"Admin.ListGroups"}
+    | {"Admin.ListGroups", "Admin.Scan"}
     | {"Admin.RecentTrash", "Admin.ReadSnapshots", "Changelog.Stat", "Changelog.Watch", "Mirror.Status", "Mirror.List"}
     | {"Activity.Overview", "Activity.Mounts", "Activity.History", "Activity.Timeline", "Activity.NearlyFull"}
 )

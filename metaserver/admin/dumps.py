@@ -28,7 +28,7 @@ from keelfs.metaserver import child_process
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
-from keelfs.metaserver.replica import log_format, slices_in_use
+from keelfs.metaserver.replica import log_format, slices_in_use, state_reader
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_volume_name, fill
 from keelfs.protocol import wire
@@ -49,7 +49,7 @@ BATCH_FIELDS_MAX: Final = 1 << 19
 _OWN: Final = ("uuid", "prefix", "origins", "far_store", "store_since", "stores_left", "slices_min", "store_lost")
 
 
-class _Failed(Exception):
+class ReaderFailed(Exception):
     """A child process has failed. The text is the last line that it wrote to stderr."""
 
 
@@ -80,51 +80,34 @@ class Dumps:
         try:
             async with self._snapshot(leader_state, volume, top.ino) as number:
                 arguments = (volume.name, request.path.hex(), resources.cluster_id(), str(number))
-                async with contextlib.aclosing(self._output("the dump", "dumper", *arguments)) as output:
+                async with contextlib.aclosing(reader_output(resources, "the dump", "replica.dumper", *arguments)) as output:
                     async for data in output:
                         yield admin_pb2.DumpPiece(data=data)
             _log.info("a volume was dumped", volume=volume.name)
-        except _Failed as error:
+        except ReaderFailed as error:
             raise AdminError(errno.EIO, "dump-failed", f"the dump failed: {error}") from error
         finally:
             self._running -= 1
 
     async def slices_in_use(self, *, copies: bool) -> AsyncGenerator[admin_pb2.SlicesInUsePiece, None]:
         """Yield the slices that are in use now or a little later, in pieces. Raises AdminError."""
-        buffer, head = bytearray(), slices_in_use.LENGTH_BYTES
+        buffer = bytearray()
         try:
             async with self._listing, contextlib.AsyncExitStack() as stack:
                 spool = None if copies else stack.enter_context(self._txn.spooling(slices_in_use.OWNERS))
-                output = self._output("the search for used objects", "slices_in_use", str(spool.path) if spool else "copies")
+                how = str(spool.path) if spool else "copies"
+                output = reader_output(self._resources, "the search for used objects", "replica.slices_in_use", how)
                 async for data in await stack.enter_async_context(contextlib.aclosing(output)):
                     if spool is not None and spool.error is not None:
-                        raise _Failed(f"cannot write {spool.path}: {spool.error.strerror}; check the node's disk")
+                        raise ReaderFailed(f"cannot write {spool.path}: {spool.error.strerror}; check the node's disk")
                     buffer += data
-                    while len(buffer) >= (end := head + int.from_bytes(buffer[:head])):
-                        yield admin_pb2.SlicesInUsePiece.FromString(bytes(buffer[head:end]))
-                        del buffer[:end]
-        except _Failed as error:
+                    for raw in state_reader.take_frames(buffer):
+                        yield admin_pb2.SlicesInUsePiece.FromString(raw)
+        except ReaderFailed as error:
             if (damage := str(error).removeprefix("CorruptState: ")) == str(error):
                 raise AdminError(errno.EIO, "dump-failed", f"the search for used objects failed: {error}") from error
             message = f"the metadata is damaged, so unused objects cannot be found: {damage}. Run `keelfs fsck`"
             raise AdminError(errno.EIO, "damaged", message) from error
-
-    async def _output(self, what: str, module: str, *arguments: str) -> AsyncGenerator[bytes, None]:
-        """What a process of replica/state_reader.py writes. Raises _Failed, and AdminError if it or the client stalls."""
-        await self._resources.pressure.checkpoint_now()  # the process reads the state from disk
-        state = str(self._resources.config.data_dir / "state")
-        command = (sys.executable, "-P", "-m", f"keelfs.metaserver.replica.{module}", state, *arguments)
-        try:
-            async with asyncio.timeout(STALL_S) as stall, child_process.running(command, piped=True) as process:
-                while data := await process.read(PIECE_BYTES):
-                    stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
-                    yield data
-                said = await process.complaint()
-                if await process.wait():
-                    raise _Failed(said)
-        except TimeoutError as error:
-            message = f"{what} made no progress for {STALL_S / 60:g} minutes; check the node's disk, and where the result goes"
-            raise AdminError(errno.ETIMEDOUT, "too-slow", message) from error
 
     @contextlib.asynccontextmanager
     async def _snapshot(self, leader_state: ElectedState | None, volume: Volume, top: int) -> AsyncGenerator[int, None]:
@@ -166,6 +149,24 @@ class Dumps:
         name = reads.volume(self._txn, request.volume_id).name
         _log.info("a volume was loaded", volume=name, nodes=request.nodes)
         return name
+
+
+async def reader_output(resources: ServerResources, what: str, module: str, *arguments: str) -> AsyncGenerator[bytes, None]:
+    """What a process of replica/state_reader.py writes. Raises ReaderFailed, and AdminError if it or the client stalls."""
+    await resources.pressure.checkpoint_now()  # the process reads the state from disk
+    state = str(resources.config.data_dir / "state")
+    command = (sys.executable, "-P", "-m", f"keelfs.metaserver.{module}", state, *arguments)
+    try:
+        async with asyncio.timeout(STALL_S) as stall, child_process.running(command, piped=True) as process:
+            while data := await process.read(PIECE_BYTES):
+                stall.reschedule(asyncio.get_running_loop().time() + STALL_S)
+                yield data
+            said = await process.complaint()
+            if await process.wait():
+                raise ReaderFailed(said)
+    except TimeoutError as error:
+        message = f"{what} made no progress for {STALL_S / 60:g} minutes; check the node's disk, and where the result goes"
+        raise AdminError(errno.ETIMEDOUT, "too-slow", message) from error
 
 
 def beginning(name: str, encoded: bytes, store: str = "", *, adopt: bool = False) -> ops.BeginLoad:

@@ -25,7 +25,7 @@ from keelfs.metaserver.admin.changelog_service import ChangelogService
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.admin_calls import EncodedReplies
-from keelfs.protos import admin_pb2, changelog_pb2, decoding
+from keelfs.protos import admin_pb2, changelog_pb2, decoding, scan_pb2
 
 _log = get_logger(__name__)
 
@@ -37,6 +37,7 @@ def methods(
     handlers: dict[str, tuple[Any, type[Message]]] = {
         "GetQuota": (admin.GetQuota, admin_pb2.QuotaRequest),
         "ListQuotas": (admin.ListQuotas, admin_pb2.ListQuotasRequest),
+        "Scan": (admin.Scan, scan_pb2.ScanRequest),
         "Summary": (admin.Summary, admin_pb2.SummaryRequest),
         "InodeInfo": (admin.InodeInfo, admin_pb2.InodeInfoRequest),
         "ListJunctions": (admin.ListJunctions, admin_pb2.ListJunctionsRequest),

@@ -36,7 +36,6 @@ from keelfs.protos import admin_pb2
 
 #: Keys and slices per piece. A piece may exceed this by the slices of one chunk. An empty one shows that the scan goes on.
 PIECE_ITEMS: Final = 1 << 16
-LENGTH_BYTES: Final = 4
 #: The prefixes of the keys that can refer to slices.
 OWNERS: Final = (keys.CHUNK, keys.VERSION)
 
@@ -118,8 +117,7 @@ def _output(how: str, store: LmdbStore) -> Iterator[bytes]:
     copies = how == "copies"  # a mirror reports the index up to which it has all data, so it needs exactly one state
     for piece in pieces(store, store.index, copies=copies, owners=None if copies else moving_on(store, Path(how))):
         _require_no_quarantine(store)
-        data = piece.SerializeToString()
-        yield len(data).to_bytes(LENGTH_BYTES) + data
+        yield state_reader.framed(piece.SerializeToString())
 
 
 if __name__ == "__main__":

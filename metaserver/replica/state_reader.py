@@ -22,6 +22,7 @@ from keelfs.metaserver.store.lmdb_store import LmdbStore
 
 _NICER: Final = 10  # so that the server seldom waits for this process's time slice, and a busy node still finishes a dump
 _LOOK_S: Final = 0.5
+_LENGTH_BYTES: Final = 4
 
 
 def main(state: Path, output: Callable[[LmdbStore], Iterator[bytes]]) -> int:
@@ -39,6 +40,18 @@ def main(state: Path, output: Callable[[LmdbStore], Iterator[bytes]]) -> int:
         print(f"{type(error).__name__}: {error}", file=sys.stderr)
         return ExitCode.FAILURE
     return ExitCode.OK
+
+
+def framed(message: bytes) -> bytes:
+    """A message with its length before it."""
+    return len(message).to_bytes(_LENGTH_BYTES) + message
+
+
+def take_frames(buffer: bytearray) -> Iterator[bytes]:
+    """Remove the complete messages from a buffer of the process's output, and yield them."""
+    while len(buffer) >= (end := _LENGTH_BYTES + int.from_bytes(buffer[:_LENGTH_BYTES])):
+        yield bytes(buffer[_LENGTH_BYTES:end])
+        del buffer[:end]
 
 
 def _exit_before_disk_fills(store: LmdbStore, began_bytes: int) -> None:

@@ -40,6 +40,8 @@ OWN: Final = {
     "quota list @": "/alice",
     "file info @/set/secret": "/alice/set/secret",
     "file summary @ --depth 2": "secret",
+    "find @": "/alice/set/secret",
+    "usage @ --by directory": "8 KiB",
     "volume junctions @": "volume",
     "warmup @/set": "files",
     "watch @ --history": "/alice/set/secret",
@@ -61,6 +63,7 @@ REFUSED: Final = (
     *("import s3://bucket/x @/x", "export @ s3://bucket/x", "volume show @", "volume set @ --user-snapshots 99"),
     *("volume attach other @/x", "volume detach @/set", "volume dump @ -", "grant add me @", "grant revoke admin @"),
     "backup run @",
+    "usage @ --bucket",
 )
 
 

@@ -258,7 +258,7 @@ def test_an_operator_sees_no_names_and_makes_a_backup(tab):
     assert tab.menu() == ["Overview", "Nodes", "Volumes", "Sessions", "Kubernetes", "Backups", "Mirrors"]
     expect(tab.rows("Fastest-growing directories").first).to_contain_text("test:inode ")
     assert not re.search("checkpoints|:/speech|directory /", tab.page.content())  # `speech` is also a namespace
-    for path in ("/space", "/quotas", "/trash", "/changelog"):
+    for path in ("/space", "/usage", "/quotas", "/trash", "/changelog"):
         assert tab.open(path).status == 403
         tab.shows("has only the role operator")
     tab.open("/volume?volume=test")
@@ -275,7 +275,7 @@ def test_an_operator_sees_no_names_and_makes_a_backup(tab):
 
 def test_a_tenant_sees_only_its_directory(tab):
     tab.log_in("speech").open("/")
-    assert tab.menu() == ["Space", "Quotas", "Snapshots", "Changelog"]
+    assert tab.menu() == ["Space", "Usage", "Quotas", "Snapshots", "Changelog"]
     expect(tab.rows("Entries by size").locator("th")).to_have_text(["corpus/"])
     tab.follow("Quotas")
     expect(tab.rows("Quotas").locator("th")).to_have_text(["test:/speech"])

@@ -69,13 +69,14 @@ def dashboard(
     if behind is not None:
         options = DashboardOptions(tls is not None, frozenset({*names, addresses[0].rpartition(":")[0].lower()}), allow_actions)
         config = web_server.configure(Dashboard(clients, options).app, None, None)
-        asyncio.run(web_server.serve(config, web_server.behind_server(behind)))
+        with contextlib.closing(clients):
+            asyncio.run(web_server.serve(config, web_server.behind_server(behind)))
         return
     host, port = _address(address, tls, cert, key)
     _require_role(clients)
     observer = _observer(driver_namespace) if kubernetes else None
     made = Dashboard(clients, DashboardOptions(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
-    with web_server.on_port(host, port) as listening:
+    with web_server.on_port(host, port) as listening, contextlib.closing(clients):
         shown = socket.gethostname() if host in ("0.0.0.0", "::") else host
         origin = f"{'https' if cert else 'http'}://{Address(shown, listening.getsockname()[1])}"
 

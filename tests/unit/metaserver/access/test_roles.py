@@ -37,6 +37,7 @@ EXPECTED = {
     "Admin.SetQuota": ("mount", {"whose": OWN, "inodes": 5}),
     "Admin.GetQuota": ("mount", OWN),
     "Admin.ListQuotas": ("mount", VOL),
+    "Admin.Scan": ("mount", OWN),
     "Admin.Summary": ("mount", OWN),
     "Admin.ListJunctions": ("mount", OWN),
     "Admin.SetJunction": ("", VOL),

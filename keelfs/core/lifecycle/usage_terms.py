@@ -1,0 +1,33 @@
+"""The terms in which servers, commands and the dashboard report usage."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+#: Each range of the time since a file's last use, by the days at which it begins.
+AGES_DAYS: Final = {
+    0: "under 7 days",
+    7: "7 to 30 days",
+    30: "30 to 90 days",
+    90: "90 days to 1 year",
+    365: "over 1 year",
+}
+
+
+class BucketPart(StrEnum):
+    """Why a byte is stored. If several reasons apply, the first one counts."""
+
+    LIVE = "live"
+    TRASH = "trash"
+    SNAPSHOTS = "snapshots"
+    BACKUPS = "backups"
+    DELETING = "deleting"
+    DEAD = "dead"
+    TRAILERS = "trailers"
+    INLINE = "inline"
+    BORROWED = "borrowed"
+
+
+#: These are not among the volume's own objects.
+OUTSIDE_BUCKET: Final = (BucketPart.INLINE, BucketPart.BORROWED)

@@ -1,0 +1,38 @@
+"""Scans a tree for the page "Usage"."""
+
+from __future__ import annotations
+
+import time
+from typing import Final, NamedTuple
+
+from keelfs.admin.volume import usage_rows
+from keelfs.admin.volume.usage_rows import UsageBy, UsageRow
+from keelfs.base.errors import ClientError
+from keelfs.dashboard.clients import VisitorAccess
+from keelfs.protos import scan_pb2
+
+OWNERS_SHOWN: Final = 12
+
+
+class UsageCharts(NamedTuple):
+    total: UsageRow
+    owners: list[UsageRow]
+    ages: list[UsageRow]
+    skipped: int
+    at_s: float
+
+
+def scanned(line: VisitorAccess, volume: str, path: bytes) -> UsageCharts:
+    """Sum up a tree, which may take minutes. Raises ClientError."""
+    cells, skipped = list[scan_pb2.UsageCell](), 0
+    with line.client(patient=True) as client:
+        for piece in client.scan(scan_pb2.ScanRequest(volume=volume, path=path, usage=scan_pb2.USER)):
+            if line.clients.is_stopping:  # the process cannot end before this thread
+                raise ClientError("the dashboard is stopping")
+            cells += piece.cells
+            skipped += len(piece.skipped)
+    owners = usage_rows.rows(cells, UsageBy.USER)[:OWNERS_SHOWN]
+    shown = {row.id for row in owners}
+    if rest := [cell for cell in cells if int(cell.name) not in shown]:
+        owners.append(usage_rows.total(rest, "All others"))
+    return UsageCharts(usage_rows.total(cells), owners, usage_rows.rows(cells, UsageBy.AGE), skipped, time.time())

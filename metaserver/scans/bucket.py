@@ -1,0 +1,181 @@
+"""Explains the size of a volume's objects from one state of the metadata, without asking the store.
+
+Each slice is counted once, when all its owners have been seen. Each of its bytes goes to the first BucketPart that has an
+extent there, and within a part to the file with the lowest inode number. Bytes without an extent are dead.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import lru_cache
+from itertools import chain
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys
+from keelfs.core.cluster import backups
+from keelfs.core.data import extents, slices
+from keelfs.core.errors import CorruptState
+from keelfs.core.footprint import find
+from keelfs.core.inode import ancestors
+from keelfs.core.lifecycle import slice_classes
+from keelfs.core.lifecycle.classes import StoreClasses
+from keelfs.core.lifecycle.usage_terms import BucketPart
+from keelfs.core.model import ZEROS, Extent, Inode, Volume
+from keelfs.core.snapshots import catalog, history
+from keelfs.core.snapshots.catalog import Scope
+from keelfs.core.space import quotas
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn
+from keelfs.objects import block
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import scan_pb2
+
+#: A slice waits in memory for its last owner. With more shared owners than this, several passes each take a part of the slices.
+PASS_OWNERS: Final = 1_000_000
+_STEP_KEYS: Final = 50_000
+_PARTS: Final = tuple(BucketPart)
+
+
+class _Use(NamedTuple):
+    """A file's extent in a slice. `rank`: the index of its part."""
+
+    rank: int
+    ino: int
+    start: int
+    end: int
+    name: bytes
+
+
+@dataclass(slots=True)
+class _Slice:
+    size: int
+    inline: bool
+    owners_left: int
+    uses: list[_Use] = field(default_factory=list)
+
+
+class BucketSurvey:
+    """Run `steps`, and then read `cells`. Raises CorruptState."""
+
+    def __init__(self, txn: ReadTxn, volume: Volume, by: int) -> None:
+        self._txn = txn
+        self._volume = volume
+        self._by = by
+        self._settings = VolumeSettings.parse(volume.settings_json)
+        self._names = self._settings.objects(volume.name)
+        self._classes = StoreClasses.of(volume.settings_json)
+        self._part_below = lru_cache(1 << 16)(self._find_part_below)
+        self._waiting: dict[int, _Slice] = {}
+        # By owner, part and class.
+        self._bytes: defaultdict[tuple[bytes, str, str], int] = defaultdict(int)
+        self._costs: defaultdict[tuple[bytes, str, str], float] = defaultdict(float)
+
+    def steps(self) -> Iterator[None]:
+        """Read the chunks of the whole Raft group and its delete queue. Yields now and then."""
+        txn = self._txn
+        passes = 1 + sum(codec.decode_counter(value) for _, value in txn.scan(keys.SLICE_REFS)) // PASS_OWNERS
+        for turn in range(passes):
+            previous = b""
+            for count, (key, value) in enumerate(chain(txn.scan(keys.CHUNK), txn.scan(keys.VERSION)), 1):
+                if (chunk := history.chunk_of(key, value)) is not None:
+                    # The hash of a tuple mixes the numbers, which may all be multiples of one.
+                    own = [one for one in extents.decode(chunk) if one.slice != ZEROS and hash((one.slice,)) % passes == turn]
+                    if own and (holder := self._holder(key, previous)) is not None:
+                        self._add_chunk(*holder, own)
+                previous = key
+                if not count % _STEP_KEYS:
+                    yield
+            if self._waiting:
+                raise CorruptState(f"slice {min(self._waiting)} has fewer owners than its count says")
+        for key, value in txn.scan(keys.DELETE_QUEUE):
+            if (queued := codec.decode_pending_deletion(value)).volume == self._volume.id:
+                whole = _Use(_PARTS.index(BucketPart.DELETING), 0, 0, queued.size, b"")
+                self._count(keys.number_at(key), _Slice(queued.size, False, 0, [whole]))
+
+    def cells(self) -> Iterator[scan_pb2.UsageCell]:
+        for key, size in self._bytes.items():
+            yield scan_pb2.UsageCell(name=key[0], part=key[1], storage_class=key[2], bytes=size, cost=self._costs[key])
+
+    def notes(self) -> Iterator[str]:
+        """What the metadata cannot tell."""
+        yield "not counted: uploads that are not committed, and garbage; `keelfs gc` measures both"
+        if backups.archive_id(self._txn):
+            yield "not counted: the cluster's backups of the metadata, below _backups/ in their store"
+        if self._settings.compression is not None:
+            yield "these are sizes before compression, so the bucket may hold less; `keelfs gc` shows the stored size"
+        if self._settings.sources:
+            yield "files that were imported in place count in full, but the bucket holds only 3,000 bytes for each block"
+        if self._settings.previous_store:
+            yield "some of these objects may still be in the volume's previous store"
+
+    def _holder(self, key: bytes, previous: bytes) -> tuple[Inode, BucketPart] | None:
+        """The file of a live or saved chunk, and what keeps the chunk. None in another volume. `previous`: the key before."""
+        txn, ino, volume = self._txn, keys.number_at(key), self._volume.id
+        if key.startswith(keys.CHUNK):
+            if (inode := find(txn, ino)) is None or inode.volume != volume:
+                return None
+            parts = map(self._part_below, ancestors.parents_of(txn, inode) if inode.nlink else ())
+            return inode, min(parts, key=_PARTS.index, default=BucketPart.DELETING)
+        if (known := history.find(txn, ino)) is None or known.volume != volume:
+            return None
+        # A version serves the snapshots after the key's previous version, up to its own.
+        first, last = keys.of_version(previous)[1] + 1 if previous[:-8] == key[:-8] else 0, keys.of_version(key)[1]
+        spans = [span._replace(first=max(span.first, first), last=min(span.last, last)) for span in known.spans]
+        scopes = {catalog.known(txn, volume, n).scope for span in spans if (n := history.newest_in(txn, volume, span))}
+        saved = history.version_for(txn, keys.inode(ino), last)
+        inode = codec.decode_inode(ino, saved[1].value) if saved and saved[1].value else find(txn, ino)
+        if inode is None:  # the removal of the snapshot has dropped it already
+            inode = Inode._make([0] * len(Inode._fields))
+        if Scope.USER in scopes:
+            return inode, BucketPart.SNAPSHOTS
+        return inode, BucketPart.BACKUPS if Scope.BACKUP in scopes else BucketPart.DELETING
+
+    def _find_part_below(self, parent: int) -> BucketPart:
+        above = [number for number, _ in quotas.above(self._txn, parent)]
+        if directory.is_removed(self._txn, self._volume.id, above, trashed=False):
+            return BucketPart.DELETING
+        return BucketPart.TRASH if directory.is_removed(self._txn, self._volume.id, above) else BucketPart.LIVE
+
+    def _add_chunk(self, inode: Inode, part: BucketPart, own: list[Extent]) -> None:
+        name = b"%d" % (inode.uid if self._by == scan_pb2.USER else inode.gid) if self._by and inode.ino else b""
+        for one in own:
+            if one.slice not in self._waiting:
+                self._waiting[one.slice] = _Slice(one.size, one.inline, 1 + slices.further_owners(self._txn, one.slice))
+            self._waiting[one.slice].uses.append(_Use(_PARTS.index(part), inode.ino, one.off, one.off + one.length, name))
+        for number in {one.slice for one in own}:
+            self._waiting[number].owners_left -= 1
+            if not self._waiting[number].owners_left:
+                self._count(number, self._waiting.pop(number))
+
+    def _count(self, number: int, one: _Slice) -> None:
+        uses = sorted(one.uses)
+        first = uses[0].name  # pays for what no extent covers
+        if one.inline or not self._names.place(number)[0].owned:
+            self._bytes[first, BucketPart.INLINE if one.inline else BucketPart.BORROWED, ""] += one.size
+            return
+        storage_class, objects = self._classes.named(slice_classes.class_of(self._txn, number)), self._objects(number, one.size)
+        price = sum(map(storage_class.monthly_cost, objects)) / sum(objects)
+        edges: list[int] = []
+        shares = [(use.name, _PARTS[use.rank], _cover(edges, use.start, use.end)) for use in uses]
+        shares += (first, BucketPart.DEAD, _cover(edges, 0, one.size)), (first, BucketPart.TRAILERS, sum(objects) - one.size)
+        for name, part, size in shares:
+            self._bytes[name, part, storage_class.name] += size
+            self._costs[name, part, storage_class.name] += size * price
+
+    def _objects(self, number: int, size: int) -> list[int]:
+        """The lengths of a slice's objects, without compression."""
+        (origin, number), settings = self._names.place(number), self._settings
+        is_encrypted = settings.encryption is not None and settings.encryption.key_of(origin.uuid or settings.uuid, number)
+        length = block.object_bytes_max if is_encrypted else block.object_bytes
+        return [length(min(settings.block_bytes, size - at)) for at in range(0, size, settings.block_bytes)]
+
+
+def _cover(edges: list[int], start: int, end: int) -> int:
+    """Add a range to the sorted starts and ends of disjoint ranges. Returns how many of its bytes are new."""
+    low, high = bisect_left(edges, start), bisect_right(edges, end)
+    points = [start, *edges[low:high], end]
+    edges[low:high] = ([] if low % 2 else [start]) + ([] if high % 2 else [end])
+    return sum(points[at + 1] - points[at] for at in range(low % 2, len(points) - 1, 2))

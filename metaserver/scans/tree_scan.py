@@ -1,0 +1,123 @@
+"""Walks a tree in batches of files, which costs far less for each file than lifecycle/walk.py.
+
+A long transaction would let the state's file grow. So the scan moves on to the newest checkpoint every few seconds, finds its
+position again, and repeats the permission checks on the way. As with find(1), it may miss an entry that is renamed meanwhile.
+"""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final, NamedTuple
+
+from keelfs.core import codec, keys, reads
+from keelfs.core.access import grant
+from keelfs.core.context import load_volume
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import ancestors, junctions
+from keelfs.core.inode.inode_flags import JUNCTION, TRASH
+from keelfs.core.inode.permission import EXEC, READ
+from keelfs.core.lifecycle import walk
+from keelfs.core.lifecycle.walk import WalkedDirectory, WalkedEntry
+from keelfs.core.model import DIRECTORY_TYPE
+from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.protos import scan_pb2
+
+RENEW_S: Final = 2.0
+BATCH_FILES: Final = 512
+
+
+class FileBatch(NamedTuple):
+    """Consecutive entries of a directory that are not directories. `listed`: the values of their listing keys."""
+
+    directory: WalkedDirectory
+    branch: bytes  # the top's subdirectory that they are below; "." for the top itself
+    listed: list[bytes]
+
+
+@dataclass(slots=True)
+class _Level:
+    directory: WalkedDirectory
+    cookie: int = 0  # of the last entry that was read
+    rest: Iterator[tuple[bytes, bytes]] | None = None
+
+
+class TreeScan:
+    """Yields the files that the order's caller could list and stat. Raises FsError, CorruptState."""
+
+    def __init__(self, store: LmdbStore, order: scan_pb2.ScanOrder) -> None:
+        self._store = store
+        self._order = order
+        self._subtree: Subtree | None = None
+        self._levels: list[_Level] = []
+        #: The directories that were not entered. The caller removes those that it has reported.
+        self.skipped: Final[list[scan_pb2.SkippedDirectory]] = []
+        self._seek(order.request.find.position or (order.top, 0))
+
+    @property
+    def position(self) -> list[int]:
+        """The place after the last batch: the top's inode, and a cookie for each level."""
+        return [self._order.top, *(level.cookie for level in self._levels)]
+
+    def __iter__(self) -> Iterator[FileBatch]:
+        renew_s = time.monotonic() + RENEW_S
+        while self._levels:
+            yield self._next_batch(self._levels[-1])
+            if self._levels and time.monotonic() >= renew_s:
+                self._store.renew()
+                self._seek(self.position)
+                renew_s = time.monotonic() + RENEW_S
+
+    def _next_batch(self, level: _Level) -> FileBatch:
+        ino, key, listed = level.directory.inode.ino, b"", list[bytes]()
+        branch = self._levels[1].directory.name if len(self._levels) > 1 else b"."
+        level.rest = level.rest or self._store.scan(keys.listings(ino), keys.listing(ino, level.cookie))
+        for key, value in islice(level.rest, BATCH_FILES):
+            if codec.entry_type(value) == DIRECTORY_TYPE:
+                level.cookie = keys.number_at(key, 9)
+                self._enter(level, value)
+                break
+            listed.append(value)
+        else:
+            if len(listed) < BATCH_FILES:
+                self._levels.pop()
+            else:
+                level.cookie = keys.number_at(key, 9)
+        return FileBatch(level.directory, branch, listed)
+
+    def _enter(self, level: _Level, listed: bytes) -> bool:
+        """Enter the subdirectory at a level's cookie, unless it must be skipped."""
+        ino, _, name = codec.decode_listing(listed)
+        entry = WalkedEntry(level.directory, name, level.cookie, inode := reads.getattr(self._store, ino))
+        if inode.flags & ~level.directory.inode.flags & TRASH:
+            return False  # listings hide it too
+        target = junctions.target(self._store, ino) if inode.flags & JUNCTION else ""
+        if target or (self._subtree is not None and not self._subtree.permits(inode, READ | EXEC)):
+            self.skipped.append(scan_pb2.SkippedDirectory(path=entry.path, volume=target))
+            return False
+        if (directory := walk.enter(self._store, entry)) is None or len(self._levels) > len(ancestors.LEVELS):
+            raise CorruptState(f"directory {ino} is not where its account says")
+        self._levels.append(_Level(directory))
+        return True
+
+    def _seek(self, position: Sequence[int]) -> None:
+        store, order = self._store, self._order
+        if position[0] != order.top or store.get(keys.inode(order.top)) is None:
+            raise FsError(errno.ESTALE, "the directory was removed or replaced meanwhile")
+        top = reads.getattr(store, order.top)
+        load_volume(store, top.volume)  # a volume that is destroyed, or has moved away, loses its keys step by step
+        if order.grant_json:
+            self._subtree = Subtree(store, grant.decode(order.grant_json), reads.getattr(store, order.grant_top))
+            if not (self._subtree.may_enter(top.ino) and self._subtree.permits(top, READ | EXEC)):
+                raise FsError(errno.EACCES, "you may no longer list the directory")
+        self._levels = [_Level(walk.top(store, top), cookie) for cookie in position[1:2]]
+        for cookie in position[2:]:
+            level = self._levels[-1]
+            listed = store.get(keys.listing(level.directory.inode.ino, level.cookie))
+            if listed is None or codec.entry_type(listed) != DIRECTORY_TYPE or not self._enter(level, listed):
+                return
+            self._levels[-1].cookie = cookie
