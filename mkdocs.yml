@@ -62,6 +62,7 @@ nav:
           - guides/clouds.md
           - guides/share-a-directory.md
           - guides/junctions.md
+          - guides/usage.md
           - guides/three-nodes.md
           - guides/mount-at-boot.md
           - guides/kubernetes.md

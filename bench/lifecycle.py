@@ -90,7 +90,9 @@ def _disturbance(address: str, files: int, seconds: float, *steps: Sequence[str]
     with closing(Client(address, files // FILES_EACH)) as client:
         tool, began_s = subprocess.Popen([*_KEELFS, *steps[-1]], stdout=subprocess.DEVNULL), time.monotonic()
         try:
-            busy = maintenance.lookup_latencies(client, cached, lambda: tool.poll() is None and time.monotonic() < began_s + seconds)
+            busy = maintenance.lookup_latencies(
+                client, cached, lambda: tool.poll() is None and time.monotonic() < began_s + seconds
+            )
             if tool.returncode:
                 raise BenchError(f"keelfs {' '.join(steps[-1])} has failed")
         finally:
@@ -108,16 +110,17 @@ def run(home: Path, files: int, sample: int, seconds: float) -> Iterator[str]:
         maintenance.fill(home, files)
         (home / "filled").touch()
     yield f"{files:,} files, {os.cpu_count()} cores. du and find read {sample:,} of them, and their times are scaled up.\n"
-    with server(home / "meta") as (pid, address, admin):
+    yield "| command | time | CPU a file | on a cold mount | time | CPU a file | ratio |\n|---|---|---|---|---|---|---|"
+    for race in RACES:
+        with server(home / "meta") as (pid, address, admin):  # a new one, because it caches the sample's listings
+            os.environ["KEELFS_ADMIN"] = admin
+            yield _race(race, home, f"keel://{address}/big", pid, files, sample)
+    with server(home / "meta") as (_, address, admin):
         url, os.environ["KEELFS_ADMIN"] = f"keel://{address}/big", admin
-        programs.run([*_KEELFS, "backup", "off", address, "--yes"])
-        yield "| command | time | CPU a file | on a cold mount | time | CPU a file | ratio |\n|---|---|---|---|---|---|---|"
-        for race in RACES:
-            yield _race(race, home, url, pid, files, sample)
         yield "\n| lookups of another client during | measured for | p99 | idle p99 | ratio |\n|---|---|---|---|---|"
         yield _disturbance(address, files, seconds, ["usage", url])
         yield _disturbance(address, files, seconds, ["policy", "set", url, _POLICY, "--yes"], ["policy", "run", url])
-        programs.run([*_KEELFS, "policy", "unset", url])
+        programs.run([*_KEELFS, "policy", "remove", url])
 
 
 def main() -> int:

@@ -205,6 +205,8 @@ UNCOUNTED = {
     "metaserver/replica/log_format.py": 2,
     # what the process itself or its child has encoded
     "metaserver/admin/dumps.py": 1,
+    "metaserver/admin/scan_admin.py": 1,
+    "metaserver/scans/__main__.py": 1,
     "metaserver/serving/listing_pages.py": 1,
     # answers of the leader, or of the cluster that a mirror follows
     "keelfs/dashboard/snapshots.py": 1,
