@@ -104,7 +104,7 @@ class AnswerCache:
         self._turns: defaultdict[Hashable, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(2))
         self._calls = BackgroundTasks(awaited=True)  # they outlast their requests, and their entries in `_kept`
         self._pending: Counter[str] = Counter()
-        self._threads = defaultdict[Hashable, ThreadPoolExecutor](lambda: ThreadPoolExecutor(_THREADS, "ask"))
+        self._threads: dict[Hashable, ThreadPoolExecutor] = defaultdict(lambda: ThreadPoolExecutor(_THREADS, "ask"))
 
     def expire(self) -> None:
         """Drop all answers after an action, so that the next page shows its effect."""

@@ -6,7 +6,7 @@ import errno
 import time
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress, islice
 from typing import Any, Final
 
@@ -14,7 +14,9 @@ from keelfs.core import codec, keys, reads
 from keelfs.core.context import load_volume
 from keelfs.core.data import extents
 from keelfs.core.errors import FsError
+from keelfs.core.inode import use_pages
 from keelfs.core.inode.usage import bytes_of
+from keelfs.core.inode.use_pages import PAGE_INODES
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.lifecycle.clock import Cutoffs
@@ -82,6 +84,21 @@ def _in_pieces(cells: Iterator[UsageCell]) -> Iterator[ScanPiece]:
         yield ScanPiece(cells=some)
 
 
+class _CachedUses(UseMap):
+    """Keeps the last page of the use map, because the files of a directory tend to have consecutive numbers."""
+
+    _number = -1
+    _days: Sequence[int] = ()
+
+    def read_ns(self, ino: int) -> int:
+        if ino // PAGE_INODES != self._number:
+            self._number = ino // PAGE_INODES
+            page = self._txn.get(keys.use_page(self._volume, self._number))
+            self._days = () if page is None else use_pages.decode(page)
+        day = self._days[ino % PAGE_INODES] if self._days else 0
+        return day and (day + 1) * DAY_NS
+
+
 class _Finder:
     """Selects files. It reads no inode if the names suffice."""
 
@@ -89,7 +106,7 @@ class _Finder:
         selection = selection_of(order.request.find.conditions)
         self._txn = txn
         self._now_ns = order.now_ns
-        self._uses = UseMap(txn, volume.id)
+        self._uses = _CachedUses(txn, volume.id)
         self._matcher = FileMatcher(selection, Cutoffs(order.now_ns), self._uses)
         self._has_patterns = bool(selection.names)
         self._wants_details = order.request.find.details
@@ -127,7 +144,7 @@ class _Tally:
 
     def __init__(self, txn: ReadTxn, order: ScanOrder, volume: Volume) -> None:
         self._txn = txn
-        self._uses = UseMap(txn, volume.id)
+        self._uses = _CachedUses(txn, volume.id)
         self._classes = StoreClasses.of(volume.settings_json)
         self._has_classes = len(self._classes.known) > 1 and slice_classes.has_any(txn)
         self._by_directory = order.request.usage == scan_pb2.DIRECTORY

@@ -44,7 +44,7 @@ def charged_attributes(attributes: int) -> int:
 
 def bytes_of(inode: Inode) -> int:
     """The bytes charged for an inode."""
-    return charged(inode.allocated, inode.attribute_bytes + (inode.size if inode.is_symlink else 0))
+    return charged(inode.allocated, inode.attribute_bytes + (inode.size if inode.mode >> 12 == SYMLINK_TYPE else 0))
 
 
 def cost_of(inode: Inode) -> Cost:

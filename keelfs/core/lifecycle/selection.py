@@ -43,12 +43,13 @@ class Selection:
 
 def modified_ns(inode: Inode, moved_ns: int) -> int:
     """When a file was last modified. `moved_ns`: the last move of a directory above it."""
-    return max(inode.ctime_ns, moved_ns)
+    return inode.ctime_ns if inode.ctime_ns > moved_ns else moved_ns  # much faster than max()
 
 
 def used_ns(inode: Inode, moved_ns: int, uses: UseMap) -> int:
     """When a file was last used. A read counts for the end of its day, which may be in the future."""
-    return max(inode.ctime_ns, moved_ns, uses.read_ns(inode.ino))
+    changed_ns, read_ns = modified_ns(inode, moved_ns), uses.read_ns(inode.ino)
+    return changed_ns if changed_ns > read_ns else read_ns
 
 
 class FileMatcher:

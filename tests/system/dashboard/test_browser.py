@@ -277,6 +277,9 @@ def test_a_tenant_sees_only_its_directory(tab):
     tab.log_in("speech").open("/")
     assert tab.menu() == ["Space", "Usage", "Quotas", "Snapshots", "Changelog"]
     expect(tab.rows("Entries by size").locator("th")).to_have_text(["corpus/"])
+    tab.follow("Usage")
+    expect(tab.row("By owner", "root")).to_contain_text("3.6 GiB")
+    assert tab.open("/usage?path=models").status == 403
     tab.follow("Quotas")
     expect(tab.rows("Quotas").locator("th")).to_have_text(["test:/speech"])
     tab.follow("Changelog")

@@ -25,7 +25,7 @@ from keelfs.admin.node import cluster_view
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages
+from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages, questions
 from keelfs.dashboard.answers import AnswerCache, CostLimiter, Question
 from keelfs.dashboard.clients import VisitorAccess
 from keelfs.dashboard.visit import FormFields
@@ -135,6 +135,21 @@ async def test_requests_share_a_call_but_logins_share_no_answer():
     clock.now_s += 60
     await kept.get(line_of("a"), question)
     assert len(calls) == 3
+
+
+async def test_polling_does_not_scan_a_tree_again_and_a_scan_delays_no_other_page():
+    clock, free, calls = Clock(), threading.Event(), []
+    kept, scan = AnswerCache(clock), replace(questions.USAGE, ask=lambda _, path: calls.append(path) or free.wait())
+    scans = asyncio.gather(*[kept.get(line_of("a"), scan, path) for path in "xyxy"])
+    try:
+        await asyncio.sleep(0)
+        assert all([(await kept.get(line_of("a"), Question(bool, scans=one))).value for one in (False, True)])
+    finally:
+        free.set()
+    await scans
+    clock.now_s += 600
+    await kept.get(line_of("a"), scan, "x")
+    assert sorted(calls) == ["x", "y"]
 
 
 async def test_an_old_answer_outlives_silence_but_not_a_refusal():
