@@ -26,6 +26,7 @@ from keelfs.base.quantity import parse_duration, parse_size
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import place_of, volume_path
 from keelfs.core.lifecycle.usage_terms import AGES_DAYS, OUTSIDE_BUCKET, BucketPart
+from keelfs.core.snapshots.numbering import split
 from keelfs.mount_client import calls_for
 from keelfs.protos import scan_pb2
 
@@ -55,7 +56,8 @@ class _Scan:
         self._notes: list[str] = []
 
     def pieces(self, request: scan_pb2.ScanRequest) -> Iterator[scan_pb2.ScanPiece]:
-        place_of(self._target)  # refuses a link, and a path that is missing
+        if split(place_of(self._target).ino)[0]:  # it also refuses a link, and a path that is missing
+            raise ClientError("this command cannot read snapshots; use find(1) or du(1) there", exit_code=ExitCode.USAGE)
         url, request.path = volume_path(self._target)
         request.volume, was_queued = url.volume, False
         with closing(calls_for(self._target, self._admin_at)) as client:
@@ -177,7 +179,7 @@ def usage(
     else:
         _print_table(_parts(cells) if bucket and by is None else [_shown(row, chosen, bucket) for row in (*rows, total)], total)
         if not bucket and not request.path.strip(b"/"):
-            say("this leaves out the trash, snapshots and backups; an administrator can see them with --bucket")
+            say("clones count in full, and the trash, snapshots and backups not at all; --bucket shows what is stored")
     scan.finish()
 
 

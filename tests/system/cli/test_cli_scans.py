@@ -82,6 +82,7 @@ def test_each_byte_goes_to_the_first_part_that_keeps_it(cluster):
         (top / name).write_bytes(bytes(size * MIB))
     cluster.keelfs("file", "clone", top / "live", top / "clone")
     cluster.keelfs("snapshot", "create", top, "old")
+    assert "cannot read snapshots" in cluster.keelfs("find", top / ".snapshots/old", check=False).stderr
     (top / "backups").write_bytes(bytes(5 * MIB))
     cluster.keelfs("backup", "run", url)  # the newer snapshot gets the saved versions of both
     (top / "deleting").write_bytes(bytes(6 * MIB))
