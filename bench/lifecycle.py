@@ -1,8 +1,7 @@
 """`python -m bench.lifecycle`: `keelfs usage` and `keelfs find` against du(1) and find(1), and other clients during a policy.
 
-du and find run on a new mount, in a part of the directories; their time is scaled to the whole tree. The policy reads every
-file and removes none, so the state can be kept. Exit code 1: a command that needs the files' attributes is less than 10 times
-as fast, or the policy has more than doubled the p99.
+du and find run on a new mount, in a part of the directories; their time is scaled to the whole tree. The policies run on a copy
+of the state. Exit code 1: a command is less than 10 times as fast, or has more than doubled the p99.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ import argparse
 import json
 import os
 import shutil
-import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -23,11 +22,17 @@ from bench import maintenance, processes, programs
 from bench.cold_state import FILES_EACH, Client, server
 from bench.programs import BenchError
 from bench.recording import record
+from keelfs.admin_client import AdminClient
 
 SPEEDUP_MIN: Final = 10
 SLOWDOWN_MAX: Final = 2
 _KEELFS: Final = (sys.executable, "-m", "keelfs")
-_POLICY: Final = "remove unmodified=1s name=f* larger=1G"
+#: A command, and the policy for it. The last one removes only empty files that the other client does not look up.
+LOADS: Final = {
+    "`keelfs usage`": ("usage", ""),
+    "a pass that removes nothing": ("policy run", "remove unmodified=1s larger=1G"),
+    "a pass that removes 9% of the files": ("policy run", "remove unmodified=1s name=f00009?[1-9]"),
+}
 
 
 class Race(NamedTuple):
@@ -36,13 +41,12 @@ class Race(NamedTuple):
     ours: str
     theirs: str
     share: float
-    has_goal: bool = True
 
 
 RACES: Final = (
     Race("usage PATH --json", "du -s PATH", 1),
     Race("find PATH --larger 4K --unmodified 0s", "find PATH -type f -size +4k -cmin +0", 0.1),
-    Race("find PATH --name *7", "find PATH -type f -name *7", 0.1, has_goal=False),  # find(1) only lists directories
+    Race("find PATH --name *7", "find PATH -type f -name *7", 0.1),  # find(1) only lists directories
 )
 
 
@@ -75,33 +79,37 @@ def _race(race: Race, home: Path, url: str, pid: int, files: int, sample: int) -
     ratio = (their_s := their_s * files / sample) / our_s
     return (
         f"| `keelfs {race.ours}` | {our_s:.1f} s | {our_cpu_s * 1e6 / files:.1f} µs | `{race.theirs}` | {their_s:.1f} s "
-        f"| {their_cpu_s * 1e6 / sample:.1f} µs | {ratio:.1f}{', **missed**' * (race.has_goal and ratio < SPEEDUP_MIN)} |"
+        f"| {their_cpu_s * 1e6 / sample:.1f} µs | {ratio:.1f}{', **missed**' * (ratio < SPEEDUP_MIN)} |"
     )
 
 
-def _disturbance(address: str, files: int, seconds: float, *steps: Sequence[str]) -> str:
-    """Compare the p99 of another client's lookups before the commands with that during the last one, for at most `seconds`."""
-    with closing(Client(address, files // FILES_EACH)) as client:
+def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
+    """Compare the p99 of another client's lookups before a load with that during it, for at most `seconds`."""
+    words, policy = LOADS[load]
+    with (
+        server(data) as (_, address, admin),
+        closing(AdminClient(admin)) as calls,
+        closing(Client(address, files // FILES_EACH)) as client,
+    ):
         client.ask(cached := [client.lookup() for _ in range(200)])
-        until_s = time.monotonic() + seconds / 2
+        until_s, inodes = time.monotonic() + seconds / 2, calls.volume("big").inodes_used
         idle_us = maintenance.lookup_latencies(client, cached, lambda: time.monotonic() < until_s)["p99_us"]
-    for words in steps[:-1]:
-        programs.run([*_KEELFS, *words])
-    with closing(Client(address, files // FILES_EACH)) as client:
-        tool, began_s = subprocess.Popen([*_KEELFS, *steps[-1]], stdout=subprocess.DEVNULL), time.monotonic()
+        if policy:
+            calls.set_policy("big", b"", policy)  # the command's preview would take as long as a pass
+        began_s, log = time.monotonic(), data.with_name("load.log")
+        tool = programs.spawn([*_KEELFS, *words.split(), f"keel://{address}/big", "--admin", admin], log)
         try:
-            busy = maintenance.lookup_latencies(
-                client, cached, lambda: tool.poll() is None and time.monotonic() < began_s + seconds
-            )
+            until_s = began_s + seconds
+            busy = maintenance.lookup_latencies(client, cached, lambda: tool.poll() is None and time.monotonic() < until_s)
             if tool.returncode:
-                raise BenchError(f"keelfs {' '.join(steps[-1])} has failed")
+                raise BenchError(f"keelfs {words} has failed: {log.read_text()[-500:]}")
         finally:
             programs.stop([tool])
-    ratio = busy["p99_us"] / idle_us
-    return (
-        f"| `keelfs {' '.join(steps[-1][:-1])}` | {time.monotonic() - began_s:.0f} s | {busy['p99_us'] / 1000:.2f} ms "
-        f"| {idle_us / 1000:.2f} ms | {ratio:.1f}{', **missed**' * (ratio > SLOWDOWN_MAX)} |"
-    )
+        ratio, removed = busy["p99_us"] / idle_us, inodes - calls.volume("big").inodes_used
+        return (
+            f"| {load} | {time.monotonic() - began_s:.0f} s | {removed:,} | {busy['p99_us'] / 1000:.2f} ms "
+            f"| {idle_us / 1000:.2f} ms | {ratio:.1f}{', **missed**' * (ratio > SLOWDOWN_MAX)} |"
+        )
 
 
 def run(home: Path, files: int, sample: int, seconds: float) -> Iterator[str]:
@@ -115,12 +123,12 @@ def run(home: Path, files: int, sample: int, seconds: float) -> Iterator[str]:
         with server(home / "meta") as (pid, address, admin):  # a new one, because it caches the sample's listings
             os.environ["KEELFS_ADMIN"] = admin
             yield _race(race, home, f"keel://{address}/big", pid, files, sample)
-    with server(home / "meta") as (_, address, admin):
-        url, os.environ["KEELFS_ADMIN"] = f"keel://{address}/big", admin
-        yield "\n| lookups of another client during | measured for | p99 | idle p99 | ratio |\n|---|---|---|---|---|"
-        yield _disturbance(address, files, seconds, ["usage", url])
-        yield _disturbance(address, files, seconds, ["policy", "set", url, _POLICY, "--yes"], ["policy", "run", url])
-        programs.run([*_KEELFS, "policy", "remove", url])
+    yield "\n| lookups of another client during | measured for | files removed | p99 | idle p99 | ratio |\n" + "|---" * 6 + "|"
+    for load in LOADS:
+        with tempfile.TemporaryDirectory(dir=home) as scratch:
+            shutil.copytree(home / "meta", copy := Path(scratch, "meta"))
+            os.sync()
+            yield _disturbance(load, copy, files, seconds)
 
 
 def main() -> int:
