@@ -49,6 +49,8 @@ OWN: Final = {
     "policy expiring @": "0 files",
     "file info @/set/secret": "/alice/set/secret",
     "file summary @ --depth 2": "secret",
+    "find @": "/alice/set/secret",
+    "usage @ --by directory": "8 KiB",
     "volume junctions @": "volume",
     "warmup @/set": "files",
     "watch @ --history": "/alice/set/secret",
@@ -71,6 +73,7 @@ REFUSED: Final = (
     *("volume attach other @/x", "volume detach @/set", "volume dump @ -", "grant add me @", "grant revoke admin @"),
     "backup run @",
     *("policy set @ exempt --yes", "policy remove @ --yes", "policy run @"),
+    "usage @ --bucket",
 )
 
 

@@ -42,6 +42,7 @@ EXPECTED = {
     "Admin.PreviewPolicy": ("mount", OWN),
     "Admin.GetQuota": ("mount", OWN),
     "Admin.ListQuotas": ("mount", VOL),
+    "Admin.Scan": ("mount", OWN),
     "Admin.Summary": ("mount", OWN),
     "Admin.ListJunctions": ("mount", OWN),
     "Admin.SetJunction": ("", VOL),

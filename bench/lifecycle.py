@@ -1,0 +1,159 @@
+"""`python -m bench.lifecycle`: `keelfs usage` and `keelfs find` against du(1) and find(1), and other clients during a policy.
+
+du and find run on a new mount, in a part of the directories; their time is scaled to the whole tree. The policies run on a copy
+of the state. Exit code 1: a command is less than 10 times as fast, or has more than doubled the p99.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from bench import maintenance, processes, programs
+from bench.cold_state import FILES_EACH, Client, server
+from bench.programs import BenchError
+from bench.recording import record
+from keelfs.admin_client import AdminClient
+
+SPEEDUP_MIN: Final = 10
+SLOWDOWN_MAX: Final = 2
+_KEELFS: Final = (sys.executable, "-m", "keelfs")
+#: A command, and the policy for it. The last one removes only empty files that the other client does not look up.
+LOADS: Final = {
+    "`keelfs usage`": ("usage", ""),
+    "a pass that removes nothing": ("policy run", "remove unmodified=1s larger=1G"),
+    "a pass that removes 9% of the files": ("policy run", "remove unmodified=1s name=f00009?[1-9]"),
+}
+
+
+class Race(NamedTuple):
+    """`PATH` stands for the directories. `share`: of the files, which the commands count or list."""
+
+    ours: str
+    theirs: str
+    share: float
+
+
+RACES: Final = (
+    Race("usage PATH --json", "du -s PATH", 1),
+    Race("find PATH --larger 4K --unmodified 0s", "find PATH -type f -size +4k -cmin +0", 0.1),
+    Race("find PATH --name *7", "find PATH -type f -name *7", 0.1),  # find(1) only lists directories
+)
+
+
+@contextmanager
+def _mounted(home: Path, url: str) -> Iterator[int]:
+    (home / "mnt").mkdir(exist_ok=True)
+    mount = programs.spawn([*_KEELFS, "mount", url, f"{home}/mnt"], home / "mount.log")
+    try:
+        programs.wait_until((home / "mnt").is_mount, "the mount did not start", home / "mount.log")
+        yield mount.pid
+    finally:
+        programs.stop([mount])
+
+
+def _timed(line: str, paths: Sequence[str], pids: Sequence[int], program: Sequence[str] = ()) -> tuple[float, float, str]:
+    """A command's seconds, its CPU time with that of the processes, and its output."""
+    before, _, after = line.partition("PATH")
+    began_s, cpu_s = time.monotonic(), processes.cpu_s(pids) + processes.children_cpu_s()
+    said = programs.run([*program, *before.split(), *paths, *after.split()])
+    return time.monotonic() - began_s, processes.cpu_s(pids) + processes.children_cpu_s() - cpu_s, said
+
+
+def _race(race: Race, home: Path, url: str, pid: int, files: int, sample: int) -> str:
+    with _mounted(home, url) as mount:
+        some = [f"{home}/mnt/d{number:07}" for number in range(sample // FILES_EACH)]
+        their_s, their_cpu_s, _ = _timed(race.theirs, some, [pid, mount])
+        our_s, our_cpu_s, said = _timed(race.ours, [f"{home}/mnt"], [pid, mount], _KEELFS)
+    if (json.loads(said)["total"]["files"] if "--json" in race.ours else said.count("\n")) != round(files * race.share):
+        raise BenchError(f"keelfs {race.ours} has missed files: {said[-500:]}")
+    ratio = (their_s := their_s * files / sample) / our_s
+    return (
+        f"| `keelfs {race.ours}` | {our_s:.1f} s | {our_cpu_s * 1e6 / files:.1f} µs | `{race.theirs}` | {their_s:.1f} s "
+        f"| {their_cpu_s * 1e6 / sample:.1f} µs | {ratio:.1f}{', **missed**' * (ratio < SPEEDUP_MIN)} |"
+    )
+
+
+def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
+    """Compare the p99 of another client's lookups before a load with that during it, for at most `seconds`."""
+    words, policy = LOADS[load]
+    with (
+        server(data) as (_, address, admin),
+        closing(AdminClient(admin)) as calls,
+        closing(Client(address, files // FILES_EACH)) as client,
+    ):
+        client.ask(cached := [client.lookup() for _ in range(200)])
+        until_s, inodes = time.monotonic() + seconds / 2, calls.volume("big").inodes_used
+        idle_us = maintenance.lookup_latencies(client, cached, lambda: time.monotonic() < until_s)["p99_us"]
+        if policy:
+            calls.set_policy("big", b"", policy)  # the command's preview would take as long as a pass
+        began_s, log = time.monotonic(), data.with_name("load.log")
+        tool = programs.spawn([*_KEELFS, *words.split(), f"keel://{address}/big", "--admin", admin], log)
+        try:
+            until_s = began_s + seconds
+            busy = maintenance.lookup_latencies(client, cached, lambda: tool.poll() is None and time.monotonic() < until_s)
+            if tool.returncode:
+                raise BenchError(f"keelfs {words} has failed: {log.read_text()[-500:]}")
+        finally:
+            programs.stop([tool])
+        ratio, removed = busy["p99_us"] / idle_us, inodes - calls.volume("big").inodes_used
+        return (
+            f"| {load} | {time.monotonic() - began_s:.0f} s | {removed:,} | {busy['p99_us'] / 1000:.2f} ms "
+            f"| {idle_us / 1000:.2f} ms | {ratio:.1f}{', **missed**' * (ratio > SLOWDOWN_MAX)} |"
+        )
+
+
+def run(home: Path, files: int, sample: int, seconds: float) -> Iterator[str]:
+    """The lines of the report. Raises BenchError."""
+    if not (home / "filled").exists():
+        maintenance.fill(home, files)
+        (home / "filled").touch()
+    yield f"{files:,} files, {os.cpu_count()} cores. du and find read {sample:,} of them, and their times are scaled up.\n"
+    yield "| command | time | CPU a file | on a cold mount | time | CPU a file | ratio |\n|---|---|---|---|---|---|---|"
+    for race in RACES:
+        with server(home / "meta") as (pid, address, admin):  # a new one, because it caches the sample's listings
+            os.environ["KEELFS_ADMIN"] = admin
+            yield _race(race, home, f"keel://{address}/big", pid, files, sample)
+    yield "\n| lookups of another client during | measured for | files removed | p99 | idle p99 | ratio |\n" + "|---" * 6 + "|"
+    for load in LOADS:
+        with tempfile.TemporaryDirectory(dir=home) as scratch:
+            shutil.copytree(home / "meta", copy := Path(scratch, "meta"))
+            os.sync()
+            yield _disturbance(load, copy, files, seconds)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.lifecycle", description=__doc__)
+    parser.add_argument("--files", type=int, default=5_000_000)
+    parser.add_argument("--sample", type=int, default=500_000, help="how many of them du and find read")
+    parser.add_argument("--seconds", type=float, default=40, help="the longest time for which latencies are measured")
+    parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
+    parser.add_argument("--keep", action="store_true", help="keep the state, for a later run with --keep")
+    parser.add_argument("--record", action="store_true", help="write the tables into docs/benchmarks.md")
+    args = parser.parse_args()
+    files, sample = (max(count // FILES_EACH, 1) * FILES_EACH for count in (args.files, min(args.sample, args.files)))
+    (home := Path(args.home, f"keelfs-lifecycle-{files}" + ("" if args.keep else f"-{os.getpid()}"))).mkdir(exist_ok=True)
+    lines = []
+    try:
+        for line in run(home, files, sample, args.seconds):
+            print(line, flush=True)
+            lines.append(line)
+    finally:
+        if not (args.keep and (home / "filled").exists()):
+            shutil.rmtree(home)
+    if args.record:
+        record("lifecycle", "\n".join(lines))
+    return int(any("**missed**" in line for line in lines))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
