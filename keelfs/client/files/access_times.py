@@ -73,11 +73,11 @@ class AccessTimes:
         self._last_ns = now_ns = self._cache.meta.time.now_ns()
         if attr is not None:
             attrs.put(ino, with_atime(attr, now_ns), attrs.tick)
+        if not self._read:
+            self._alarm.reset(BATCH_S)  # it may be set for the uses, which can wait much longer
         self._read[ino] = None
         if len(self._read) >= BATCH_MAX:
             self._ring()
-        elif len(self._read) == 1:
-            self._alarm.reset(BATCH_S)
 
     def note_unasked(self, ino: int) -> None:
         """Note a read that the kernel sent no READ for, and invalidate its cached access time, which only a READ drops."""

@@ -101,6 +101,13 @@ async def test_a_read_through_the_handle_of_another_process_counts(scene: Scene)
     await until(scene.day)
 
 
+async def test_a_file_that_is_read_without_a_pause_postpones_no_report(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(access_times, "BATCH_S", 0.2)
+    scene.fs.times.note(scene.ino)  # as each read does under strictatime
+    await scene.open_and_close()
+    await until(lambda: scene.fs.times.note(scene.ino) or scene.day())
+
+
 async def test_a_failed_report_is_repeated_and_logged_once(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     scene.meta.failures["note_reads"] = errno.EROFS
     await scene.open_and_close()
