@@ -37,6 +37,7 @@ from keelfs.core.lifecycle_entry import ChangeClasses
 from keelfs.core.model import Volume
 from keelfs.core.settings import parse_object
 from keelfs.metaserver.lifecycle.move_checks import FileUsers, MoveChecks, may_lack_data
+from keelfs.metaserver.lifecycle.report import note_damage
 from keelfs.metaserver.lifecycle.slice_objects import SliceObjects
 from keelfs.metaserver.mirror.known_mirrors import Mirrors
 from keelfs.metaserver.replica.writes import Writes
@@ -309,4 +310,6 @@ class VolumeMover:
 def _as_failure(error: Exception) -> FsError:
     if isinstance(error, FsError):
         return error
-    return FsError(errno.EAGAIN if isinstance(error, ReplicationError) else errno.EIO, str(error))
+    if isinstance(error, CorruptState):
+        return FsError(errno.EIO, note_damage(error))
+    return FsError(errno.EAGAIN, str(error))

@@ -7,7 +7,11 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
+from keelfs.base.log import get_logger
+from keelfs.core.errors import CorruptState
 from keelfs.core.lifecycle.move_plan import MoveTally
+
+_log = get_logger(__name__)
 
 
 class SkipReason(enum.StrEnum):
@@ -48,3 +52,9 @@ class PassReport:
     def failure(self) -> str:
         """Why the pass has done less than the policy asks for; empty if it has not."""
         return self.error or next((advice for reason, advice in _ADVICE.items() if self.skipped[reason]), self.moves.failure)
+
+
+def note_damage(damage: CorruptState) -> str:
+    """Log damaged metadata, and return the text for reports. The details may name files that their readers must not see."""
+    _log.error("a policy or a recall met damaged metadata", damage=str(damage))
+    return "the metadata is damaged; run `keelfs fsck`"

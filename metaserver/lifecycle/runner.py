@@ -29,7 +29,7 @@ from keelfs.core.lifecycle.move_plan import MovePlan
 from keelfs.metaserver.lifecycle.expiry import BATCH_WORK, Expirer, work_of
 from keelfs.metaserver.lifecycle.loop_share import LoopShare
 from keelfs.metaserver.lifecycle.mover import Mover
-from keelfs.metaserver.lifecycle.report import PassReport
+from keelfs.metaserver.lifecycle.report import PassReport, note_damage
 from keelfs.metaserver.resources import ServerResources
 from keelfs.raft.errors import NotLeader, ReplicationError
 
@@ -106,7 +106,8 @@ class PolicyRunner:
 
     def failures(self, volume: int) -> dict[int, str]:
         """Why the last passes in a volume have failed, by directory."""
-        return {ino: why for ino, one in self.reports.get(volume, {}).items() if (why := one.failure)}
+        reports = self.reports.get(volume, {}).items()
+        return {ino: why for ino, one in reports if (why := one.failure) and one.policy == self._text(ino)}
 
     def _text(self, directory: int) -> str:
         return (self._txn.get(keys.xattr(directory, xattrs.POLICY)) or b"").decode(errors="replace")
@@ -126,7 +127,7 @@ class PolicyRunner:
         return jobs
 
     async def _work(self, job: _Job, directories: list[int]) -> None:
-        reports = {ino: PassReport() for ino in random.sample(directories, len(directories))}
+        reports = {ino: PassReport(self._text(ino)) for ino in random.sample(directories, len(directories))}
         self.running.update(reports)
         with _noting_errors(*reports.values()):
             moving = None if job.directory else self._mover.plan(job.volume)
@@ -185,9 +186,8 @@ def _noting_errors(*reports: PassReport) -> Iterator[None]:
         return
     except (FsError, ReplicationError) as error:
         why = str(error)
-    except CorruptState as damage:  # its text may name files, which operators must not see in the status
-        _log.error("a policy met damaged metadata", damage=str(damage))
-        why = "the metadata is damaged; run `keelfs fsck`"
+    except CorruptState as damage:
+        why = note_damage(damage)
     except Exception:
         _log.exception("a policy met a bug")
         why = "the pass met a bug in the server; report the leader's log"

@@ -19,6 +19,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.api.async_volume import AsyncVolume
 from keelfs.core import invariants, keys
 from keelfs.core.cluster.positions import Holdings
+from keelfs.core.errors import CorruptState
 from keelfs.core.lifecycle.move_plan import NotMoved
 from keelfs.metaserver.lifecycle import mover
 from keelfs.objects import ownership, sharing
@@ -62,12 +63,15 @@ class Site:
     async def run(self, text: str = ARCHIVE) -> Any:
         """Give the directory a policy and a pass, and return the report."""
         await self.set_policy(text)
-        return await until(self._pass, "a pass that finds the file old enough")
 
-    async def _pass(self) -> Any:
+        async def with_due_files() -> Any:
+            return report if (report := await self.run_once()).due_to_move else None
+
+        return await until(with_due_files, "a pass that finds the file old enough")
+
+    async def run_once(self) -> Any:
         await self.stub.RunPolicies(policy_pb2.RunPoliciesRequest(volume="vol"))
-        report = (await self.stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies[0].last_pass
-        return report if report.due_to_move else None
+        return (await self.stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies[0].last_pass
 
     async def recall(self, path: bytes = b"d", *, checks_all: bool = True) -> Any:
         return await self.stub.RecallFiles(admin_pb2.RecallFilesRequest(volume="vol", path=path, checks_all=checks_all))
@@ -260,6 +264,26 @@ async def test_compressed_blocks_count_with_their_stored_size_and_are_asked_for_
         s3.seen.clear()
         await site.run()
         assert not [key for _, key, _, _ in s3.seen if "/chunks/" in key]
+
+
+@pytest.mark.parametrize("step", ["Mover.plan", "MovePlan.objection"])
+async def test_damage_shows_without_names_until_the_policy_is_replaced(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    def damaged(*_: object) -> None:
+        raise CorruptState("the entry b'secret' has no inode")
+
+    monkeypatch.setattr(f"{mover.__name__}.{step}", damaged)
+    async with running(tmp_path, s3) as site:
+        await site.set_policy(ARCHIVE)
+
+        async def failure() -> str:
+            return str((await site.run_once()).failure)
+
+        assert await until(failure) == "the metadata is damaged; run `keelfs fsck`"
+        assert site.leader.failing_policies(1)
+        await site.set_policy("exempt")
+        assert not site.leader.failing_policies(1)
 
 
 async def test_a_policy_needs_a_class_of_the_store_and_its_keys(tmp_path: Path, s3: StrictS3) -> None:
