@@ -59,3 +59,11 @@ def parse_duration(text: str, error: Callable[[str], Exception] = _usage_error) 
     if seconds > _DURATION_MAX_S:
         raise error(f"{text[:40]!r} is too long; the longest duration is {_DURATION_MAX_S:.0f}s")
     return seconds
+
+
+def parse_age(text: str, error: Callable[[str], Exception] = _usage_error) -> int:
+    """Parse the age of files into seconds. Raises a usage error."""
+    # Somebody who writes 30 or 6m may mean days or months, and would lose everything that is older than a few minutes.
+    if not re.fullmatch(r"[0-9]+[dhs]", text):
+        raise error(f"{text!r} needs whole days, hours or seconds; write for example 30d or 12h")
+    return int(parse_duration(text, error))

@@ -152,8 +152,8 @@ class PolicyAdmin(AdminPortService):
         scopes = [one for one in call.tenant.scopes(volume) if _may_change_below(one, target.inode.parent)]
         if not scopes:
             raise Denied(f"{call.tenant.name} needs a read-write grant with --quotas and root's rights for a directory above")
-        outer = policy_index.nearest(self._txn, target.inode.volume, scopes[-1].subtree.top)
-        if outer and rules.of(self._txn, reads.getattr(self._txn, outer)) != DirectoryPolicy():
+        outer = policy_index.policy_in(self._txn, target.inode.volume, scopes[-1].subtree.top)
+        if outer is not None and outer.text != rules.EXEMPT:
             raise Denied("an administrator's policy covers the grant's directory; ask for the policy `exempt` on it")
         return target._replace(scope=scopes[-1])  # a nearer grant could hide files from the preview
 

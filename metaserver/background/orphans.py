@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
+from keelfs.base.events import News
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import quarantine, reads, volumes
@@ -48,6 +49,7 @@ class Orphans:
         self._ready: dict[int, None] = {}  # orphans that are not open, in the order in which they became so
         self._reaping: set[int] = set()  # in a proposed Reap, and not known to be gone
         self._grace = True
+        self._grace_ended = News()
         self._wake = asyncio.Event()
 
     @property
@@ -63,9 +65,9 @@ class Orphans:
         """Remove nothing from a volume that has arrived, until `end_grace`."""
         self._arrived.add(volume)
 
-    def is_in_grace(self, volume: int) -> bool:
-        """Whether earlier sessions of the volume may have open files that they have not reported yet."""
-        return self._grace or volume in self._arrived
+    async def await_open_files(self, volume: int) -> None:
+        """Wait until the volume's earlier sessions have reported their open files, or ended."""
+        await self._grace_ended.until(lambda: not self._grace and volume not in self._arrived)
 
     def may_remove(self, volume: int) -> bool:
         """Whether a move still lets this leader know the volume's open files."""
@@ -79,6 +81,7 @@ class Orphans:
         if not self._grace:
             return
         self._grace = False
+        self._grace_ended.tell()
         for ino in sorted(self._orphans):
             self.freed(ino)
 

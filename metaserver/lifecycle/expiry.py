@@ -25,7 +25,6 @@ from keelfs.metaserver.session.open_files import OpenFiles
 #: Of one batch, in entries that its operations check. Some 32 ordinary files fit, which take as long as a sweeper's step.
 BATCH_WORK: Final = 1024
 _REMOVAL_WORK: Final = 30
-_GRACE_LOOK_S: Final = 0.1
 
 _REASONS: Final = {
     errno.ESTALE: SkipReason.CHANGED,
@@ -58,8 +57,7 @@ class Expirer:
         if not (batch := self._removable(batch, report)):
             return
         volume = batch[0].entry.inode.volume
-        while self.orphans.is_in_grace(volume):  # noqa: ASYNC110  # rare, and it ends within a session's time-to-live
-            await asyncio.sleep(_GRACE_LOOK_S)
+        await self.orphans.await_open_files(volume)
         directories = {ino for one in batch for ino in self._directories(one)}
         with self.admission.changing(directories):
             while wanted := self.leases.grace(volume) or self.leases.in_the_way(0, directories):

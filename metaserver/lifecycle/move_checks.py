@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from keelfs.base.paced import paced
 from keelfs.core.cluster import positions
-from keelfs.core.context import load_known
 from keelfs.core.footprint import find
-from keelfs.core.lifecycle import rules
+from keelfs.core.lifecycle import policy_index, walk
 from keelfs.core.lifecycle.move_plan import DueFile, NotMoved, PlannedMove
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.lifecycle.walk import WalkedEntry
@@ -28,8 +25,6 @@ from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.mirror.known_mirrors import MirrorProgress
 from keelfs.metaserver.session.open_files import OpenFiles
 
-_GRACE_LOOK_S: Final = 0.1
-
 
 @dataclass(frozen=True, slots=True)
 class FileUsers:
@@ -41,8 +36,7 @@ class FileUsers:
 
     async def await_reports(self, volume: int, batch: Sequence[PlannedMove]) -> None:
         """Wait until the mounts have reported whether they use these files: after a failover, and by returning their leases."""
-        while self.orphans.is_in_grace(volume):  # noqa: ASYNC110  # rare, and it ends within a session's time-to-live
-            await asyncio.sleep(_GRACE_LOOK_S)
+        await self.orphans.await_open_files(volume)
         while wanted := self.leases.grace(volume):
             await self.leases.answered(wanted)
         directories = {directory for move in batch for _, directory, _ in move.chunks}
@@ -89,10 +83,8 @@ class MoveChecks:
             return False
         if UseMap(txn, inode.volume).read_ns(inode.ino) != file.read_ns or find(txn, directory.inode.ino) is None:
             return False
-        above = list(quotas.above(txn, directory.inode.ino))
-        policies = (rules.of(txn, load_known(txn, ino)) for ino, _ in above)
-        has_moved = any(account.moved_ns > directory.moved_ns for _, account in above)
-        return not has_moved and next(filter(None, policies), None) == file.policy
+        has_moved = walk.top(txn, directory.inode).moved_ns > directory.moved_ns
+        return not has_moved and policy_index.policy_in(txn, inode.volume, directory.inode.ino) == file.policy
 
     def _is_needed(self, file: DueFile) -> bool:
         """Whether a needed snapshot may contain the file. If it or a directory above it has left one, its history tells."""

@@ -13,7 +13,7 @@ from keelfs.core.cluster import moves
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.lifecycle.move_plan import block_bytes_of
-from keelfs.core.lifecycle.slice_classes import CLASS_NAME, ClassChange
+from keelfs.core.lifecycle.slice_classes import ClassChange, is_valid_name
 from keelfs.core.model import Volume
 from keelfs.metaserver import buckets
 from keelfs.metaserver.buckets import Block, BlockClasses
@@ -45,7 +45,7 @@ class SliceObjects:
     async def first_class(self, change: ClassChange) -> str:
         """The class of the slice's first block, as the store calls it."""
         name = (await self.store.state_of(self.blocks(change)[0])).storage_class
-        if not CLASS_NAME.fullmatch(name):
+        if not is_valid_name(name):
             raise FsError(errno.EIO, f"the store reports the invalid storage class {name!r}; check its endpoint")
         return name
 

@@ -25,7 +25,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.printable import plain
-from keelfs.base.quantity import parse_duration
+from keelfs.base.quantity import parse_age
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import volume_path
@@ -36,7 +36,6 @@ from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import policy_pb2
 
 _EXAMPLES: Final = 10
-_WITHIN_MAX_S: Final = 2**32 - 1
 _DELAY_SHOWN_S: Final = 3600
 
 _PathArgument = Annotated[str, typer.Argument(metavar="PATH|URL", help="A path on a mount, or keel://host[:port]/volume/path.")]
@@ -131,11 +130,10 @@ def expiring(
     as_json: JsonOption = False,
 ) -> None:
     """List the files that policies will remove soon, unless somebody uses or changes them."""
-    if within.isdigit() and int(within):
-        raise ClientError(f"--within {within} has no unit; write for example {within}d", exit_code=ExitCode.USAGE)
+    within_s = 0 if within == "0" else parse_age(within)
     url, path = volume_path(target)
     uid = USERS.number(user) if user else None
-    request = policy_pb2.PreviewRequest(volume=url.volume, path=path, within_s=min(int(parse_duration(within)), _WITHIN_MAX_S))
+    request = policy_pb2.PreviewRequest(volume=url.volume, path=path, within_s=within_s)
     listed, count, size = [], 0, 0
     with closing(calls_for(target, admin_at)) as client:
         for file in (one for page in client.preview_policy(request) for one in page.files if uid in (None, one.uid)):

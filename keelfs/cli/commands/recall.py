@@ -11,6 +11,7 @@ import typer
 from keelfs.base.console import counted, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.shared_options import AdminOption
 from keelfs.config.target import volume_path
 from keelfs.mount_client import calls_for
 from keelfs.protos import admin_pb2
@@ -24,7 +25,7 @@ _PAUSE_FACTOR: Final = 5
 def recall(
     target: Annotated[str, typer.Argument(metavar="PATH", help="A path on a mount, or keel://host[:port]/volume[/path].")],
     wait: Annotated[bool, typer.Option(help="Wait until all data is back, which takes hours for an archive.")] = True,
-    admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
+    admin_at: AdminOption = "",
 ) -> None:
     """Bring a file or a tree back to the default storage class.
 

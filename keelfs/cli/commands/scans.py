@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import json
 import os
-import re
 import stat
 import sys
 from collections import Counter
@@ -22,7 +21,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.printable import plain
-from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.base.quantity import parse_age, parse_size
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import place_of, volume_path
 from keelfs.core.lifecycle.usage_terms import AGES_DAYS, OUTSIDE_BUCKET, BucketPart
@@ -130,10 +129,7 @@ def find(
 
 
 def _age_ns(text: str | None) -> int | None:
-    # As in a policy: who writes 30 or 6m may mean days or months, and the list may go to rm(1).
-    if text is not None and not re.fullmatch(r"[0-9]+[dhs]", text):
-        raise typer.BadParameter(f"{text!r} needs whole days, hours or seconds; write for example 30d or 12h")
-    return None if text is None else int(parse_duration(text)) * 10**9
+    return None if text is None else parse_age(text) * 10**9
 
 
 def _json_line(path: str, one: scan_pb2.FileDetails) -> str:

@@ -10,10 +10,8 @@ from functools import lru_cache
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.context import load_known
-from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode.ancestors import LEVELS
-from keelfs.core.lifecycle import rules
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle import policy_index
 from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.model import Inode
 from keelfs.core.settings import parse_object, write_classes_in
@@ -25,13 +23,8 @@ ATTRIBUTE: Final = b"system.keel.write_class"
 
 def class_below(txn: ReadTxn, directory: Inode) -> str:
     """The class of new data in a directory; "" for the store's default. Raises CorruptState."""
-    for _ in LEVELS:
-        if (policy := rules.of(txn, directory)) is not None:
-            return policy.write_class if is_allowed(txn, directory.volume, policy.write_class) else ""
-        if directory.parent in (0, directory.ino) or not directory.nlink:
-            return ""
-        directory = load_known(txn, directory.parent)
-    raise CorruptState(f"directory {directory.ino} is its own ancestor")
+    policy = policy_index.policy_in(txn, directory.volume, directory.ino)
+    return policy.write_class if policy is not None and is_allowed(txn, directory.volume, policy.write_class) else ""
 
 
 def is_allowed(txn: ReadTxn, volume: int, name: str) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from keelfs.core import codec, keys
+from keelfs.core.context import load_known
+from keelfs.core.lifecycle import rules
 from keelfs.core.paging import Paged
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
@@ -27,3 +29,8 @@ def live_above(txn: ReadTxn, volume: int, directory: int) -> list[int]:
 def nearest(txn: ReadTxn, volume: int, directory: int) -> int:
     """The directory whose policy applies in this one; 0 if none does."""
     return next((ino for ino in live_above(txn, volume, directory) if txn.get(keys.policy(volume, ino)) is not None), 0)
+
+
+def policy_in(txn: ReadTxn, volume: int, directory: int) -> rules.DirectoryPolicy | None:
+    """The policy that applies in a directory, if any does. Raises CorruptState."""
+    return rules.of(txn, load_known(txn, top)) if (top := nearest(txn, volume, directory)) else None

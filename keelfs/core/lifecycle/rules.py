@@ -10,12 +10,13 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.base.quantity import parse_age, parse_size
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import xattrs
 from keelfs.core.lifecycle.selection import Selection
 from keelfs.core.model import Inode
+from keelfs.core.settings import CLASS_NAME
 from keelfs.core.txn import ReadTxn
 
 #: A directory keeps its policy in this extended attribute, which no request can set or list.
@@ -27,7 +28,6 @@ RULES_MAX: Final = 8
 KEEP_MAX: Final = 1000
 
 _ID_MAX: Final = 2**32 - 2
-_CLASS: Final = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,31}")
 _CONDITIONS: Final = ("unused", "unmodified", "keep", "name", "larger", "smaller", "user", "group")
 
 
@@ -118,12 +118,7 @@ def _rule(words: list[str]) -> PolicyRule:
 
 
 def _age_ns(given: dict[str, str], condition: str) -> int | None:
-    if (text := given.get(condition)) is None:
-        return None
-    # Who writes 30 or 6m may mean days or months, and would lose everything that is older than a few minutes.
-    if not re.fullmatch(r"[0-9]+[dhs]", text):
-        raise _invalid(f"{condition}={text} needs whole days, hours or seconds; write for example 30d or 12h")
-    return int(parse_duration(text, _invalid)) * 10**9
+    return parse_age(given[condition], _invalid) * 10**9 if condition in given else None
 
 
 def _number(given: dict[str, str], condition: str, lowest: int, highest: int) -> int | None:
@@ -135,7 +130,7 @@ def _number(given: dict[str, str], condition: str, lowest: int, highest: int) ->
 
 
 def _class(word: str) -> str:
-    if not _CLASS.fullmatch(name := word.partition("=")[2]):
+    if not CLASS_NAME.fullmatch(name := word.partition("=")[2]):
         raise _invalid(f"{name!r} is not the name of a storage class; write for example STANDARD_IA")
     return name
 

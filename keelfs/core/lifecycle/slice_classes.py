@@ -11,7 +11,6 @@ Rules
 
 from __future__ import annotations
 
-import re
 import struct
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
@@ -20,11 +19,10 @@ from typing import Final, NamedTuple
 from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.paging import Paged
-from keelfs.core.settings import parse_object
+from keelfs.core.settings import CLASS_NAME, parse_object
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 STORES_LEFT: Final = "stores_left"
-CLASS_NAME: Final = re.compile(r"[A-Za-z0-9_-]{0,32}")
 
 _RECORD: Final = struct.Struct(">BIHq")
 _CHANGE: Final = struct.Struct(">BI")
@@ -48,6 +46,11 @@ class ClassChange(NamedTuple):
     name: str
 
 
+def is_valid_name(name: str) -> bool:
+    """Whether a record can have this class, which may be the default one."""
+    return not name or CLASS_NAME.fullmatch(name) is not None
+
+
 def class_of(txn: ReadTxn, slice_id: int) -> str:
     """The class of a slice; "" for the store's default. Raises CorruptState."""
     found = find(txn, slice_id)
@@ -69,7 +72,7 @@ def has_any(txn: ReadTxn) -> bool:
 
 def keep(txn: WriteTxn, volume: int, slice_id: int, name: str, now_ns: int) -> None:
     """Record the class of a new slice that is stored in objects. The default class and invalid names are ignored."""
-    if name and CLASS_NAME.fullmatch(name):
+    if CLASS_NAME.fullmatch(name):
         record(txn, volume, slice_id, name, now_ns)
 
 
@@ -129,7 +132,7 @@ def decode_change(key: bytes, value: bytes) -> ClassChange:
 
 def _name(value: bytes, start: int) -> str:
     name = value[start:].decode(errors="replace")
-    if len(value) < start or value[0] != codec.VERSION or not CLASS_NAME.fullmatch(name):
+    if len(value) < start or value[0] != codec.VERSION or not is_valid_name(name):
         raise CorruptState(f"class of a slice: {len(value)} bytes that start with {value[:16].hex()}")
     return name
 

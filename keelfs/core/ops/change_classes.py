@@ -13,7 +13,7 @@ from keelfs.core.context import Context, load_volume
 from keelfs.core.data import extents
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle import slice_classes
-from keelfs.core.lifecycle.slice_classes import CLASS_NAME, ClassChange
+from keelfs.core.lifecycle.slice_classes import ClassChange, is_valid_name
 from keelfs.core.lifecycle_entry import ChangeClasses
 from keelfs.core.result import Result
 from keelfs.core.snapshots import history
@@ -22,8 +22,8 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 def apply(txn: WriteTxn, ctx: Context, op: ChangeClasses) -> Result:
     load_volume(txn, op.volume)
-    is_even = len(op.begun) == len(op.sizes) == len(op.chunks) and len(op.ended) == len(op.found)
-    if not is_even or not all(map(CLASS_NAME.fullmatch, (op.storage_class, *op.found))):
+    lengths_match = len(op.begun) == len(op.sizes) == len(op.chunks) and len(op.ended) == len(op.found)
+    if not lengths_match or not all(map(is_valid_name, (op.storage_class, *op.found))):
         raise FsError(errno.EINVAL, "the lists of slices differ in length, or the name of a storage class is invalid")
     for slice_id, name in zip(op.ended, op.found, strict=True):
         if _end(txn, op, slice_id):
