@@ -27,11 +27,12 @@ from keelfs.admin_client import AdminClient
 SPEEDUP_MIN: Final = 10
 SLOWDOWN_MAX: Final = 2
 _KEELFS: Final = (sys.executable, "-m", "keelfs")
+_PURGE: Final = "a pass that removes 9% of the files"
 #: A command, and the policy for it. The last one removes only empty files that the other client does not look up.
 LOADS: Final = {
     "`keelfs usage`": ("usage", ""),
     "a pass that removes nothing": ("policy run", "remove unmodified=1s larger=1G"),
-    "a pass that removes 9% of the files": ("policy run", "remove unmodified=1s name=f00009?[1-9]"),
+    _PURGE: ("policy run", "remove unmodified=1s name=f00009?[1-9]"),
 }
 
 
@@ -106,6 +107,8 @@ def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
         finally:
             programs.stop([tool])
         ratio, removed = busy["p99_us"] / idle_us, inodes - calls.volume("big").inodes_used
+        if (removed > 0) != (load == _PURGE):
+            raise BenchError(f"{load} has removed {removed} files, so its latencies would mislead")
         return (
             f"| {load} | {time.monotonic() - began_s:.0f} s | {removed:,} | {busy['p99_us'] / 1000:.2f} ms "
             f"| {idle_us / 1000:.2f} ms | {ratio:.1f}{', **missed**' * (ratio > SLOWDOWN_MAX)} |"

@@ -607,11 +607,14 @@ def test_a_policy_is_previewed_and_users_see_only_their_expiring_files(cluster: 
     assert (own["path"].endswith("/bob/set/secret"), round(own["in_s"] / 3600)) == (True, 72)
     assert "0 files" in ok(BOB, "policy expiring @ --within 2d", here)
 
+    assert run(BOB, "policy expiring @ --within 6m", here)[0] == ExitCode.USAGE  # minutes, or months?
+    policy("run", here)  # the leader's own pass, which could have come at any moment, is now an hour away
+    (alice / "c3").write_bytes(b"x")
     policy("set", alice, "exempt", "--yes")
     assert "alice" not in ok(ALICE, "policy expiring @", here)
-    assert [os.path.basename(one["path"]) for one in policy("remove", alice, "--dry-run")["files"]] == ["c1"]
+    assert [os.path.basename(one["path"]) for one in policy("remove", alice, "--dry-run")["files"]] == ["c2"]
     policy("remove", alice, "--yes")
-    assert "c1" in os.listdir(alice)
+    assert sorted(os.listdir(alice)) == ["c2", "c3", "set"]
     policy("run", here)
-    assert sorted(os.listdir(alice)) == ["c2", "set"]
+    assert sorted(os.listdir(alice)) == ["c3", "set"]
     assert "rule=remove name=c* keep=1" in ok(ALICE, "watch @ --history", alice)

@@ -247,6 +247,7 @@ DAMAGE = {
     ],
     49: [put(keys.snapshot_age(1, 2, 0, 99), codec.MARK)],
     50: [put(keys.changed(99, keys.inode(3)), codec.encode_count(1))],
-    62: [put(keys.use_page(1, 9), b"\x01" * 513)],
     60: [put(keys.junction(1, "other"), codec.encode_counter(3))],
+    61: [put(keys.policy(1, 3), codec.MARK)],
+    62: [put(keys.use_page(1, 9), b"\x01" * 513)],
 }

@@ -16,6 +16,7 @@ from keelfs.core import entry as ops
 from keelfs.core.access import grant
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import use_pages
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lifecycle.uses import DAY_NS
 from keelfs.core.model import Extent, Inode
@@ -104,7 +105,7 @@ def test_a_scan_fails_if_its_volume_moves_away(tree):
 
 def test_ages_follow_changes_and_reads(tree):
     tree.change("a", ctime_ns=99 * DAY_NS)
-    tree.txn.put(keys.use_page(tree.volume, 0), (b"\1" + bytes(2 * tree.resolve("i")) + bytes([80])).ljust(513, b"\0"))
+    use_pages.set_day(tree.txn, tree.volume, tree.resolve("i"), 80)
     assert tree.cells("unused_days", "files", usage=TOTAL) == {(0, 1), (7, 1), (90, 5)}
     assert paths(tree.scan(find={"conditions": {"unused_ns": 30 * DAY_NS}})) == FILES[1:-1]
     assert paths(tree.scan(find={"conditions": {"unmodified_ns": 30 * DAY_NS}})) == FILES[1:]

@@ -14,7 +14,7 @@ from keelfs.core.entry import ROOT, Item
 from keelfs.core.inode.inode_flags import APPEND, IMMUTABLE, TRASHED
 from keelfs.core.inode.xattrs import POLICY
 from keelfs.core.lifecycle import due, policy_index, rules
-from keelfs.core.lifecycle.uses import DAY_NS, UseMap
+from keelfs.core.lifecycle.uses import DAY_NS
 from keelfs.core.model import Inode, Limits
 from keelfs.core.ops import expire
 from keelfs.core.repair.plan import plan
@@ -82,6 +82,7 @@ def moving(old: str, new: str) -> Callable[[Scratch], e.Op]:
 
 CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
     "written": lambda w: e.Fallocate(w.resolve("s/d/f"), 0, 0, 9, ROOT),
+    "read": lambda w: e.NoteReads((), 0, (w.resolve("s/d/f"),)),
     "renamed": moving("s/d/f", "s/d/g"),
     "moved out": moving("s/d", "home/d"),
     "moved with its policy": moving("s", "home/s"),
@@ -95,12 +96,6 @@ CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_change_after_the_walk_saves_the_file(world: Scratch, change: str) -> None:
     assert world.errnos(CHANGES[change](world), *world.proposals()) == [0, errno.ESTALE]
-
-
-def test_a_read_after_the_walk_saves_the_file(world: Scratch, monkeypatch: pytest.MonkeyPatch) -> None:
-    (op,) = world.proposals()
-    monkeypatch.setattr(UseMap, "read_ns", lambda *_: world.now_ns)
-    assert world.serve(op).errno == errno.ESTALE
 
 
 CHECKPOINT_CHANGES: dict[str, Callable[[Scratch], e.Op]] = {

@@ -8,6 +8,7 @@ import os
 
 import pytest
 
+from keelfs.admin.volume import relocation
 from keelfs.core import invariants, reads
 from keelfs.core.inode.xattrs import POLICY
 from keelfs.metaserver.lifecycle import expiry, runner
@@ -180,8 +181,7 @@ async def test_a_policy_moves_with_its_volume(tmp_path):
     async with groups(tmp_path, 2) as nodes:
         await nodes.create("vol", 1)
         await checkpoints(nodes.sites[1].admin)
-        await nodes.admin(lambda client: client.move_volume("vol", 2))
-        await until(lambda: list(reads.volumes(nodes.sites[2].server.store)))
+        await nodes.admin(lambda client: relocation.move(client, "vol", 2, print))
         await nodes.admin(lambda client: client.run_policies("vol", b""))
         (info,) = await nodes.admin(lambda client: client.policies("vol", b""))
         assert info.last_pass.removed == 1
