@@ -249,7 +249,8 @@ def _decode_inode(ino: int, value: bytes) -> Inode:
     return Inode(Ino(ino), mode, uid, gid, nlink, size, volume, parent, own, 0, 0, at, mt, ct, bt, version, data, *rare)
 
 
-#: The key of a regular file, its value in the short form, and a zero; and where each field of Inode is in that.
+#: The first unpacks a regular file's key, its value in the short form, and a zero byte. The second puts these numbers into the
+#: order of Inode's fields, with that zero (-1) for the fields that the short form lacks.
 _file_unpack: Final = struct.Struct(f">xQx{_INODE.format[2:]}B").unpack
 _file_fields: Final[Callable[[tuple[int, ...]], Any]] = itemgetter(*range(8), -1, 8, -1, *range(9, 15), *[-1] * len(_RARE))
 

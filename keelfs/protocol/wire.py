@@ -208,6 +208,7 @@ def is_step(request: meta_pb2.Request, kind: str) -> bool:
 
 
 def _check_inline(pieces: Iterable[meta_pb2.NewSlice], *, spills: bool) -> None:
+    """Bound the bytes that slices bring into the log: their inline data, and the names of their classes."""
     limit, extra = (SPILL_MAX, SPILL_EXTRA_BYTES) if spills else (INLINE_MAX, 0)
     total = 0
     for piece in pieces:

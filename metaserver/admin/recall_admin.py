@@ -31,6 +31,5 @@ class RecallAdmin(AdminPortService):
             subtree = scope.subtree
         settings = self._find(request.volume).settings_json
         has_classes = len(StoreClasses.of(settings).known) > 1 or bool(parse_object(settings).get("far_store"))
-        return await TreeRecall(self._txn, mover.of(top.volume), subtree, checks_all=request.checks_all and has_classes).run(
-            top
-        )
+        recall = TreeRecall(self._txn, mover.of(top.volume), subtree, checks_all=request.checks_all and has_classes)
+        return await recall.run(top)

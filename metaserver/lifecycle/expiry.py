@@ -22,7 +22,7 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.open_files import OpenFiles
 
-#: Of one batch, in entries that its operations check. Some 32 ordinary files fit, which take as long as a sweeper's step.
+#: The most work in one batch (see `work_of`). About 32 ordinary files fit, which take as long as a sweeper's step.
 BATCH_WORK: Final = 1024
 _REMOVAL_WORK: Final = 30
 
@@ -39,6 +39,7 @@ _REASONS: Final = {
 
 
 def work_of(found: DueEntry) -> int:
+    """The cost of removing an entry. The unit is the check of one entry on its way."""
     return _REMOVAL_WORK + len(expire.way_to(found.entry)) + len(found.newer)
 
 

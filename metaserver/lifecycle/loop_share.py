@@ -15,7 +15,7 @@ _REST_MAX_S: Final = 1.0
 
 
 class LoopShare:
-    """Makes its users rest after their work, one after the other. So they take turns, and many get no more than one."""
+    """Makes its users rest after their work, one after the other. So all together get the share that one alone would."""
 
     def __init__(self) -> None:
         self._resting = asyncio.Lock()

@@ -50,6 +50,7 @@ BATCH_SLICES: Final = 64
 CHUNKS_MAX: Final = 100_000
 _CHUNKS_MIN: Final = 2000
 _FAILURES_MAX: Final = 10_000
+#: A pass waits this long for its moves, which continue afterwards.
 SHORT_PLAN_S: Final = 30.0
 _LOOK_S: Final = 5.0
 _MIRROR_S: Final = 1.0
@@ -114,7 +115,7 @@ class VolumeMover:
         self._clock = mover.resources.clock
         self._plan: MovePlan | None = None
         self._planned_index = 0
-        self._poll_at_s, self._pause_s = 0.0, _POLL_MIN_S
+        self._poll_at_s, self._pause_s = 0.0, _POLL_MIN_S  # the time is 0 for "at once", and infinite during a poll
         self._failure: FsError | None = None  # of the whole volume
         self._failures: BoundedMap[int, FsError] = BoundedMap(_FAILURES_MAX)  # by slice
 
@@ -186,7 +187,7 @@ class VolumeMover:
             changes = slice_classes.changes(self._txn, self.volume)
             while batch := list(islice(changes, BATCH_SLICES)):
                 objects, outcomes = SliceObjects.of(self._mover.resources, self._owned()), defaultdict[str, _Outcome](_Outcome)
-                await objects.store.unshared(())
+                await objects.require_access()
                 self._failure = None
                 await run_together(self._continue(objects, change, outcomes[change.name]) for change in batch)
                 for name, outcome in outcomes.items():
@@ -289,7 +290,7 @@ class VolumeMover:
         return chosen
 
     async def _move(self, plan: MovePlan, objects: SliceObjects, move: PlannedMove, outcome: _Outcome) -> NotMoved | None:
-        """Move a slice, unless the store has it otherwise than the state says. Then later passes learn from its record."""
+        """Move a slice, or return why not. The class that the store reports goes into `outcome`, for later passes."""
         change, present = ClassChange(move.slice, move.size, move.target.name), plan.present(move.slice).name
         if slice_classes.change_of(self._txn, self.volume, move.slice) != change:
             return NotMoved.IN_USE

@@ -38,6 +38,10 @@ class SliceObjects:
         objects = buckets.required(resources.config.buckets).of_volume(volume.name, volume.settings_json, cluster)
         return cls(objects.classes, block_bytes_of(volume), StoreClasses.of(volume.settings_json).default.name)
 
+    async def require_access(self) -> None:
+        """Check the store's keys and the ownership record."""
+        await self.store.unshared(())
+
     def blocks(self, change: ClassChange) -> list[Block]:
         starts = range(0, change.size, self.block_bytes)
         return [Block(change.slice, at, min(self.block_bytes, change.size - start)) for at, start in enumerate(starts)]
@@ -86,7 +90,7 @@ async def require_keys(resources: ServerResources, volume: Volume) -> None:
     """Check that this server can reach the volume's store, and that the objects are the volume's."""
     try:
         async with asyncio.timeout(_CHECK_S):
-            await SliceObjects.of(resources, volume).store.unshared(())
+            await SliceObjects.of(resources, volume).require_access()
     except (FsError, TimeoutError) as error:
         why = error.detail if isinstance(error, FsError) else "the store does not answer"
         advice = "Give every metadata server the store's keys, as for a mount"

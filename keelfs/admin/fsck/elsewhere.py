@@ -41,7 +41,7 @@ class Elsewhere:
         first store does not answer."""
         names = self._table.names
         why = objects.why_bad(first, names, key, verify, digest)
-        if why in ("", objects.ARCHIVED, objects.OTHER_DIGEST):  # mounts accept the last, and never ask the second store
+        if why in ("", objects.ARCHIVED, objects.OTHER_DIGEST):  # with another digest, mounts never ask the second store
             return why
         there = self._ask(lambda store: objects.why_bad(store, names, key, verify, digest), why)
         return there if self._count(not there) or there == objects.ARCHIVED else why

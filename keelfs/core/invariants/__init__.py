@@ -46,7 +46,8 @@ RULES: Final[dict[int, str]] = {
     10: "`allocated` equals the bytes that a file's extents cover; a chunk counts for its state instead if that is more.",
     11: "Chunks belong to regular files; extents are sorted, disjoint, nonempty, and within slice, chunk and (but zeros) file.",
     12: "A slice in use has one size and kind, as many owners (chunks) as are counted, and is not in the delete queue.",
-    13: "Inline bytes are stored for exactly the inline slices in use, and digests only for other slices in use.",
+    13: "Inline bytes are stored for exactly the inline slices in use, and digests only for other slices in use. "
+    "Only those and queued slices have a storage class, and only a slice with one has a change of class.",
     14: "A volume's usage equals a recount.",
     15: "A counter is above every number that it has assigned.",
     16: "Data of a session belongs to an open or dormant session of an existing volume, and acknowledged results are "

@@ -54,7 +54,7 @@ _Verdict = _Standing | tuple[WalkedEntry, ...]  # or the entries that supersede 
 
 
 class _Newest:
-    """The newest entries of each owner in one directory, in both orders."""
+    """The newest entries of each owner in one directory, in both orders. The first item of each heap is its oldest."""
 
     def __init__(self, keep: int) -> None:
         self._keep = keep
@@ -157,10 +157,11 @@ class _Judge:
     def due_for(self, entry: WalkedEntry, verdicts: dict[int, _Verdict]) -> DueEntry | None:
         """The rule that wins for an entry, if any is due."""
         inode = as_judged(entry.inode)
-        spared = {self._rules[at].removes for at, verdict in verdicts.items() if verdict is _Standing.KEPT}
+        keeping = [self._rules[at] for at, verdict in verdicts.items() if verdict is _Standing.KEPT]
         for at in self._order:
             rule, matcher, verdict = self._rules[at], self._matchers[at], verdicts.get(at)
-            if rule.removes in spared or not (rule.removes or inode.is_reg):
+            is_spared = keeping and any(one.removes == rule.removes for one in keeping)
+            if is_spared or not (rule.removes or inode.is_reg):
                 continue
             is_named = isinstance(verdict, tuple) if rule.keep else not inode.is_dir and matcher.matches_name(entry.name)
             if is_named and matcher.matches_inode(inode, entry.directory.moved_ns):

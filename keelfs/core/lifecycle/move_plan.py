@@ -79,15 +79,15 @@ class MoveTally:
 
 
 class DueFile(NamedTuple):
-    """One name of a file that is due for `target`. `days_left`: until a rule may remove it; at most PAYBACK_DAYS."""
+    """One name of a file that is due for `target`."""
 
     entry: WalkedEntry
     policy: DirectoryPolicy
     tally: MoveTally
     target: StorageClass
-    read_ns: int
-    days_left: float
-    recalled_before_ns: int
+    read_ns: int  # as the walk saw it; a later read stops the move
+    days_left: float  # until a rule may remove it; at most PAYBACK_DAYS
+    recalled_before_ns: int  # a slice that was recalled later stays
 
 
 class DueChunk(NamedTuple):
@@ -201,6 +201,7 @@ class MovePlan:
                 tally.left_bytes[why] += chunk.length
 
     def waits_for(self, why: NotMoved) -> None:
+        """Tell the tallies what holds up the planned moves."""
         for tally in self._tallies:
             tally.waiting = why
 
@@ -221,6 +222,7 @@ class MovePlan:
         """Why a slice should not move, whoever else owns it."""
         present, target = self.present(move.slice), move.target
         since_ns = found.since_ns if (found := slice_classes.find(self._txn, move.slice)) else 0
+        # The mover also records the default class if the store shows that a move is useless, so that passes seldom ask again.
         recalled_ns = since_ns if found and not found.name else 0
         reasons = {
             NotMoved.NO_CLASS: target.name not in self.classes.known,
@@ -238,6 +240,7 @@ class MovePlan:
         return not (slice_id + self._seed) % self._one_in
 
     def _halve(self) -> Iterator[None]:
+        """Drop about half of the slices, and accept half as many from now on."""
         self._one_in *= 2
         for move in list(self.moves.values()):
             if not self._is_sampled(move.slice):

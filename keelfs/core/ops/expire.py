@@ -115,7 +115,7 @@ def _entry(txn: ReadTxn, parent: WalkedDirectory | None, cookie: int) -> WalkedE
 
 
 def _digest(policy: DirectoryPolicy, way: Sequence[WalkedEntry], newer: Sequence[WalkedEntry]) -> bytes:
-    """Sum up what must not change. That excludes the times of newer entries, which a job may still be writing."""
+    """Hash what must not change. That excludes the times of newer entries, which a job may still be writing."""
     compared, last = {one.directory.inode.ino for one in newer}, due.as_judged(way[-1].inode)
     parts = [policy.text.encode(), b"%d %d" % (last.ctime_ns, last.data_version)]
     parts += [b"%d %d %s" % (one.inode.ino, one.inode.uid, one.name) for one in (*way, *newer)]
