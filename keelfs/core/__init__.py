@@ -8,7 +8,6 @@ Standard library only; no clock, randomness, environment, I/O or unordered set. 
     cluster/                               mirrors, forks and the format of the state
     volumes, quarantine, session_closing   rules for whole volumes and sessions
     tree/, snapshots/                      changes of directories and inodes that several operations share; their past
-    lifecycle/                             policies, the ages of files, and storage classes
     data/, lock/, access/                  extents and slices; file locks; grants
     context                                what an operation knows besides its arguments
     space/                                 usage accounting, quotas and budgets
