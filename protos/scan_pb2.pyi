@@ -106,7 +106,7 @@ Global___FindFiles: _TypeAlias = FindFiles  # noqa: Y015
 
 @_typing.final
 class Conditions(_message.Message):
-    """the fields of Selection in keelfs/core/lifecycle/selection.py"""
+    """the fields of FileSelection in keelfs/core/lifecycle/selection.py"""
 
     DESCRIPTOR: _descriptor.Descriptor
 

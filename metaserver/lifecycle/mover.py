@@ -29,7 +29,7 @@ from keelfs.core.cluster import catalog, moves, succession
 from keelfs.core.context import load_volume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lifecycle import slice_classes
-from keelfs.core.lifecycle.classes import StorageClass
+from keelfs.core.lifecycle.classes import PricedClass
 from keelfs.core.lifecycle.clock import cutoffs
 from keelfs.core.lifecycle.move_plan import MovePlan, NotMoved, PlannedMove
 from keelfs.core.lifecycle.slice_classes import ClassChange
@@ -217,7 +217,7 @@ class VolumeMover:
 
     async def _follow(self, plan: MovePlan) -> None:
         """Make the moves of a plan, until another one replaces it. Archives come last, because they may wait for a mirror."""
-        by_class = defaultdict[StorageClass, list[PlannedMove]](list)
+        by_class = defaultdict[PricedClass, list[PlannedMove]](list)
         try:
             async for move in paced(plan.moves.values()):
                 by_class[move.target].append(move)
@@ -236,7 +236,7 @@ class VolumeMover:
                 self._plan = None
             self._mover.news.tell()
 
-    async def _await_turn(self, plan: MovePlan, target: StorageClass) -> bool:
+    async def _await_turn(self, plan: MovePlan, target: PricedClass) -> bool:
         """Let recalls go first, and wait for the mirrors. Returns whether the plan still applies."""
         while True:
             await self._poll()

@@ -20,7 +20,7 @@ from keelfs.core.inode.use_pages import PAGE_INODES
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.lifecycle.clock import Cutoffs
-from keelfs.core.lifecycle.selection import FileMatcher, Selection, modified_ns, used_ns
+from keelfs.core.lifecycle.selection import FileMatcher, FileSelection, modified_ns, used_ns
 from keelfs.core.lifecycle.usage_terms import AGES_DAYS
 from keelfs.core.lifecycle.uses import DAY_NS, UseMap
 from keelfs.core.model import AT, Inode, Volume
@@ -39,10 +39,10 @@ _NS: Final = 10**9
 _GIB: Final = 1 << 30
 
 
-def selection_of(conditions: scan_pb2.Conditions) -> Selection:
+def selection_of(conditions: scan_pb2.Conditions) -> FileSelection:
     """Decode a selection. Raises FsError."""
     given: dict[str, Any] = {field.name: value for field, value in conditions.ListFields()}
-    return Selection(tuple(given.pop("names", ())), **given)
+    return FileSelection(tuple(given.pop("names", ())), **given)
 
 
 def pieces(store: LmdbStore, order: ScanOrder) -> Iterator[ScanPiece]:
@@ -110,7 +110,7 @@ class _Finder:
         self._matcher = FileMatcher(selection, Cutoffs(order.now_ns), self._uses)
         self._has_patterns = bool(selection.names)
         self._wants_details = order.request.find.details
-        self._needs_inodes = self._wants_details or selection != Selection(selection.names)
+        self._needs_inodes = self._wants_details or selection != FileSelection(selection.names)
 
     def add(self, batch: FileBatch) -> scan_pb2.FoundFiles | None:
         listed, moved_ns, details = batch.listed, batch.directory.moved_ns, []

@@ -18,7 +18,9 @@ _GIB: Final = 1 << 30
 
 
 @dataclass(frozen=True, slots=True)
-class StorageClass:
+class PricedClass:
+    """A storage class, and how the store bills it."""
+
     name: str
     price: float = 0.0  # per GiB and month
     move_price: float = 0.0  # of the request that puts one object into the class
@@ -40,30 +42,30 @@ class StorageClass:
 #: By the scheme of the store's URL. The first class of each cloud is its default.
 _BUILT_IN: Final = {
     "s3": (
-        StorageClass("STANDARD", 0.023, 5e-6),
-        StorageClass("REDUCED_REDUNDANCY", 0.024, 5e-6),
-        StorageClass("INTELLIGENT_TIERING", 0.0125, 5e-6, 0.0, 0, 128 * _KIB),  # the price after 30 days without a read
-        StorageClass("STANDARD_IA", 0.0125, 1e-5, 0.01, 30, 128 * _KIB),
-        StorageClass("ONEZONE_IA", 0.01, 1e-5, 0.01, 30, 128 * _KIB),
-        StorageClass("GLACIER_IR", 0.004, 2e-5, 0.03, 90, 128 * _KIB),
+        PricedClass("STANDARD", 0.023, 5e-6),
+        PricedClass("REDUCED_REDUNDANCY", 0.024, 5e-6),
+        PricedClass("INTELLIGENT_TIERING", 0.0125, 5e-6, 0.0, 0, 128 * _KIB),  # the price after 30 days without a read
+        PricedClass("STANDARD_IA", 0.0125, 1e-5, 0.01, 30, 128 * _KIB),
+        PricedClass("ONEZONE_IA", 0.01, 1e-5, 0.01, 30, 128 * _KIB),
+        PricedClass("GLACIER_IR", 0.004, 2e-5, 0.03, 90, 128 * _KIB),
         # S3 adds 32 KiB at the archive's price, and 8 KiB at that of STANDARD. These overheads cost as much as both.
-        StorageClass("GLACIER", 0.0036, 3e-5, 0.01, 90, overhead_bytes=83 * _KIB, is_archive=True),
-        StorageClass("DEEP_ARCHIVE", 0.00099, 5e-5, 0.02, 180, overhead_bytes=218 * _KIB, is_archive=True),
+        PricedClass("GLACIER", 0.0036, 3e-5, 0.01, 90, overhead_bytes=83 * _KIB, is_archive=True),
+        PricedClass("DEEP_ARCHIVE", 0.00099, 5e-5, 0.02, 180, overhead_bytes=218 * _KIB, is_archive=True),
     ),
     "gs": (
-        StorageClass("STANDARD", 0.02, 5e-6),
-        StorageClass("NEARLINE", 0.01, 1e-5, 0.01, 30),
-        StorageClass("COLDLINE", 0.004, 2e-5, 0.02, 90),
-        StorageClass("ARCHIVE", 0.0012, 5e-5, 0.05, 365),  # despite its name, it can be read at once
+        PricedClass("STANDARD", 0.02, 5e-6),
+        PricedClass("NEARLINE", 0.01, 1e-5, 0.01, 30),
+        PricedClass("COLDLINE", 0.004, 2e-5, 0.02, 90),
+        PricedClass("ARCHIVE", 0.0012, 5e-5, 0.05, 365),  # despite its name, it can be read at once
     ),
     "az": (
-        StorageClass("Hot", 0.018, 6.5e-6),
-        StorageClass("Cool", 0.01, 1.3e-5, 0.01, 30),
-        StorageClass("Cold", 0.0036, 2.3e-5, 0.03, 90),
-        StorageClass("Archive", 0.002, 1.3e-5, 0.02, 180, is_archive=True),
+        PricedClass("Hot", 0.018, 6.5e-6),
+        PricedClass("Cool", 0.01, 1.3e-5, 0.01, 30),
+        PricedClass("Cold", 0.0036, 2.3e-5, 0.03, 90),
+        PricedClass("Archive", 0.002, 1.3e-5, 0.02, 180, is_archive=True),
     ),
 }
-_OF_DIRECTORY: Final = (StorageClass("STANDARD"),)
+_OF_DIRECTORY: Final = (PricedClass("STANDARD"),)
 ARCHIVE_CLASSES: Final = frozenset(one.name for cloud in _BUILT_IN.values() for one in cloud if one.is_archive)
 
 
@@ -71,8 +73,8 @@ ARCHIVE_CLASSES: Final = frozenset(one.name for cloud in _BUILT_IN.values() for 
 class StoreClasses:
     """The classes of one volume's store."""
 
-    default: StorageClass
-    known: Mapping[str, StorageClass]  # by name, including the default
+    default: PricedClass
+    known: Mapping[str, PricedClass]  # by name, including the default
 
     @classmethod
     def of(cls, settings_json: str) -> StoreClasses:
@@ -81,13 +83,13 @@ class StoreClasses:
         url = str(settings.get("store", ""))
         built_in = _BUILT_IN.get(url.partition(":")[0], _OF_DIRECTORY)
         default = dict(parse_qsl(url.partition("?")[2])).get("storage_class", built_in[0].name)
-        known = {default: StorageClass(default)} | {one.name: one for one in built_in}
+        known = {default: PricedClass(default)} | {one.name: one for one in built_in}
         for name, price in prices_in(settings).items():
             if name in known or built_in is not _OF_DIRECTORY:
                 known[name] = replace(known.get(name) or _undeclared(name), price=price)
         return cls(known[default], known)
 
-    def named(self, name: str) -> StorageClass:
+    def named(self, name: str) -> PricedClass:
         """The class with this name, or the default class for "". An unknown class has the price 0."""
         return self.known.get(name) or _undeclared(name) if name else self.default
 
@@ -103,5 +105,5 @@ class StoreClasses:
         return ""
 
 
-def _undeclared(name: str) -> StorageClass:
-    return StorageClass(name, is_archive=name in ARCHIVE_CLASSES)
+def _undeclared(name: str) -> PricedClass:
+    return PricedClass(name, is_archive=name in ARCHIVE_CLASSES)

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from keelfs.core import keys
 from keelfs.core.data import extents, slices
 from keelfs.core.lifecycle import slice_classes
-from keelfs.core.lifecycle.classes import StorageClass, StoreClasses
+from keelfs.core.lifecycle.classes import PricedClass, StoreClasses
 from keelfs.core.lifecycle.clock import Cutoffs
 from keelfs.core.lifecycle.due import DueEntry
 from keelfs.core.lifecycle.rules import DirectoryPolicy
@@ -84,7 +84,7 @@ class DueFile(NamedTuple):
     entry: WalkedEntry
     policy: DirectoryPolicy
     tally: MoveTally
-    target: StorageClass
+    target: PricedClass
     read_ns: int
     days_left: float
     recalled_before_ns: int
@@ -108,7 +108,7 @@ class PlannedMove:
     chunks: dict[tuple[bytes, int, int], DueChunk]
 
     @property
-    def target(self) -> StorageClass:
+    def target(self) -> PricedClass:
         """The warmest class for which one of its files is due."""
         return max((one.file.target for one in self.chunks.values()), key=lambda one: (not one.is_archive, one.price))
 
@@ -165,7 +165,7 @@ class MovePlan:
                     yield from self._halve()
                 yield
 
-    def present(self, slice_id: int) -> StorageClass:
+    def present(self, slice_id: int) -> PricedClass:
         """The class in which the state has a slice."""
         return self.classes.named(slice_classes.class_of(self._txn, slice_id))
 

@@ -14,7 +14,7 @@ from keelfs.base.quantity import parse_duration, parse_size
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import xattrs
-from keelfs.core.lifecycle.selection import Selection
+from keelfs.core.lifecycle.selection import FileSelection
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 
@@ -37,7 +37,7 @@ class PolicyRule:
     directories, and the other conditions apply to the files of all but the newest entries (due.py)."""
 
     text: str
-    selection: Selection
+    selection: FileSelection
     storage_class: str = ""
     keep: int = 0
 
@@ -104,7 +104,7 @@ def _rule(words: list[str]) -> PolicyRule:
             given[condition] = value
     if not given.keys() & {"unused", "unmodified", "keep"}:
         raise _invalid(f"{' '.join(words)!r} would apply to new files too; add unused=, unmodified= or keep=")
-    selection = Selection(
+    selection = FileSelection(
         tuple(names),
         larger=parse_size(given["larger"], _invalid) if "larger" in given else None,
         smaller=parse_size(given["smaller"], _invalid) if "smaller" in given else None,

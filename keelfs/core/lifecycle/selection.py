@@ -23,7 +23,7 @@ PATTERN_BYTES_MAX: Final = 255
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class FileSelection:
     """Conditions that a file must all meet; None stands for no condition. Raises FsError (EINVAL) for too many patterns."""
 
     names: tuple[bytes, ...] = ()  # patterns as in the shell, of which one must match the whole name
@@ -55,7 +55,7 @@ def used_ns(inode: Inode, moved_ns: int, uses: UseMap) -> int:
 class FileMatcher:
     """A selection at one moment."""
 
-    def __init__(self, selection: Selection, cutoffs: Cutoffs, uses: UseMap) -> None:
+    def __init__(self, selection: FileSelection, cutoffs: Cutoffs, uses: UseMap) -> None:
         self._selection = selection
         self._uses = uses
         patterns = [fnmatch.translate(name.decode(errors="surrogateescape")) for name in selection.names]

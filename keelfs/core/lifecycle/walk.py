@@ -1,4 +1,4 @@
-"""Walks a tree depth first. The caller may pause after any entry, and the state may change meanwhile.
+"""The steps of a walk through a tree. The caller may pause after any entry, and the state may change meanwhile.
 
 As with find(1), an entry that is renamed during the walk may be missed, or found twice. The walk skips the trash.
 """
@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from keelfs.core import codec, keys
-from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import Inode
 from keelfs.core.paging import Paged
@@ -71,23 +70,3 @@ def entries(txn: ReadTxn, directory: WalkedDirectory) -> Iterator[WalkedEntry]:
         ino, _, name = codec.decode_listing(listed)
         if (value := txn.get(keys.inode(ino))) is not None and not (inode := codec.decode_inode(ino, value)).flags & TRASH:
             yield WalkedEntry(directory, name, cookie, inode)
-
-
-class TreeWalk:
-    """Yields the entries of a directory, and of each subdirectory for which the caller calls `descend`."""
-
-    def __init__(self, txn: ReadTxn, start: WalkedDirectory) -> None:
-        self._txn = txn
-        self._open = [entries(txn, start)]
-
-    def __iter__(self) -> Iterator[WalkedEntry]:
-        while self._open:
-            if (entry := next(self._open[-1], None)) is None:
-                self._open.pop()
-            else:
-                yield entry
-
-    def descend(self, entry: WalkedEntry) -> None:
-        """Continue with the entries of this directory."""
-        if len(self._open) < len(ancestors.LEVELS) and (directory := enter(self._txn, entry)) is not None:
-            self._open.append(entries(self._txn, directory))
