@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.log import get_logger
 
 if TYPE_CHECKING:
     from keelfs.base.clock import Clock
     from keelfs.base.tasks import BackgroundTasks
-    from keelfs.client.statistics.paths import InodePaths
 
 _WARN_EVERY_S: Final = 10.0
 
 _log = get_logger(__name__)
 
 
+class _PathFinder(Protocol):
+    async def find_anew(self, ino: int) -> str:
+        """Search for the present path of an inode."""
+
+
 class ArchivedReads:
     """Logs at most one line in _WARN_EVERY_S. Without `paths`, a line has only the inode number."""
 
     def __init__(self, clock: Clock, tasks: BackgroundTasks) -> None:
-        self.paths: InodePaths | None = None
+        self.paths: _PathFinder | None = None
         self._clock = clock
         self._tasks = tasks
         self._quiet_until_s = -math.inf
