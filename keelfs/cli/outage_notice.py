@@ -15,7 +15,7 @@ from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 
 #: The first words of the commands that plain users run on a mount.
-_ON_MOUNTS: Final = frozenset(("file", "quota", "snapshot", "trash", "volume", "warmup", "watch"))
+_ON_MOUNTS: Final = frozenset(("file", "find", "policy", "quota", "snapshot", "trash", "usage", "volume", "warmup", "watch"))
 _LOOK_S: Final = 2.0
 
 

@@ -535,14 +535,18 @@ def test_a_group_that_the_grant_does_not_list_still_shuts_out(cluster: Cluster, 
 
 
 def test_a_command_says_that_it_waits_for_the_servers(cluster: Cluster, alice: Path, tmp_path: Path) -> None:
-    words = [sys.executable, "-c", WITHOUT_RECORD, "file", "summary", str(alice)]
+    lines = [
+        [sys.executable, "-c", WITHOUT_RECORD, *name.split(), alice]
+        for name in ("file summary", "find", "usage", "policy show")
+    ]
     cluster.kill("n1")
-    with (tmp_path / "said").open("w") as said, subprocess.Popen(words, stderr=said, env={"HOME": "/nonexistent"}) as command:
+    with (tmp_path / "said").open("a") as said, contextlib.ExitStack() as stack:
+        commands = [stack.enter_context(subprocess.Popen(words, stderr=said, env={"HOME": "/nonexistent"})) for words in lines]
         try:
-            wait_for(lambda: "cannot reach the servers" in (tmp_path / "said").read_text(), "the message")
+            wait_for(lambda: (tmp_path / "said").read_text().count("cannot reach the servers") == len(lines), "the messages")
         finally:
             cluster.start_nodes()
-    assert command.returncode == 0
+    assert {command.returncode for command in commands} == {0}
 
 
 def test_an_administrator_turns_commands_off(cluster: Cluster) -> None:
