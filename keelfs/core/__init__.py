@@ -7,6 +7,7 @@ Standard library only; no clock, randomness, environment, I/O or unordered set. 
     invariants/                            what a sound state looks like
     cluster/                               mirrors, forks and the format of the state
     volumes, quarantine, session_closing   rules for whole volumes and sessions
+    lifecycle/                             policies: which files expire, and which data changes its storage class
     tree/, snapshots/                      changes of directories and inodes that several operations share; their past
     data/, lock/, access/                  extents and slices; file locks; grants
     context                                what an operation knows besides its arguments

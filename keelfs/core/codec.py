@@ -251,7 +251,8 @@ def _decode_inode(ino: int, value: bytes) -> Inode:
 
 #: The key of a regular file, its value in the short form, and a zero; and where each field of Inode is in that.
 _file_unpack: Final = struct.Struct(f">xQx{_INODE.format[2:]}B").unpack
-_file_fields: Final[Callable[[tuple[int, ...]], Any]] = itemgetter(*range(8), -1, 8, -1, *range(9, 15), *[-1] * len(_RARE))
+_FILE_PLACES: Final = (*range(8), -1, 8, -1, *range(9, 15), *[-1] * len(_RARE))
+_file_fields: Final[Callable[[tuple[int, ...]], Any]] = itemgetter(*_FILE_PLACES)
 
 
 def decode_inodes(keys: Iterable[bytes], values: Iterable[bytes | None]) -> list[Inode]:

@@ -25,7 +25,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.loaded import LoadOrigin
 from keelfs.core.model import Volume
 from keelfs.metaserver import child_process
-from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.errors import AdminError, MetaserverError
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica import log_format, slices_in_use, state_reader
@@ -49,7 +49,7 @@ BATCH_FIELDS_MAX: Final = 1 << 19
 _OWN: Final = ("uuid", "prefix", "origins", "far_store", "store_since", "stores_left", "slices_min", "store_lost")
 
 
-class ReaderFailed(Exception):
+class ReaderFailed(MetaserverError):
     """A child process has failed. The text is the last line that it wrote to stderr."""
 
 

@@ -13,13 +13,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
-import random
 from collections import defaultdict
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
+from keelfs.base.chance import CHANCE
 from keelfs.base.events import News, wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
@@ -89,7 +89,7 @@ class Mover:
         txn, time = self.resources.store, self.resources.time
         taken = sum(one.planned_chunks for number, one in self._volumes.items() if number != volume)
         now, chunks_max = cutoffs(txn, volume, time.steady_ns(), time.wall_ns()), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
-        return MovePlan(txn, load_volume(txn, volume), now, chunks_max, random.getrandbits(48))
+        return MovePlan(txn, load_volume(txn, volume), now, chunks_max, CHANCE.getrandbits(48))
 
     async def run(self) -> None:
         """Keep a task for each volume that has work."""

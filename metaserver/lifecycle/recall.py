@@ -51,7 +51,7 @@ class TreeRecall:
         return self._reply
 
     def _walk(self, top: Inode) -> Iterator[None]:
-        levels = [iter([top.ino])]
+        levels: list[Iterator[int]] = [iter([top.ino])]
         while levels:
             yield
             if (ino := next(levels[-1], None)) is None:

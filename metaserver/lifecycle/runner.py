@@ -12,11 +12,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import random
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
+from keelfs.base.chance import CHANCE
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import SharedTasks, cancel_all
 from keelfs.core import footprint, keys, quarantine, reads
@@ -80,7 +80,7 @@ class PolicyRunner:
                 waiting += (await self._survey(volume)).items()
             else:
                 self.reports.pop(volume, None)
-        random.shuffle(waiting)
+        CHANCE.shuffle(waiting)
         async for job, directories in self._share.paced(waiting):
             while len(self._jobs) >= JOBS_MAX:
                 await asyncio.wait(self._jobs.values(), return_when=asyncio.FIRST_COMPLETED)
@@ -126,7 +126,7 @@ class PolicyRunner:
         return jobs
 
     async def _work(self, job: _Job, directories: list[int]) -> None:
-        reports = {ino: PassReport() for ino in random.sample(directories, len(directories))}
+        reports = {ino: PassReport() for ino in CHANCE.sample(directories, len(directories))}
         self.running.update(reports)
         with _noting_errors(*reports.values()):
             moving = None if job.directory else self._mover.plan(job.volume)

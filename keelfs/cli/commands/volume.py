@@ -201,6 +201,20 @@ _InodesOption = Annotated[
 _UserSnapshotsOption = Annotated[
     int | None, typer.Option(min=0, help="Number of snapshots that each user but root may have.", rich_help_panel=_LIMITS)
 ]
+_AddSourceOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="URL",
+        help="Let `import` use the objects below this prefix of a bucket in place. Repeatable.",
+        rich_help_panel="Import in place",
+    ),
+]
+_RemoveSourceOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="URL", help="Stop reading this source. Files that still use it give EIO.", rich_help_panel="Import in place"
+    ),
+]
 _PriceOption = Annotated[
     list[str] | None,
     typer.Option(metavar="CLASS=PRICE", help="Price of a storage class per GiB and month; CLASS= removes it. Repeatable."),
@@ -228,20 +242,8 @@ def set_volume(
     force: Annotated[
         bool, typer.Option("--force", help="With --store: even if files or backups would lack data, or are archived.")
     ] = False,
-    add_source: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="URL",
-            help="Let `import` use the objects below this prefix of a bucket in place. Repeatable.",
-            rich_help_panel="Import in place",
-        ),
-    ] = None,
-    remove_source: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="URL", help="Stop reading this source. Files that still use it give EIO.", rich_help_panel="Import in place"
-        ),
-    ] = None,
+    add_source: _AddSourceOption = None,
+    remove_source: _RemoveSourceOption = None,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
