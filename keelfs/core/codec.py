@@ -252,7 +252,8 @@ def _decode_inode(ino: int, value: bytes) -> Inode:
 #: The first unpacks a regular file's key, its value in the short form, and a zero byte. The second puts these numbers into the
 #: order of Inode's fields, with that zero (-1) for the fields that the short form lacks.
 _file_unpack: Final = struct.Struct(f">xQx{_INODE.format[2:]}B").unpack
-_file_fields: Final[Callable[[tuple[int, ...]], Any]] = itemgetter(*range(8), -1, 8, -1, *range(9, 15), *[-1] * len(_RARE))
+_FILE_PLACES: Final = (*range(8), -1, 8, -1, *range(9, 15), *[-1] * len(_RARE))
+_file_fields: Final[Callable[[tuple[int, ...]], Any]] = itemgetter(*_FILE_PLACES)
 
 
 def decode_inodes(keys: Iterable[bytes], values: Iterable[bytes | None]) -> list[Inode]:

@@ -13,13 +13,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
-import random
 from collections import defaultdict
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
+from keelfs.base.chance import CHANCE
 from keelfs.base.events import News, wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
@@ -29,7 +29,7 @@ from keelfs.core.cluster import catalog, moves, succession
 from keelfs.core.context import load_volume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lifecycle import slice_classes
-from keelfs.core.lifecycle.classes import StorageClass
+from keelfs.core.lifecycle.classes import PricedClass
 from keelfs.core.lifecycle.clock import cutoffs
 from keelfs.core.lifecycle.move_plan import MovePlan, NotMoved, PlannedMove
 from keelfs.core.lifecycle.slice_classes import ClassChange
@@ -91,7 +91,7 @@ class Mover:
         txn, time = self.resources.store, self.resources.time
         taken = sum(one.planned_chunks for number, one in self._volumes.items() if number != volume)
         now, chunks_max = cutoffs(txn, volume, time.steady_ns(), time.wall_ns()), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
-        return MovePlan(txn, load_volume(txn, volume), now, chunks_max, random.getrandbits(48))
+        return MovePlan(txn, load_volume(txn, volume), now, chunks_max, CHANCE.getrandbits(48))
 
     async def run(self) -> None:
         """Keep a task for each volume that has work."""
@@ -219,7 +219,7 @@ class VolumeMover:
 
     async def _follow(self, plan: MovePlan) -> None:
         """Make the moves of a plan, until another one replaces it. Archives come last, because they may wait for a mirror."""
-        by_class = defaultdict[StorageClass, list[PlannedMove]](list)
+        by_class = defaultdict[PricedClass, list[PlannedMove]](list)
         try:
             async for move in paced(plan.moves.values()):
                 by_class[move.target].append(move)
@@ -238,7 +238,7 @@ class VolumeMover:
                 self._plan = None
             self._mover.news.tell()
 
-    async def _await_turn(self, plan: MovePlan, target: StorageClass) -> bool:
+    async def _await_turn(self, plan: MovePlan, target: PricedClass) -> bool:
         """Let recalls go first, and wait for the mirrors. Returns whether the plan still applies."""
         while True:
             await self._poll()
