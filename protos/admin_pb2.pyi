@@ -1870,6 +1870,7 @@ class RecallFilesReply(_message.Message):
     DENIED_FIELD_NUMBER: _builtins.int
     JUNCTIONS_FIELD_NUMBER: _builtins.int
     HAS_CHANGED_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     files: _builtins.int
     bytes: _builtins.int
     """the bytes that are stored in objects"""
@@ -1883,6 +1884,8 @@ class RecallFilesReply(_message.Message):
     """entries that were skipped"""
     has_changed: _builtins.bool
     """some slices were missed, because their files changed"""
+    links: _builtins.int
+    """symbolic links, which are not followed"""
     def __init__(
         self,
         *,
@@ -1894,10 +1897,11 @@ class RecallFilesReply(_message.Message):
         denied: _builtins.int = ...,
         junctions: _builtins.int = ...,
         has_changed: _builtins.bool = ...,
+        links: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "denied", b"denied", "failed_bytes", b"failed_bytes", "failure", b"failure", "files", b"files", "has_changed", b"has_changed", "junctions", b"junctions", "waiting_bytes", b"waiting_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "denied", b"denied", "failed_bytes", b"failed_bytes", "failure", b"failure", "files", b"files", "has_changed", b"has_changed", "junctions", b"junctions", "links", b"links", "waiting_bytes", b"waiting_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

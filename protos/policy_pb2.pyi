@@ -324,10 +324,13 @@ class PreviewPage(_message.Message):
     TOTALS_FIELD_NUMBER: _builtins.int
     NEARER_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
+    UNREADABLE_FIELD_NUMBER: _builtins.int
     nearer: _builtins.int
     """directories below the path that have their own policies"""
     ino: _builtins.int
     """of the path"""
+    unreadable: _builtins.int
+    """directories that were skipped, because the caller may not read them"""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___DueFile]: ...
     @_builtins.property
@@ -341,10 +344,11 @@ class PreviewPage(_message.Message):
         totals: _abc.Iterable[Global___RuleTotal] | None = ...,
         nearer: _builtins.int = ...,
         ino: _builtins.int = ...,
+        unreadable: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "ino", b"ino", "nearer", b"nearer", "totals", b"totals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "ino", b"ino", "nearer", b"nearer", "totals", b"totals", "unreadable", b"unreadable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import nullcontext
 from typing import Final, TypeVar
 
 _T = TypeVar("_T")
@@ -12,11 +13,16 @@ _T = TypeVar("_T")
 STEP_S: Final = 0.002
 
 
-async def paced(items: Iterable[_T], clock: Callable[[], float] = time.monotonic) -> AsyncIterator[_T]:
-    """Yield the items, and pause after each STEP_S of the caller's work. The state may change between two items."""
+async def paced(
+    items: Iterable[_T], clock: Callable[[], float] = time.monotonic, *, turns: asyncio.Lock | None = None
+) -> AsyncIterator[_T]:
+    """Yield the items, and pause after each STEP_S of the caller's work. The state may change between two items.
+
+    Loops with the same `turns` take their steps in turn, so that many delay a request no more than one."""
     ends_s = clock() + STEP_S
     for item in items:
         if clock() > ends_s:
-            await asyncio.sleep(0)
+            async with turns or nullcontext():
+                await asyncio.sleep(0)
             ends_s = clock() + STEP_S
         yield item

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import errno
 import functools
+import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import Any, Final, NoReturn
 
@@ -63,6 +64,12 @@ def not_leader(leader: str) -> AdminError:
     return AdminError(errno.EAGAIN, "not-leader", f"this node does not lead the cluster; {where}")
 
 
+def require_no_link(inode: Inode) -> None:
+    """Refuse a symbolic link, because the caller would take the answer for one about its target."""
+    if stat.S_ISLNK(inode.mode):
+        raise FsError(errno.EINVAL, "this is a symbolic link; name its target, which `realpath` prints")
+
+
 class AdminPortService:
     """The base class of the services."""
 
@@ -70,6 +77,7 @@ class AdminPortService:
         self._resources = resources
         self._leadership = leadership
         self._txn = resources.store
+        self._walk_turns = asyncio.Lock()  # for `paced`: any user may start many walks of any length
 
     def require_ready(self) -> None:
         """Refuse calls while the state is being recovered."""

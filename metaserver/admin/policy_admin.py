@@ -21,7 +21,7 @@ from keelfs.core.settings import parse_object, write_classes_in
 from keelfs.core.txn import ReadTxn
 from keelfs.core.write_buffer import WriteBuffer
 from keelfs.metaserver.access.policy import Denied
-from keelfs.metaserver.admin.base_service import AdminPortService, answering, streaming
+from keelfs.metaserver.admin.base_service import AdminPortService, answering, require_no_link, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.policy_preview import PolicyPreview
 from keelfs.metaserver.admin.tenant import GrantScope
@@ -59,13 +59,12 @@ class PolicyAdmin(AdminPortService):
     async def SetPolicy(self, request: policy_pb2.SetPolicyRequest, call: Call) -> policy_pb2.SetPolicyReply:
         leader_state = self._owner_state()
         await self._reported(request.volume, call)
-        inode = self._to_change(request.volume, request.path, call).inode  # a refused call must recall no leases
+        inode, _, _, scope = self._to_change(request.volume, request.path, call)  # a refused call must recall no leases
         text = request.policy and set_policy.checked(self._txn, inode.volume, request.policy).text
         if rules.moves_data(text):
             await require_keys(self._resources, self._find(request.volume))
-        others = [1 async for ino in paced(policy_index.of_volume(self._txn, inode.volume)) if ino != inode.ino]
-        if text and len(others) >= POLICIES_MAX:
-            raise FsError(errno.ENOSPC, f"a volume has at most {POLICIES_MAX} policies; set one on a directory further up")
+        if text and self._txn.get(keys.policy(inode.volume, inode.ino)) is None:
+            await self._require_room(inode.volume, scope)
         if name := text and rules.parse(text).write_class:
             await self._list_write_class(request.volume, name, call)
         async with leader_state.leasing.suspended(inode.volume, tops=[inode.ino]):
@@ -106,12 +105,25 @@ class PolicyAdmin(AdminPortService):
         found = _nearest(txn, target)
         inside = await self._inside(inode, policy_index.of_volume(self._txn, inode.volume))
         nearer = await self._visible([ino for ino in inside if ino != inode.ino], target.scope)
-        preview = PolicyPreview(txn, request, self._cutoffs(inode.volume), target.scope)
+        preview = PolicyPreview(txn, request, self._cutoffs(inode.volume), target.scope, self._walk_turns)
         for one in found if is_change else found + nearer:
             if policy_index.live_above(txn, inode.volume, one.top.ino):  # it may have been removed meanwhile
                 async for page in preview.pages(*one):
                     yield page
-        yield policy_pb2.PreviewPage(totals=preview.totals.values(), nearer=len(nearer), ino=inode.ino)
+        yield policy_pb2.PreviewPage(
+            totals=preview.totals.values(), nearer=len(nearer), ino=inode.ino, unreadable=preview.unreadable
+        )
+
+    async def _require_room(self, volume: int, scope: GrantScope | None) -> None:
+        """Check that the caller may add a policy. A tenant gets half of what the others leave, so it cannot shut them out."""
+        present, most = [ino async for ino in paced(policy_index.of_volume(self._txn, volume))], POLICIES_MAX
+        if scope is not None and len(present) >= most // 2:
+            ways = (policy_index.live_above(self._txn, volume, ino) for ino in present)
+            others = [1 async for way in paced(ways, turns=self._walk_turns) if way and scope.subtree.top not in way]
+            most = (most + len(others)) // 2
+        if len(present) >= most:
+            why = f"a volume has at most {POLICIES_MAX} policies, and a tenant half of what the others leave"
+            raise FsError(errno.ENOSPC, f"{why}; set one on a directory further up")
 
     async def _list_write_class(self, volume: str, name: str, call: Call) -> None:
         """Add a class to the volume's `write_classes` if it is new there, which makes the volume's clients attach again."""
@@ -133,6 +145,7 @@ class PolicyAdmin(AdminPortService):
 
     def _target(self, volume: str, path: bytes, call: Call) -> _Target:
         inode, scope = self._seen(admin_pb2.InodeInfoRequest(volume=volume, path=path), call)
+        require_no_link(inode)
         if scope is not None and not scope.shows_usage(inode):
             raise Denied("you may not list this directory; check its mode and owner")
         names = tuple(components(path))
@@ -159,12 +172,13 @@ class PolicyAdmin(AdminPortService):
 
     async def _inside(self, top: Inode, directories: Iterable[int]) -> list[int]:
         """Those of the directories that are at or below `top`."""
-        return [ino async for ino in paced(directories) if top.ino in policy_index.live_above(self._txn, top.volume, ino)]
+        steps = paced(directories, turns=self._walk_turns)
+        return [ino async for ino in steps if top.ino in policy_index.live_above(self._txn, top.volume, ino)]
 
     async def _visible(self, directories: list[int], scope: GrantScope | None) -> list[_Found]:
         """The policies of those directories that the caller could find."""
         found = []
-        async for ino, path in paced((await DirectoryPaths(self._txn).of(directories)).items()):
+        async for ino, path in paced((await DirectoryPaths(self._txn).of(directories)).items(), turns=self._walk_turns):
             top = footprint.find(self._txn, ino) if scope is None or (path and scope.lists(path)) else None
             if top is not None and (policy := rules.of(self._txn, top)) is not None:
                 found.append(_Found(top, path or b"(inode %d)" % ino, policy))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Iterator
 from typing import Final
@@ -13,7 +14,7 @@ from keelfs.core.inode import permission
 from keelfs.core.lifecycle import due, selection
 from keelfs.core.lifecycle.clock import Cutoffs
 from keelfs.core.lifecycle.due import DueEntry
-from keelfs.core.lifecycle.rules import DirectoryPolicy
+from keelfs.core.lifecycle.rules import DirectoryPolicy, PolicyRule
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
@@ -29,20 +30,26 @@ _FILE_BYTES: Final = 32  # besides its texts
 class PolicyPreview:
     """Answers one request. `totals` are by rule, and only for a request with a policy."""
 
-    def __init__(self, txn: ReadTxn, request: policy_pb2.PreviewRequest, cutoffs: Cutoffs, scope: GrantScope | None) -> None:
+    def __init__(
+        self, txn: ReadTxn, request: policy_pb2.PreviewRequest, cutoffs: Cutoffs, scope: GrantScope | None, turns: asyncio.Lock
+    ) -> None:
         self._txn = txn
         self._request = request
         self._cutoffs = cutoffs
         self._scope = scope
+        self._turns = turns
         self._listed = 0
+        self.unreadable = 0  # directories
         self.totals: Final[dict[str, policy_pb2.RuleTotal]] = {}
 
     async def pages(
         self, top: Inode, path: bytes, policy: DirectoryPolicy, below: tuple[bytes, ...] = ()
     ) -> AsyncGenerator[policy_pb2.PreviewPage, None]:
         """Yield the due files under the policy of the directory `top`, which is at `path`. `below`: as for `due`."""
+        if not below and not self._enters(top):
+            return
         page, size = policy_pb2.PreviewPage(), 0
-        async for at, file in paced(enumerate(self._files(top, path.rstrip(b"/") + b"/", policy, below), 1)):
+        async for at, file in paced(enumerate(self._files(top, path.rstrip(b"/") + b"/", policy, below), 1), turns=self._turns):
             if file is not None:
                 page.files.append(file)
                 size += _FILE_BYTES + len(file.path) + len(file.rule)
@@ -57,7 +64,7 @@ class PolicyPreview:
         request = self._request
         for rule in policy.rules if request.HasField("policy") else ():
             self.totals[rule.text] = policy_pb2.RuleTotal(rule=rule.text)
-        for found in due.due(self._txn, top, policy, self._cutoffs.later(request.within_s * 10**9), below):
+        for found in due.due(self._txn, top, policy, self._cutoffs.later(request.within_s * 10**9), below, self._enters):
             yield None
             if found is None or not self._is_wanted(found):
                 continue
@@ -69,9 +76,15 @@ class PolicyPreview:
                 total.bytes += inode.size
             if not request.HasField("files_max") or self._listed < request.files_max:
                 self._listed += 1
-                yield policy_pb2.DueFile(
-                    path=path, uid=inode.uid, size=inode.size, rule=found.rule.text, in_s=self._in_s(found)
-                )
+                candidates = [found.rule, *[rule for rule in found.outranked if rule.removes]]
+                in_s, text = min([(self._in_s(found, rule), rule.text) for rule in candidates], key=lambda pair: pair[0])
+                yield policy_pb2.DueFile(path=path, uid=inode.uid, size=inode.size, rule=text, in_s=in_s)
+
+    def _enters(self, directory: Inode) -> bool:
+        """Whether the caller may read a directory. Counts it if not."""
+        is_shown = self._scope is None or self._scope.shows_usage(directory)
+        self.unreadable += not is_shown
+        return is_shown
 
     def _is_wanted(self, found: DueEntry) -> bool:
         if not found.rule.removes:
@@ -82,9 +95,9 @@ class PolicyPreview:
             return False
         return not found.entry.inode.is_dir
 
-    def _in_s(self, found: DueEntry) -> int:
+    def _in_s(self, found: DueEntry, rule: PolicyRule) -> int:
         """The seconds until the rule is due. Steps of the clock make the cutoffs jump, so this searches for the moment."""
-        inode, moved_ns, wanted = found.entry.inode, found.entry.directory.moved_ns, found.rule.selection
+        inode, moved_ns, wanted = found.entry.inode, found.entry.directory.moved_ns, rule.selection
         stamps = (
             (wanted.unmodified_ns, selection.modified_ns(inode, moved_ns)),
             (wanted.unused_ns, selection.used_ns(inode, moved_ns, UseMap(self._txn, inode.volume))),

@@ -10,7 +10,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.settings import parse_object
 from keelfs.core.snapshots.namespace import WithSnapshots
-from keelfs.metaserver.admin.base_service import AdminPortService, answering
+from keelfs.metaserver.admin.base_service import AdminPortService, answering, require_no_link
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.lifecycle.recall import TreeRecall
 from keelfs.protocol import wire
@@ -29,8 +29,8 @@ class RecallAdmin(AdminPortService):
         else:
             top, scope = replace(call.tenant, txn=shown).find(request.volume, request.path)
             subtree = scope.subtree
+        require_no_link(top)
         settings = self._find(request.volume).settings_json
         has_classes = len(StoreClasses.of(settings).known) > 1 or bool(parse_object(settings).get("far_store"))
-        return await TreeRecall(self._txn, mover.of(top.volume), subtree, checks_all=request.checks_all and has_classes).run(
-            top
-        )
+        recall = TreeRecall(self._txn, mover.of(top.volume), subtree, checks_all=request.checks_all and has_classes)
+        return await recall.run(top, self._walk_turns)

@@ -33,6 +33,7 @@ _REASONS: Final = {
     errno.EPERM: SkipReason.PROTECTED,
     errno.EBUSY: SkipReason.PROTECTED,
     errno.ENOTEMPTY: SkipReason.NOT_EMPTY,
+    errno.EMLINK: SkipReason.LINKED,
     errno.ENOTSUP: SkipReason.NO_TRASH,
     errno.EDQUOT: SkipReason.TRASH_FULL,
     errno.EFBIG: SkipReason.TOO_LARGE,

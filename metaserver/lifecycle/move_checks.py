@@ -9,13 +9,13 @@ from typing import Final
 
 from keelfs.base.paced import paced
 from keelfs.core.cluster import positions
-from keelfs.core.context import load_known
-from keelfs.core.footprint import find
-from keelfs.core.lifecycle import rules
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle.clock import Cutoffs
 from keelfs.core.lifecycle.move_plan import DueFile, NotMoved, PlannedMove
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.lifecycle.walk import WalkedEntry
 from keelfs.core.model import Volume
+from keelfs.core.ops import expire
 from keelfs.core.ops.snapshot import mounted_by
 from keelfs.core.snapshots import catalog, history
 from keelfs.core.snapshots.catalog import Scope, Snapshot
@@ -68,11 +68,11 @@ class MoveChecks:
                     needed.append(one)
         return cls(txn, users, slots, needed)
 
-    async def objection(self, move: PlannedMove) -> NotMoved | None:
+    async def objection(self, move: PlannedMove, cutoffs: Cutoffs) -> NotMoved | None:
         """Why one of the slice's files keeps it in its class."""
         archives = move.target.is_archive
         async for chunk in paced(move.chunks.values()):
-            if self._may_be_open(chunk.file.entry) or not self._is_still_due(chunk.file):
+            if self._may_be_open(chunk.file.entry) or not self._is_still_due(chunk.file, cutoffs):
                 return NotMoved.IN_USE
             if archives and self.needed and self._is_needed(chunk.file):
                 return NotMoved.SNAPSHOT
@@ -83,16 +83,14 @@ class MoveChecks:
             return True
         return any(self.users.open_files.held(number_in(slot, entry.inode.ino)) for slot in (0, *self.slots))
 
-    def _is_still_due(self, file: DueFile) -> bool:
-        txn, directory = self.txn, file.entry.directory
-        if (inode := find(txn, file.entry.inode.ino)) is None or inode.version != file.entry.inode.version:
+    def _is_still_due(self, file: DueFile, cutoffs: Cutoffs) -> bool:
+        """Whether the file passes the checks of a removal, and nobody has changed or read it."""
+        found = file.entry.inode
+        try:
+            entry = expire.require_due(self.txn, expire.proposal(file.policy, file.due), found.volume, cutoffs)
+        except FsError:
             return False
-        if UseMap(txn, inode.volume).read_ns(inode.ino) != file.read_ns or find(txn, directory.inode.ino) is None:
-            return False
-        above = list(quotas.above(txn, directory.inode.ino))
-        policies = (rules.of(txn, load_known(txn, ino)) for ino, _ in above)
-        has_moved = any(account.moved_ns > directory.moved_ns for _, account in above)
-        return not has_moved and next(filter(None, policies), None) == file.policy
+        return entry.inode.version == found.version and UseMap(self.txn, found.volume).read_ns(found.ino) == file.read_ns
 
     def _is_needed(self, file: DueFile) -> bool:
         """Whether a needed snapshot may contain the file. If it or a directory above it has left one, its history tells."""

@@ -30,7 +30,7 @@ from keelfs.core.context import load_volume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lifecycle.classes import StorageClass
-from keelfs.core.lifecycle.clock import cutoffs
+from keelfs.core.lifecycle.clock import Cutoffs, cutoffs
 from keelfs.core.lifecycle.move_plan import MovePlan, NotMoved, PlannedMove
 from keelfs.core.lifecycle.slice_classes import ClassChange
 from keelfs.core.lifecycle_entry import ChangeClasses
@@ -84,11 +84,14 @@ class Mover:
             self._volumes[volume] = VolumeMover(self, volume)
         return self._volumes[volume]
 
+    def now(self, volume: int) -> Cutoffs:
+        return cutoffs(self.resources.store, volume, self.resources.time.steady_ns(), self.resources.time.wall_ns())
+
     def plan(self, volume: int) -> MovePlan:
         """Start the plan of a pass, with half of the memory that other volumes leave. Raises FsError."""
-        txn, time = self.resources.store, self.resources.time
+        txn = self.resources.store
         taken = sum(one.planned_chunks for number, one in self._volumes.items() if number != volume)
-        now, chunks_max = cutoffs(txn, volume, time.steady_ns(), time.wall_ns()), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
+        now, chunks_max = self.now(volume), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
         return MovePlan(txn, load_volume(txn, volume), now, chunks_max, random.getrandbits(48))
 
     async def run(self) -> None:
@@ -123,6 +126,8 @@ class VolumeMover:
 
     async def carry_out(self, plan: MovePlan) -> None:
         """Start the moves of a finished plan, in place of what is left of the last one. Waits only for a short plan."""
+        if failure := self._any_failure():
+            plan.note_stuck(failure.detail)
         self._plan, self._planned_index = plan if plan.moves else None, self._mover.resources.last_record()
         self._mover.news.tell()
         await self._mover.news.until(lambda: self._plan is not plan, SHORT_PLAN_S)
@@ -152,6 +157,9 @@ class VolumeMover:
             else:
                 await self._poll()
                 await self._mover.news.until(self._has_work, max(self._poll_at_s - self._clock(), 0))
+
+    def _any_failure(self) -> FsError | None:
+        return self._failure or next(iter(self._failures.values()), None)
 
     def _has_changes(self) -> bool:
         is_here = self._txn.get(keys.volume(self.volume)) is not None and reads.volume(self._txn, self.volume).is_live
@@ -196,7 +204,7 @@ class VolumeMover:
             if self._poll_at_s:  # nobody has called `hurry` meanwhile
                 self._pause_s = min(2 * max(self._pause_s, self._clock() - began_s), _POLL_MAX_S)
                 self._poll_at_s = self._clock() + self._pause_s
-        if failure := self._failure or next(iter(self._failures.values()), None):
+        if failure := self._any_failure():
             _log.warning("cannot finish changes of storage classes yet", volume=self.volume, why=failure.detail)
 
     async def _continue(self, objects: SliceObjects, change: ClassChange, outcome: _Outcome) -> None:
@@ -265,6 +273,7 @@ class VolumeMover:
                 plan.settle(move, await self._move(plan, objects, move, outcome))
             except FsError as error:  # the change stays in the state, for `_poll`
                 plan.settle(move, NotMoved.FAILED, error.detail)
+                self._failures.put(move.slice, FsError(error.errno, error.detail))
                 failures.append(error)
 
         await run_together(map(attempt, chosen))
@@ -280,8 +289,9 @@ class VolumeMover:
         unshared = await objects.store.unshared([move.slice for move in possible]) if possible else set()
         await self._mover.users.await_reports(self.volume, [move for move in possible if move.slice in unshared])
         checks, chosen = await MoveChecks.of(self._txn, self._mover.users, self.volume), []
+        now = self._mover.now(self.volume)
         async for move in paced(batch):
-            if (why := await checks.objection(move) or plan.objection(move)) or move.slice not in unshared:
+            if (why := await checks.objection(move, now) or plan.objection(move)) or move.slice not in unshared:
                 plan.settle(move, why or NotMoved.BORROWED)
             else:
                 chosen.append(move)

@@ -6,7 +6,9 @@ slice checked in the store. Later requests mostly count.
 
 from __future__ import annotations
 
+import asyncio
 import errno
+import stat
 from collections.abc import Iterator
 from typing import Final
 
@@ -42,9 +44,9 @@ class TreeRecall:
         self._reply: Final = admin_pb2.RecallFilesReply()
         self._batch: dict[int, tuple[int, bytes]] = {}  # by slice: its size, and the key of an owner
 
-    async def run(self, top: Inode) -> admin_pb2.RecallFilesReply:
+    async def run(self, top: Inode, turns: asyncio.Lock) -> admin_pb2.RecallFilesReply:
         """Raises FsError, CorruptState, ReplicationError."""
-        async for _ in paced(self._walk(top)):
+        async for _ in paced(self._walk(top), turns=turns):
             if len(self._batch) >= BATCH_SLICES:
                 await self._begin()
         await self._begin()
@@ -64,6 +66,8 @@ class TreeRecall:
                 self._reply.denied += 1
             elif inode.is_reg:
                 yield from self._add_file(inode)
+            elif stat.S_ISLNK(inode.mode):
+                self._reply.links += 1
             elif inode.is_dir and len(levels) < len(ancestors.LEVELS):
                 levels.append(self._children(inode))
 

@@ -17,6 +17,7 @@ class SkipReason(enum.StrEnum):
     CHANGED = "changed"
     PROTECTED = "protected"
     NOT_EMPTY = "not_empty"
+    LINKED = "linked"
     NO_TRASH = "no_trash"
     TRASH_FULL = "trash_full"
     TOO_LARGE = "too_large"

@@ -39,6 +39,7 @@ _log = get_logger(__name__)
 INTERVAL_NS: Final = 3600 * 10**9
 #: Between two searches for jobs that are due.
 LOOK_S: Final = 60.0
+#: Of the hourly jobs, and again of those that commands request. So neither kind can keep the other waiting.
 JOBS_MAX: Final = 8
 
 
@@ -57,6 +58,7 @@ class PolicyRunner:
         self._mover = mover
         self._share = LoopShare()
         self._jobs = SharedTasks[_Job, None]()
+        self._hourly_slots, self._requested_slots = asyncio.Semaphore(JOBS_MAX), asyncio.Semaphore(JOBS_MAX)
         self._has_ended = False
         self.reports: Final = defaultdict[int, dict[int, PassReport]](dict)
         self.running: Final = set[int]()
@@ -82,10 +84,8 @@ class PolicyRunner:
                 self.reports.pop(volume, None)
         random.shuffle(waiting)
         async for job, directories in self._share.paced(waiting):
-            while len(self._jobs) >= JOBS_MAX:
-                await asyncio.wait(self._jobs.values(), return_when=asyncio.FIRST_COMPLETED)
             if job not in self._jobs and any(self._is_due(job.volume, ino) for ino in directories):
-                self._jobs.start(job, self._work(job, directories))
+                await self._start(job, directories, self._hourly_slots)
 
     async def run_now(self, volume: int, wanted: Collection[int]) -> None:
         """Give the policies of these directories a pass that begins after this call, and wait for it. Raises NotLeader."""
@@ -94,8 +94,9 @@ class PolicyRunner:
                 continue
             if job in self._jobs:
                 await asyncio.wait([self._jobs[job]])
-            if not self._has_ended:
-                await asyncio.wait([self._jobs.get(job) or self._jobs.start(job, self._work(job, directories))])
+            await self._start(job, directories, self._requested_slots)
+            if job in self._jobs:
+                await asyncio.wait([self._jobs[job]])
             if self._has_ended:
                 raise NotLeader(None)
 
@@ -107,6 +108,14 @@ class PolicyRunner:
     def failures(self, volume: int) -> dict[int, str]:
         """Why the last passes in a volume have failed, by directory."""
         return {ino: why for ino, one in self.reports.get(volume, {}).items() if (why := one.failure)}
+
+    async def _start(self, job: _Job, directories: list[int], slots: asyncio.Semaphore) -> None:
+        """Wait for a slot, and start the job unless it is running. It keeps the slot even if its command is interrupted."""
+        await slots.acquire()
+        if self._has_ended or job in self._jobs:
+            slots.release()
+        else:
+            self._jobs.start(job, self._work(job, directories)).add_done_callback(lambda _: slots.release())
 
     def _text(self, directory: int) -> str:
         return (self._txn.get(keys.xattr(directory, xattrs.POLICY)) or b"").decode(errors="replace")

@@ -131,19 +131,22 @@ def expiring(
     as_json: JsonOption = False,
 ) -> None:
     """List the files that policies will remove soon, unless somebody uses or changes them."""
-    if within.isdigit() and int(within):
-        raise ClientError(f"--within {within} has no unit; write for example {within}d", exit_code=ExitCode.USAGE)
+    if not re.fullmatch(r"0|[0-9]+[dhs]", within):  # as in a rule: 6m may mean months
+        raise ClientError(f"--within needs whole days, hours or seconds, such as 7d, not {within}", exit_code=ExitCode.USAGE)
     url, path = volume_path(target)
     uid = USERS.number(user) if user else None
     request = policy_pb2.PreviewRequest(volume=url.volume, path=path, within_s=min(int(parse_duration(within)), _WITHIN_MAX_S))
     listed, count, size = [], 0, 0
     with closing(calls_for(target, admin_at)) as client:
-        for file in (one for page in client.preview_policy(request) for one in page.files if uid in (None, one.uid)):
-            count, size = count + 1, size + file.size
-            if as_json:
-                listed.append(_file(file))
-            else:
-                show(_line(file))
+        for page in client.preview_policy(request):
+            for file in (one for one in page.files if uid in (None, one.uid)):
+                count, size = count + 1, size + file.size
+                if as_json:
+                    listed.append(_file(file))
+                else:
+                    show(_line(file))
+            if page.unreadable:
+                say(f"this leaves out {counted(page.unreadable, 'directory', 'directories')} that you may not read")
         _say_junctions(client, url.volume, path)
     if as_json:
         emit_json(listed)

@@ -35,6 +35,8 @@ def recall(
     reply = _ask(target, admin_at, admin_pb2.RecallFilesRequest(volume=url.volume, path=path, checks_all=True))
     if reply.junctions:
         say(f"the recall stops at {counted(reply.junctions, 'junction', 'junctions')}; recall the attached volumes separately")
+    if reply.links:
+        say(f"skipped {counted(reply.links, 'symbolic link', 'symbolic links')}; recall targets outside the tree separately")
     if reply.has_changed:
         say("some files changed meanwhile; if one of them stays unreadable, repeat the command")
     if reply.waiting_bytes:

@@ -8,10 +8,11 @@ own saved versions. Any other owner, such as a file in the trash, keeps the slic
 from __future__ import annotations
 
 import enum
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from fractions import Fraction
+from itertools import islice
 from typing import Final, NamedTuple
 
 from keelfs.core import keys
@@ -81,7 +82,7 @@ class MoveTally:
 class DueFile(NamedTuple):
     """One name of a file that is due for `target`. `days_left`: until a rule may remove it; at most PAYBACK_DAYS."""
 
-    entry: WalkedEntry
+    due: DueEntry
     policy: DirectoryPolicy
     tally: MoveTally
     target: StorageClass
@@ -89,13 +90,16 @@ class DueFile(NamedTuple):
     days_left: float
     recalled_before_ns: int
 
+    @property
+    def entry(self) -> WalkedEntry:
+        return self.due.entry
+
 
 class DueChunk(NamedTuple):
-    """A chunk of a due file, by its key. `owners` counts it and those of its saved versions that hold the same slice."""
+    """A chunk of a due file, by its key."""
 
     file: DueFile
     key: bytes
-    owners: int
     length: int  # the name's share of the bytes that the chunk uses of the slice
 
 
@@ -149,21 +153,14 @@ class MovePlan:
         entry, file = due.entry, self._due_file(due, policy, tally)
         self._tallies.add(tally)
         for key, value in Paged(self._txn).scan(keys.chunks(entry.inode.ino)):
-            wanted = {}
             for slice_id, size in extents.in_objects(value):
-                if self.present(slice_id).name != file.target.name:
-                    wanted[slice_id] = size
                 yield
-            saved = Counter[int]()
-            for _, version in Paged(self._txn).scan(keys.versions(key)) if wanted else ():
-                saved.update(extents.numbers(history.saved_value(version) or extents.EMPTY) & wanted.keys())
-                yield
-            for slice_id, size in wanted.items():
+                if self.present(slice_id).name == file.target.name:
+                    continue
                 length = sum(end - start for start, end in extents.used_ranges(value, slice_id)) // (entry.inode.nlink or 1)
-                self._add(slice_id, size, DueChunk(file, key, 1 + saved[slice_id], length))
+                self._add(slice_id, size, DueChunk(file, key, length))
                 while self.chunks > self._chunks_max:
                     yield from self._halve()
-                yield
 
     def present(self, slice_id: int) -> StorageClass:
         """The class in which the state has a slice."""
@@ -173,8 +170,17 @@ class MovePlan:
         """Why a slice of the finished plan cannot move now."""
         if not all(extents.holds(self._txn.get(one.key) or extents.EMPTY, move.slice) for one in move.chunks.values()):
             return NotMoved.IN_USE
-        met = sum(Fraction(one.owners, one.file.entry.inode.nlink or 1) for one in move.chunks.values())
-        return self._unfit(move) if met == 1 + slices.further_owners(self._txn, move.slice) else NotMoved.SHARED
+        owners = 1 + slices.further_owners(self._txn, move.slice)
+        shares = defaultdict[bytes, Fraction](Fraction)
+        for one in move.chunks.values():
+            shares[one.key] += Fraction(1, one.file.entry.inode.nlink or 1)
+        if set(shares.values()) != {1}:
+            return NotMoved.SHARED
+        # Saved versions come and go with snapshots and backups, so they must be counted together with the owners.
+        versions = (value for key in shares for _, value in self._txn.scan(keys.versions(key)))
+        looked_at = islice(versions, OWNERS_MAX if owners > len(shares) else 0)
+        saved = sum(extents.holds(history.saved_value(value) or extents.EMPTY, move.slice) for value in looked_at)
+        return self._unfit(move) if len(shares) + saved == owners else NotMoved.SHARED
 
     def pays(self, move: PlannedMove, stored_part: float = 1.0) -> bool:
         """Whether a move saves more than it costs. `stored_part`: what compression has left of the blocks."""
@@ -199,6 +205,12 @@ class MovePlan:
                 tally.moved_bytes += chunk.length
             else:
                 tally.left_bytes[why] += chunk.length
+
+    def note_stuck(self, failure: str) -> None:
+        """Report why earlier changes do not end, for the policies whose data waits for one."""
+        for tally in self._tallies:
+            if tally.left_bytes[NotMoved.CHANGING]:
+                tally.failure = tally.failure or failure
 
     def waits_for(self, why: NotMoved) -> None:
         for tally in self._tallies:
@@ -250,7 +262,7 @@ class MovePlan:
         stays_ns = max(wanted.unused_ns or 0, wanted.unmodified_ns or 0, RECALLED_DAYS * DAY_NS)
         days_left = min([PAYBACK_DAYS, *_days_to_removals(due.entry, policy, self._cutoffs, uses)])
         target, read_ns = self.classes.named(due.rule.storage_class), uses.read_ns(due.entry.inode.ino)
-        return DueFile(due.entry, policy, tally, target, read_ns, days_left, self._cutoffs.before(stays_ns))
+        return DueFile(due, policy, tally, target, read_ns, days_left, self._cutoffs.before(stays_ns))
 
 
 def block_bytes_of(volume: Volume) -> int:
@@ -272,7 +284,7 @@ def _days_to_removals(entry: WalkedEntry, policy: DirectoryPolicy, cutoffs: Cuto
         wanted = rule.selection
         ages = (modified_ns(inode, moved_ns), wanted.unmodified_ns), (used_ns(inode, moved_ns, uses), wanted.unused_ns)
         left_ns = [stamp_ns - cutoffs.before(age_ns) for stamp_ns, age_ns in ages if age_ns is not None]
-        at_any_age = FileMatcher(replace(wanted, unmodified_ns=None, unused_ns=None), cutoffs, uses)
+        at_any_age = FileMatcher(wanted.at_any_age(), cutoffs, uses)
         names = entry.path.split(b"/") if rule.keep else [entry.name]
         # If its time has passed, keep=N spares the file: otherwise it would not be due for a move.
         if (

@@ -24,6 +24,7 @@ ATTRIBUTE: Final = xattrs.POLICY
 EXEMPT: Final = "exempt"
 TEXT_MAX: Final = 1024
 RULES_MAX: Final = 8
+#: For all rules of a policy together, because each removal checks the newer entries again.
 KEEP_MAX: Final = 1000
 
 _ID_MAX: Final = 2**32 - 2
@@ -80,6 +81,8 @@ def parse(text: str) -> DirectoryPolicy:
     if len(written) > 1:
         raise _invalid("write=CLASS applies to all new data; give it once, without conditions")
     rules = tuple(_rule(words) for words in clauses if words != written)
+    if sum(rule.keep for rule in rules) > KEEP_MAX:
+        raise _invalid(f"the values of keep= in a policy may add up to {KEEP_MAX}; choose lower ones")
     return DirectoryPolicy(rules, _class(written[0]) if written else "")
 
 

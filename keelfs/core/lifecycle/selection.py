@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import fnmatch
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from keelfs.core.errors import FsError
@@ -20,11 +20,13 @@ from keelfs.core.model import Inode
 
 PATTERNS_MAX: Final = 8
 PATTERN_BYTES_MAX: Final = 255
+#: Whether the set is negated, and its characters. A range beyond ASCII would take milliseconds to compile.
+_BRACKETS: Final = re.compile(rb"\[([!^]?+)([ -~][ -\\^-~]*)\]")
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Conditions that a file must all meet; None stands for no condition. Raises FsError (EINVAL) for too many patterns."""
+    """Conditions that a file must all meet; None stands for no condition. Raises FsError (EINVAL) for invalid patterns."""
 
     names: tuple[bytes, ...] = ()  # patterns as in the shell, of which one must match the whole name
     larger: int | None = None  # than so many bytes
@@ -39,6 +41,19 @@ class Selection:
             raise FsError(errno.EINVAL, f"give at most {PATTERNS_MAX} patterns, each of 1 to {PATTERN_BYTES_MAX} bytes")
         if any(b"/" in name for name in self.names):
             raise FsError(errno.EINVAL, "a pattern applies to one name, so it cannot contain a slash")
+        # fnmatch would take these literally, and so select other files than the shell.
+        if any(b"\\" in name or b"[:" in name or b"[" in _BRACKETS.sub(b"", name) for name in self.names):
+            why = "a pattern has no backslashes or [:classes:], and its brackets must enclose ASCII characters"
+            raise FsError(errno.EINVAL, f"{why}; write for example [0-9], or [[] for a bracket")
+
+    def at_any_age(self) -> Selection:
+        return replace(self, unmodified_ns=None, unused_ns=None)
+
+
+def _expression(pattern: bytes) -> str:
+    """Translate a pattern into a regular expression. Unlike the shell, fnmatch negates a set only with `!`."""
+    plain = _BRACKETS.sub(lambda found: b"[!%b]" % found[2] if found[1] else found[0], pattern)
+    return fnmatch.translate(plain.decode(errors="surrogateescape"))
 
 
 def modified_ns(inode: Inode, moved_ns: int) -> int:
@@ -58,8 +73,7 @@ class FileMatcher:
     def __init__(self, selection: Selection, cutoffs: Cutoffs, uses: UseMap) -> None:
         self._selection = selection
         self._uses = uses
-        patterns = [fnmatch.translate(name.decode(errors="surrogateescape")) for name in selection.names]
-        self._names = re.compile("|".join(patterns)) if patterns else None
+        self._names = re.compile("|".join(map(_expression, selection.names))) if selection.names else None
         self._modified_before = None if selection.unmodified_ns is None else cutoffs.before(selection.unmodified_ns)
         self._used_before = None if selection.unused_ns is None else cutoffs.before(selection.unused_ns)
 

@@ -5,7 +5,7 @@ leader knows which files are open.
 
 It differs from unlink and rmdir in three ways:
  - It deletes nothing permanently, and pushes nothing out of the trash. ENOTSUP: there is no trash. EDQUOT: a budget is full.
-   EFBIG: the file is larger than a budget.
+   EFBIG: the file is larger than a budget. EMLINK: its other names are in removed trees, so it would be deleted with them.
  - The directory keeps its mtime, by which keep=N orders entries.
  - A file with other names keeps its ctime, or each name would take a whole period to expire.
 """
@@ -17,11 +17,11 @@ import hashlib
 from collections.abc import Sequence
 
 from keelfs.core import codec, keys
-from keelfs.core.context import Context, load, load_known
+from keelfs.core.context import load, load_known
 from keelfs.core.entry import ROOT, Expire, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import permission
-from keelfs.core.inode.ancestors import has_links
+from keelfs.core.inode.ancestors import climb, has_links, parents_of
 from keelfs.core.lifecycle import clock, due, policy_index, rules, walk
 from keelfs.core.lifecycle.due import DueEntry
 from keelfs.core.lifecycle.rules import DirectoryPolicy
@@ -57,7 +57,8 @@ def way_to(entry: WalkedEntry) -> list[WalkedEntry]:
 def apply(run: OpenRun, op: Expire) -> Result:
     txn, ctx, place = run.txn, run.ctx, run.enter(op.parent, ROOT)
     ctx.accounting.settle()  # the checks read accounts that earlier operations of the entry may have changed
-    entry, mtime_ns = _still_due(txn, ctx, op, place.inode.volume), place.inode.mtime_ns
+    volume, mtime_ns = place.inode.volume, place.inode.mtime_ns
+    entry = require_due(txn, op, volume, clock.cutoffs(txn, volume, ctx.entry_ns, ctx.wall_ns))
     inode = require_removable(txn, ctx.accounting, op.parent, entry.inode.ino)
     if has_links(inode):
         lost: trash.Lost | None = trash.Lost(directory.lose_name(txn, ctx, inode, op.parent)._replace(ctime_ns=inode.ctime_ns))
@@ -83,11 +84,15 @@ def require_removable(txn: ReadTxn, accounting: UsageAccounting, parent: int, in
         raise FsError(errno.ENOTSUP, "the volume has no trash")
     if not has_links(inode):
         accounting.removals.require_room(inode, parent)
+    elif any(one != parent for one in parents_of(txn, inode)):
+        root, others = accounting.above(parent)[-1], (one for one in parents_of(txn, inode) if one != parent)
+        if not any(root in chain for _, chain in climb(others, accounting.accounts.parent_of)):
+            raise FsError(errno.EMLINK, f"the other names of inode {ino} are in removed trees")
     return inode
 
 
-def _still_due(txn: ReadTxn, ctx: Context, op: Expire, volume: int) -> WalkedEntry:
-    """Follow the leader's way again, and return the entry at its end."""
+def require_due(txn: ReadTxn, op: Expire, volume: int, cutoffs: clock.Cutoffs) -> WalkedEntry:
+    """Follow the leader's way again, and return the entry at its end if the rule is still due for it."""
     top = policy_index.nearest(txn, volume, op.parent)
     if not top or not op.way or (policy := rules.of(txn, start := load_known(txn, top))) is None:
         raise _changed()
@@ -97,11 +102,11 @@ def _still_due(txn: ReadTxn, ctx: Context, op: Expire, volume: int) -> WalkedEnt
     places = zip(op.newer[::2], op.newer[1::2], strict=False)
     entry, newer = way[-1], [_entry(txn, way[level].directory, cookie) for level, cookie in places if level < len(way)]
     rule = next((one for one in policy.rules if one.text == op.rule), None)
-    if rule is None or proposal(policy, DueEntry(entry, rule, tuple(newer))) != op:
+    if rule is None or proposal(policy, DueEntry(entry, rule, (tuple(newer),))) != op:
         raise _changed()
     if any(rules.of(txn, step.inode) is not None for step in way) or not all(due.holds_data(txn, one.inode) for one in newer):
         raise _changed()
-    matcher = FileMatcher(rule.selection, clock.cutoffs(txn, volume, ctx.entry_ns, ctx.wall_ns), UseMap(txn, volume))
+    matcher = FileMatcher(rule.selection, cutoffs, UseMap(txn, volume))
     if not matcher.matches_inode(due.as_judged(entry.inode), entry.directory.moved_ns):
         raise _changed()
     return entry

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import stat
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from keelfs.core import entry as e
 from keelfs.core import invariants, keys
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle import clock, rules
@@ -49,6 +52,23 @@ def test_conditions_narrow_a_rule(world: AgingWorld, condition: str, expected: s
     assert list(world.due(f"{PURGE} {condition}")) == [expected]
 
 
+@pytest.mark.parametrize(("pattern", "expected"), [("[^k]*", "^ ] ["), ("[!]k]*", "^ ["), ("[[^]", "^ ["), ("[a-z]ä?", "käö")])
+def test_brackets_mean_what_they_do_in_the_shell(world: AgingWorld, pattern: str, expected: str) -> None:
+    world.make("käö", "^", "]", "[")
+    world.wait(31)
+    assert list(world.due(f"{PURGE} name={pattern}")) == expected.split()
+
+
+@pytest.mark.parametrize("kind", [stat.S_IFSOCK, stat.S_IFIFO, stat.S_IFCHR, stat.S_IFBLK])
+def test_special_files_whose_use_is_invisible_go_only_with_a_superseded_directory(world: AgingWorld, kind: int) -> None:
+    world.make("c-1/", "c-2", "c-3")
+    world.inode_of(e.MkNod(*world.place("c-1/special"), kind | 0o600, 0, 0, e.ROOT))
+    world.wait(31)
+    assert not world.due(PURGE, "c-1")
+    world.make("c-4", "c-5")
+    assert "c-1/special" in world.due(LAST_TWO)
+
+
 def test_a_tree_that_is_moved_in_gets_a_full_period(world: AgingWorld) -> None:
     world.make("scratch/", "tree/", "tree/deep/", "tree/deep/f")
     world.wait(100)
@@ -84,6 +104,34 @@ def test_neither_a_neighbour_nor_a_failing_job_displaces_a_checkpoint(world: Agi
     world.make("c-1", "c-2")
     world.make("c-3", "c-4", uid=7)
     world.make("c-5/", "c-6/", "c-6/f", "c-7", size=0)
+    assert not world.due(LAST_TWO)
+
+
+def test_a_user_cannot_have_the_files_in_a_neighbours_directory_removed(world: AgingWorld) -> None:
+    world.make("shared/", "shared/own", uid=7)
+    world.make("shared/private/", "shared/private/thesis", uid=8)
+    world.make("c-2", "c-3", uid=7)
+    world.rename("shared", "c-1")
+    assert list(world.due(LAST_TWO)) == ["c-1/own", "c-1/private", "c-1"]  # directories go only if they are empty
+
+
+def test_a_second_name_of_a_checkpoint_displaces_no_other(world: AgingWorld) -> None:
+    world.make("c-1", "c-2", "c-3")
+    world.inode_of(e.Link(world.resolve("c-3"), *world.place("c-latest"), e.ROOT))
+    assert list(world.due(LAST_TWO)) == ["c-1"]
+
+
+def test_files_that_a_rule_leaves_out_displace_no_checkpoint(world: AgingWorld) -> None:
+    world.make("c-1", "c-2", "c-3", size=2048)
+    world.make("c-3.json", "c-3.log")
+    assert list(world.due(f"{LAST_TWO} larger=1K")) == ["c-1"]
+
+
+def test_old_checkpoints_that_are_restored_do_not_displace_the_newest(world: AgingWorld) -> None:
+    world.make("trash/", "trash/c-1/", "trash/c-2/", "c-3/", "c-3/f", "c-4/", "c-4/f")
+    for name in ("c-1", "c-2"):
+        world.make(f"trash/{name}/f")
+        world.rename(f"trash/{name}", name)
     assert not world.due(LAST_TWO)
 
 
@@ -153,6 +201,12 @@ def test_a_damaged_record_of_the_clock_delays_expiry_by_one_period(world: AgingW
         "purge keep=1",
         "remove keep=1 name=a/b",
         "remove keep=1 nmae=a",
+        "remove keep=1 name=[![:digit:]]*",
+        "remove keep=1 name=a\\*",
+        "remove keep=1 name=[0-\ufffc]",
+        "remove keep=1 name=[[[",
+        "remove keep=1 name=[!]",
+        "remove keep=600; move=A keep=600",
         "move= keep=1",
         "write=A keep=1",
         "write=A; write=A",

@@ -76,6 +76,19 @@ def test_all_names_of_a_file_expire_in_one_pass_and_one_outside_stays(world: Scr
     assert (world.at("home/h").nlink, world.at("home/h").ctime_ns) == (1, before.ctime_ns)
 
 
+@pytest.mark.parametrize("skip_trash", [False, True])
+def test_a_file_whose_other_name_is_in_a_removed_tree_is_not_lost_with_that_tree(world: Scratch, skip_trash: bool) -> None:
+    file = world.inode_of(e.Link(world.resolve("s/d/f"), *world.place("home/h"), ROOT))
+    world.wait(31)
+    assert world.errnos(e.RemoveTree(world.root, b"home", skip_trash, ROOT), *world.proposals()) == [0, errno.EMLINK]
+    world.wait(2)
+    while world.serve(e.Sweep(world.volume, 100, (), world.index)).count:
+        pass
+    world.wait(31)
+    assert world.errnos(*world.proposals()) == [0]
+    assert reads.getattr(world.txn, file.ino).flags & TRASHED
+
+
 def moving(old: str, new: str) -> Callable[[Scratch], e.Op]:
     return lambda w: e.Rename(*w.place(old), *w.place(new), 0, ROOT)
 

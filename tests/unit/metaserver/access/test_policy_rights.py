@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from keelfs.core.access.grant import Mode
-from keelfs.metaserver.admin import policy_admin
+from keelfs.metaserver.admin import policy_admin, policy_preview
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of
-from tests.unit.metaserver.admin_calls import is_denied, line
+from tests.unit.metaserver.admin_calls import is_denied, line, outcome_of
 
 WEAKER = {"no-quotas": {"quotas": False}, "user": {"users": (7,), "groups": (7,)}, "reader": {"mode": Mode.READ_ONLY}}
 
@@ -48,3 +48,35 @@ async def test_a_tenant_gains_nothing_by_a_policy(tmp_path, monkeypatch):
         monkeypatch.setattr(policy_admin, "POLICIES_MAX", 3)
         assert "at most 3" in (await ask("admin", "SetPolicy", b"other", policy="exempt")).text
         assert "another directory" in (await ask("admin", "SetPolicy", b"own", ino=top)).text
+
+
+async def test_a_preview_counts_the_directories_that_a_user_may_not_read_but_does_not_enter_them(tmp_path, monkeypatch):
+    monkeypatch.setattr(policy_preview, "_PAGE_ENTRIES", 1)
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume(trash_days=1)
+        await site.grant("user", **WEAKER["user"])
+        peer = await site.admin.peer()
+        hidden = [ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=name, mode=0o711))) for name in (b"a", b"b")]
+        async with line(site.admin) as admin, line(site.client("user")) as user:
+            for path in (b"", b"b"):
+                await admin.ok("Admin.SetPolicy", volume="vol", path=path, policy="remove unused=1d")
+            before = await outcome_of(user.start("Admin.PreviewPolicy", volume="vol", within_s=10**6))
+            for directory in hidden:
+                ino_of(await peer.create(b"secret", directory))
+            assert await outcome_of(user.start("Admin.PreviewPolicy", volume="vol", within_s=10**6)) == before
+            assert before[-1].unreadable == 2
+
+
+async def test_a_tenant_cannot_use_up_the_policies_of_a_volume(tmp_path, monkeypatch):
+    monkeypatch.setattr(policy_admin, "POLICIES_MAX", 4)
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        peer = await site.admin.peer()
+        for tenant, expected in (("greedy", 2), ("late", 1)):
+            top = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=tenant.encode(), mode=0o777)))
+            await site.grant(tenant, path=tenant.encode(), quotas=True)
+            async with line(site.client(tenant)) as call:
+                for name in "abcd":
+                    ino_of(await peer.change(mkdir=pb.MkDir(parent=top, name=name.encode(), mode=0o777)))
+                    await call("Admin.SetPolicy", volume="vol", path=f"{tenant}/{name}".encode(), policy="exempt")
+                assert len((await call.ok("Admin.ListPolicies", volume="vol", path=tenant.encode())).policies) == expected

@@ -226,16 +226,64 @@ async def test_archiving_waits_for_a_mirror_and_then_checks_the_policy_again(
 async def test_a_read_through_a_snapshot_stops_a_planned_move(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mover, "SHORT_PLAN_S", 0)
     async with running(tmp_path, s3) as site:
         await site.files.create_snapshot("d", "s")
-        await site.leader.followed_by.report("far", "far:1", 1, 1, held=Holdings(own_store=True))
-        await site.run()
-        async with AsyncVolume(site.files.url, insecure=True, cache_size=0) as reader:
+        async with planned(site, ARCHIVE, monkeypatch), AsyncVolume(site.files.url, insecure=True, cache_size=0) as reader:
             await reader.read_bytes("d/.snapshots/s/f")
-        await site.leader.followed_by.forget("far")
-        await until(lambda: not site.leader.background.mover.of(1).planned_chunks)
         assert not s3.bucket.copies
+
+
+@asynccontextmanager
+async def planned(site: Site, policy: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
+    """Run the body between a pass and its moves, which wait for a mirror."""
+    monkeypatch.setattr(mover, "SHORT_PLAN_S", 0)
+    await site.leader.followed_by.report("far", "far:1", 1, 1, held=Holdings(own_store=True))
+    await site.run(policy)
+    yield
+    await site.leader.followed_by.forget("far")
+    await until(lambda: not site.leader.background.mover.of(1).planned_chunks)
+
+
+async def test_a_snapshot_that_goes_after_the_pass_does_not_hide_a_clone(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, s3) as site:
+        await site.files.clone("d/f", "hot")
+        await site.files.create_snapshot("d", "s")
+        await site.files.truncate("d/f", len(DATA) - 1)
+        async with planned(site, ARCHIVE, monkeypatch):
+            await site.files.delete_snapshot("d", "s")
+            await until(lambda: not list(site.harness.server.store.scan(keys.VERSION)))
+        assert not s3.bucket.copies
+
+
+@pytest.mark.parametrize(("removed", "copies"), [("d/f2", 0), ("d/log", 2)])
+async def test_a_checkpoint_is_archived_only_while_it_is_superseded(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, removed: str, copies: int
+) -> None:
+    async with running(tmp_path, s3) as site:
+        for path in ("d/f2", "d/log"):
+            await site.files.write_bytes(path, b"x")
+        async with planned(site, "move=GLACIER name=f* keep=1", monkeypatch):
+            await site.files.remove(removed)
+        assert len(s3.bucket.copies) == copies
+
+
+async def test_a_move_that_is_stuck_halfway_fails_later_passes_too(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        refuse_copies(s3, "_1_")
+        await site.run()
+        assert "InvalidStorageClass" in (await site.run()).failure
+
+
+async def test_a_symbolic_link_does_not_pass_for_its_target(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        await site.files.symlink("d", "link")
+        with pytest.raises(grpc.RpcError, match="symbolic link"):
+            await site.recall(b"link")
+        with pytest.raises(grpc.RpcError, match="symbolic link"):
+            await site.stub.PreviewPolicy(policy_pb2.PreviewRequest(volume="vol", path=b"link")).read()
+        assert (await site.recall(b"")).links == 1
 
 
 async def test_objects_that_others_need_or_own_and_references_stay(tmp_path: Path, s3: StrictS3) -> None:

@@ -8,8 +8,10 @@ import os
 
 import pytest
 
+from keelfs.base import paced
 from keelfs.core import invariants, reads
 from keelfs.core.inode.xattrs import POLICY
+from keelfs.core.lifecycle import due
 from keelfs.metaserver.lifecycle import expiry, runner
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import answer, close
@@ -20,7 +22,7 @@ from tests.kit.servers.scraping import scrape
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import scene
-from tests.unit.metaserver.admin_calls import changes, line
+from tests.unit.metaserver.admin_calls import changes, line, outcome_of
 from tests.unit.metaserver.fake_cluster import cluster
 
 KEEP = "remove name=c* keep=1"
@@ -162,6 +164,55 @@ async def test_a_policy_that_hangs_or_fails_holds_up_no_other_and_shows(tmp_path
         await task.start_due()
         await until(lambda: is_expired(harness, broken) and len(task.running) == 1)
         assert not (await ask(harness, "Status")).policies_failing
+
+
+async def test_requested_passes_are_limited_and_leave_room_for_the_hourly_ones(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "JOBS_MAX", 1)
+    async with serving(tmp_path) as harness:
+        files = [reads.getattr(harness.server.store, (await checkpoints(harness, name))[0]) for name in (b"a", b"b")]
+        remove, task = expiry.Expirer.remove, harness.server.leader_state.background.policies
+
+        async def slow(self, policy, batch, report):
+            await (asyncio.Event().wait() if batch[0].entry.inode.ino == files[0].ino else remove(self, policy, batch, report))
+
+        monkeypatch.setattr(expiry.Expirer, "remove", slow)
+        for file in files:
+            asked = asyncio.create_task(task.run_now(file.volume, {file.parent}))
+            await until(lambda: task.running)
+            await asyncio.wait([asked], timeout=0.05)
+            assert asked.cancel()
+        await asyncio.wait_for(task.start_due(), 30)
+        await until(lambda: is_expired(harness, files[1].ino))
+
+
+async def test_a_preview_names_the_rule_that_comes_first_in_time(tmp_path):
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await checkpoints(harness, count=1)
+        await set_policy(harness, b"d", "remove unmodified=6d; remove unmodified=1d name=c*; remove unmodified=1h name=x")
+        pages = await outcome_of(call.start("Admin.PreviewPolicy", volume="vol", within_s=7 * 86400))
+        (file,) = pages[0].files
+        assert (file.rule, round(file.in_s / 3600)) == ("remove unmodified=1d name=c*", 24)
+
+
+async def test_many_previews_delay_a_request_no_more_than_one(tmp_path, monkeypatch):
+    steps = []
+
+    def endless(*_):
+        own = object()
+        while True:
+            steps.append(own)
+            yield None
+
+    async with serving(tmp_path) as harness, line(harness) as call:
+        await checkpoints(harness)
+        monkeypatch.setattr(due, "due", endless)
+        monkeypatch.setattr(paced, "STEP_S", -1)
+        calls = [call.start("Admin.PreviewPolicy", volume="vol") for _ in range(8)]
+        await until(lambda: len(set(steps)) == len(calls))
+        steps.clear()
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert len(steps) <= 20
 
 
 async def test_a_mirror_follows_expiry_and_runs_policies_after_its_promotion(tmp_path):
