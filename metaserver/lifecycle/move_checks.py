@@ -7,12 +7,13 @@ from dataclasses import dataclass
 
 from keelfs.base.paced import paced
 from keelfs.core.cluster import positions
-from keelfs.core.footprint import find
-from keelfs.core.lifecycle import policy_index, walk
+from keelfs.core.errors import FsError
+from keelfs.core.lifecycle.clock import Cutoffs
 from keelfs.core.lifecycle.move_plan import DueFile, NotMoved, PlannedMove
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.lifecycle.walk import WalkedEntry
 from keelfs.core.model import Volume
+from keelfs.core.ops import expire
 from keelfs.core.ops.snapshot import mounted_by
 from keelfs.core.snapshots import catalog, history
 from keelfs.core.snapshots.catalog import Scope, Snapshot
@@ -62,11 +63,11 @@ class MoveChecks:
                     needed.append(one)
         return cls(txn, users, slots, needed)
 
-    async def objection(self, move: PlannedMove) -> NotMoved | None:
+    async def objection(self, move: PlannedMove, cutoffs: Cutoffs) -> NotMoved | None:
         """Why one of the slice's files keeps it in its class."""
         archives = move.target.is_archive
         async for chunk in paced(move.chunks.values()):
-            if self._may_be_open(chunk.file.entry) or not self._is_still_due(chunk.file):
+            if self._may_be_open(chunk.file.entry) or not self._is_still_due(chunk.file, cutoffs):
                 return NotMoved.IN_USE
             if archives and self.needed and self._is_needed(chunk.file):
                 return NotMoved.SNAPSHOT
@@ -77,14 +78,14 @@ class MoveChecks:
             return True
         return any(self.users.open_files.held(number_in(slot, entry.inode.ino)) for slot in (0, *self.slots))
 
-    def _is_still_due(self, file: DueFile) -> bool:
-        txn, directory = self.txn, file.entry.directory
-        if (inode := find(txn, file.entry.inode.ino)) is None or inode.version != file.entry.inode.version:
+    def _is_still_due(self, file: DueFile, cutoffs: Cutoffs) -> bool:
+        """Whether the file passes the checks of a removal, and nobody has changed or read it."""
+        found = file.entry.inode
+        try:
+            entry = expire.require_due(self.txn, expire.proposal(file.policy, file.due), found.volume, cutoffs)
+        except FsError:
             return False
-        if UseMap(txn, inode.volume).read_ns(inode.ino) != file.read_ns or find(txn, directory.inode.ino) is None:
-            return False
-        has_moved = walk.top(txn, directory.inode).moved_ns > directory.moved_ns
-        return not has_moved and policy_index.policy_in(txn, inode.volume, directory.inode.ino) == file.policy
+        return entry.inode.version == found.version and UseMap(self.txn, found.volume).read_ns(found.ino) == file.read_ns
 
     def _is_needed(self, file: DueFile) -> bool:
         """Whether a needed snapshot may contain the file. If it or a directory above it has left one, its history tells."""

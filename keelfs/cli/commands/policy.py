@@ -136,12 +136,15 @@ def expiring(
     request = policy_pb2.PreviewRequest(volume=url.volume, path=path, within_s=within_s)
     listed, count, size = [], 0, 0
     with closing(calls_for(target, admin_at)) as client:
-        for file in (one for page in client.preview_policy(request) for one in page.files if uid in (None, one.uid)):
-            count, size = count + 1, size + file.size
-            if as_json:
-                listed.append(_file(file))
-            else:
-                show(_line(file))
+        for page in client.preview_policy(request):
+            for file in (one for one in page.files if uid in (None, one.uid)):
+                count, size = count + 1, size + file.size
+                if as_json:
+                    listed.append(_file(file))
+                else:
+                    show(_line(file))
+            if page.unreadable:
+                say(f"this leaves out {counted(page.unreadable, 'directory', 'directories')} that you may not read")
         _say_junctions(client, url.volume, path)
     if as_json:
         emit_json(listed)
