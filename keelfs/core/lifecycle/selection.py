@@ -46,7 +46,7 @@ class FileSelection:
             why = "a pattern has no backslashes or [:classes:], and its brackets must enclose ASCII characters"
             raise FsError(errno.EINVAL, f"{why}; write for example [0-9], or [[] for a bracket")
 
-    def at_any_age(self) -> Selection:
+    def at_any_age(self) -> FileSelection:
         return replace(self, unmodified_ns=None, unused_ns=None)
 
 

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 from keelfs.metaserver.replica.replication import ChosenReplicator
 from keelfs.raft import membership
 from keelfs.raft.answers import Done, settle
-from keelfs.raft.api import PeerProgress, ReplicatorStatus
+from keelfs.raft.api import UNFINISHED, PeerProgress, ReplicatorStatus
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused
 from keelfs.raft.log.syncer import SyncCounters
 from keelfs.raft.membership import Member, Membership
@@ -59,7 +59,9 @@ class FakeLog:
         self.entries.append(payload)
         index, answer = len(self.entries), None
         for node in self.nodes.values():
-            result = node.state.apply(index, self.term, payload, hint if node is proposer else None)
+            result = UNFINISHED
+            while result is UNFINISHED:  # a long entry pauses, above all on a busy machine
+                result = node.state.apply(index, self.term, payload, hint if node is proposer else None)
             if node is proposer:
                 answer = result
         return answer
