@@ -92,11 +92,11 @@ def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
         closing(AdminClient(admin)) as calls,
         closing(Client(address, files // FILES_EACH)) as client,
     ):
+        calls.set_volume("big", '{"trash_days": 1}')
         client.ask(cached := [client.lookup() for _ in range(200)])
         until_s, inodes = time.monotonic() + seconds / 2, calls.volume("big").inodes_used
         idle_us = maintenance.lookup_latencies(client, cached, lambda: time.monotonic() < until_s)["p99_us"]
         if policy:
-            calls.set_volume("big", '{"trash_days": 1}')
             calls.set_policy("big", b"", policy)  # the command's preview would take as long as a pass
         began_s, log = time.monotonic(), data.with_name("load.log")
         tool = programs.spawn([*_KEELFS, *words.split(), f"keel://{address}/big", "--admin", admin], log)
