@@ -4,7 +4,7 @@ Rules
  - A policy covers the tree below its directory, except subdirectories that have their own.
  - If several rules are due, a removal wins. Of several moves, the last one in the policy wins.
  - A rule with keep=N compares the entries of each directory that match its names. An entry is *superseded* if N others are
-   newer by their mtime, N by their cookie, which is the order of their arrival, and N if directories count by their btime. The
+   newer by their mtime, N by their cookie, which is the order of their arrival, and N by the earlier of btime and mtime. The
    mtime alone would follow a wrong clock, and the cookie alone the order in which a program has copied the entries. A restore
    from the trash renews both for a directory.
  - Only entries of the same owner that hold data count as newer, so neither a neighbour nor a job that fails at its start can
@@ -88,7 +88,7 @@ class _Newest:
 
 def _ranks(inode: Inode) -> tuple[int, int, int]:
     """An entry's rank in each order. The cookie breaks ties."""
-    return inode.mtime_ns, 0, inode.btime_ns if inode.is_dir else inode.mtime_ns
+    return inode.mtime_ns, 0, min(inode.btime_ns, inode.mtime_ns)
 
 
 @dataclass(frozen=True, slots=True)
