@@ -63,6 +63,7 @@ nav:
           - guides/share-a-directory.md
           - guides/junctions.md
           - guides/usage.md
+          - guides/policies.md
           - guides/three-nodes.md
           - guides/mount-at-boot.md
           - guides/kubernetes.md

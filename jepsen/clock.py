@@ -52,6 +52,13 @@ class Clock:
         return told
 
 
+def skip(path: str, wall_s: float, monotonic_s: float) -> None:
+    """Advance the clocks in that file. If both advance alike, their processes see that time has passed."""
+    with open(path, "r+b") as file, mmap.mmap(file.fileno(), _SIZE) as memory:
+        jump_s, rate, since, off_then = _SET.unpack_from(memory)
+        memory[: _SET.size] = _SET.pack(jump_s + wall_s, rate, since, off_then + monotonic_s)
+
+
 def install(path: str) -> None:
     """This process reads that clock from now on."""
     with open(path, "r+b") as file:

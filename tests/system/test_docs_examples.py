@@ -9,19 +9,26 @@ https://s3.example.org finds an S3 server without a bucket in its place.
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import subprocess
 import sys
+from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
+from jepsen.clock import Clock
 from tests.kit.examples.blocks import ROOT, blocks_of, pages_with
 from tests.kit.examples.reader import follow
 from tests.kit.real.cluster import SUITE_SETTINGS
-from tests.kit.real.zygote import zygote
+from tests.kit.real.zygote import Zygote, zygote
 
 _TIMEOUT_S = 240
+_POLICIES = "docs/guides/policies.md"
 _S3_PORT = 9000
 _S3 = f"http://127.0.0.1:{_S3_PORT}"
 #: Here each command loads the installed program. Elsewhere the zygote forks it, which saves half a second each time.
@@ -80,15 +87,46 @@ def marks_of(page: str) -> list[pytest.MarkDecorator]:
 
 @pytest.mark.fuse
 @pytest.mark.timeout(_TIMEOUT_S + 30)
-@pytest.mark.parametrize("page", [pytest.param(page, marks=marks_of(page)) for page in pages_with("```console")])
+@pytest.mark.parametrize(
+    "page", [pytest.param(page, marks=marks_of(page)) for page in pages_with("```console") if page != _POLICIES]
+)
 def test_a_reader_can_follow(page: str, tmp_path: Path) -> None:
+    follow_page(page, tmp_path, partial(subprocess.run, text=True, check=False) if page in _UNFORKED else zygote().run_script)
+
+
+@pytest.mark.fuse
+@pytest.mark.timeout(_TIMEOUT_S + 30)
+@pytest.mark.examples(page=_POLICIES)
+def test_the_guides_policies_clean_up_as_a_month_passes(tmp_path: Path) -> None:
+    """The server, the mount and the commands share a clock, which the guide's notes advance."""
+    Clock(clock := tmp_path / "clock")
+    with closing(Zygote("jepsen.clock", str(clock), "tests.kit.real.short_minutes")) as shifted:
+        functions = shlex.join(["source", str(Path(__file__).with_name("policies_guide.sh")), str(ROOT), str(clock), _S3])
+        follow_page(_POLICIES, tmp_path, shifted.run_script, f"{functions}\n")
+    seen = {path.name: path.read_text() for path in (tmp_path / "home/alice/seen").iterdir()}
+    assert re.search(r"delayed +by up to 30 days", seen["wrong-clock-pass"])
+    assert seen["wrong-clock"].split() == ["input.csv", "notes.txt", "output.tmp"]
+    assert seen["scratch"].split() == ["input.csv", "solver.c"]
+    assert sorted(name.split("-")[-1] for name in seen["trash"].split()) == ["notes.txt", "output.tmp"]
+    assert seen["runs"].split() == [
+        *("speech/ckpt-3", "speech/ckpt-4", "speech/ckpt-5", "speech/train.log"),
+        *("vision/ckpt-2/shard", "vision/ckpt-3/shard", "vision/ckpt-4/shard"),
+    ]
+    objects = ElementTree.fromstring(seen["bucket"]).iterfind("{*}Contents")
+    classes = {one.findtext("{*}Key"): one.findtext("{*}StorageClass") for one in objects}
+    cold = {key: name for key, name in classes.items() if name != "STANDARD"}
+    assert len(cold) == 2
+    assert cold == dict.fromkeys(re.findall(r"main/chunks/\S+", seen["finished"]), "GLACIER_IR")
+
+
+def follow_page(page: str, tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str]], first: str = "") -> None:
+    """Run the page's blocks in a shell that `start` starts, after the script `first`."""
     (tmp_path / "home/alice").mkdir(parents=True)
     (tmp_path / "home/alice/packaging").symlink_to(ROOT / "packaging")
-    start = partial(subprocess.run, text=True, check=False) if page in _UNFORKED else zygote().run_script
 
     def run(script: str) -> str:
         return start(
-            [*_MACHINE, "bash", "-e", "-c", _PREPARE + (_START_S3 if _S3 in script else "") + script],
+            [*_MACHINE, "bash", "-e", "-c", _PREPARE + (_START_S3 if _S3 in script else "") + first + script],
             cwd=tmp_path,
             env={
                 "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin",

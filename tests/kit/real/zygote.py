@@ -98,13 +98,13 @@ class Child:
 
 
 class Zygote:
-    """The test's end; any thread may use it."""
+    """The test's end; any thread may use it. `through`: a module that runs the helper, with its arguments."""
 
-    def __init__(self) -> None:
+    def __init__(self, *through: str) -> None:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._helper = subprocess.Popen(
-                [sys.executable, "-m", "tests.kit.real.zygote", str(theirs.fileno()), " " * _COMMAND_LINE_BYTES],
+                [sys.executable, "-m", *through, "tests.kit.real.zygote", str(theirs.fileno()), " " * _COMMAND_LINE_BYTES],
                 cwd=Path(__file__).parents[3],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
