@@ -45,7 +45,7 @@ project_is_cold() { [[ $(keelfs file info mnt/finished/atlas/results.bin) = *GLA
 
 take_stock() {
   ls mnt/scratch > seen/scratch
-  find mnt/.trash -type f > seen/trash
+  find mnt/.trash -ignore_readdir_race -name "$(stat -c %i mnt/scratch)-*" > seen/trash # the old checkpoints may be expiring
   find mnt/runs -type f -printf '%P\n' | sort > seen/runs
   keelfs file info mnt/finished/atlas/results.bin > seen/finished
   python -Sc "from urllib.request import urlretrieve; urlretrieve('$s3/my-bucket', 'seen/bucket')"
