@@ -261,6 +261,7 @@ def restore(
         "--volume and --backup restore one volume; give the URL of the new one": data and (volume or backup != LATEST),
         "--group, --force, --name and --listen belong to --data": url and (group or force or at.name or at.client),
         "--certs and --advertise-* belong to --data": url and any(of_node),
+        "--listen needs --name; for a single server, give --listen to `keelfs server` instead": at.client and not at.name,
         "a cluster is restored from a store, such as s3://bucket; name that": data and not is_store(source),
     }
     if why := next((text for text, applies in wrong.items() if applies), ""):

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
-from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say, size_text, time_text
+from keelfs.base.console import counted, emit_fields, emit_json, emit_table, fields_of, say, size_text, time_text
 from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
@@ -96,7 +96,9 @@ def _show(facts: dict[str, Any]) -> None:
         fields.append(("exclusive to", facts["leased_to"] if itself else f"{facts['leased_to']}, with the directory {above}"))
     fields += [("cached by", f"{client} (shared lease)") for client in facts["shared_with"]]
     if more := facts["shared_by"] - len(facts["shared_with"]):
-        fields.append(("", f"... and {more} more"))
+        fields.append(
+            ("", f"... and {more} more") if facts["shared_with"] else ("cached by", counted(more, "client", "clients"))
+        )
     emit_fields(fields)
     rows: list[tuple[object, ...]] = []
     for chunk in facts["chunks"]:

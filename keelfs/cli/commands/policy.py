@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from contextlib import closing
+from itertools import combinations
 from typing import Annotated, Any, Final
 
 import typer
@@ -160,9 +161,14 @@ def policy_text(words: list[str]) -> str:
 
     text = re.sub(r"\s(?=remove\b|exempt\b|move=|write=)", ";", " ".join(words))
     try:
-        return rules.parse(re.sub(r"(?<=\s)(user|group)=([^\s;]+)", numbered, text)).text
+        policy = rules.parse(re.sub(r"(?<=\s)(user|group)=([^\s;]+)", numbered, text))
     except FsError as error:
         raise ClientError(error.detail, exit_code=ExitCode.USAGE) from error
+    for first, later in combinations((rule for rule in policy.rules if not rule.removes and not rule.keep), 2):
+        if later.selection.includes(first.selection):
+            why = f"{first.text!r} would never apply, because the last move that is due wins; put it after {later.text!r}"
+            raise ClientError(why, exit_code=ExitCode.USAGE)
+    return policy.text
 
 
 def _change(target: str, text: str, admin_at: str, *, yes: bool, dry_run: bool, as_json: bool) -> None:
@@ -173,8 +179,6 @@ def _change(target: str, text: str, admin_at: str, *, yes: bool, dry_run: bool, 
     request = policy_pb2.PreviewRequest(volume=url.volume, path=path, policy=text, files_max=None if dry_run else _EXAMPLES)
     listed, last = [], policy_pb2.PreviewPage()
     with asked(str(url), admin_at, target) as client:
-        for old in client.policies(url.volume, path, nearest=True):
-            say(f"so far, the policy of {_path(old.path)} applies: {old.policy}")
         for last in client.preview_policy(request):
             for file in last.files:
                 if as_json:
@@ -182,6 +186,8 @@ def _change(target: str, text: str, admin_at: str, *, yes: bool, dry_run: bool, 
                 else:
                     show(_line(file))
         _say_totals(last, is_cut=not dry_run)
+        for old in client.policies(url.volume, path, nearest=True):
+            _say_ended_rules(old, text)
         _say_junctions(client, url.volume, path)
         if not dry_run:
             if not yes and (text or last.totals):
@@ -200,6 +206,12 @@ def _say_totals(last: policy_pb2.PreviewPage, *, is_cut: bool) -> None:
         say(f"{one.rule}: due now for {counted(one.files, 'file', 'files')} ({size_text(one.bytes)})")
     if last.nearer:
         say(f"this leaves out {counted(last.nearer, 'directory', 'directories')} with other policies; see `keelfs policy list`")
+
+
+def _say_ended_rules(old: policy_pb2.PolicyInfo, text: str) -> None:
+    """Name the rules that a new policy ends, because people expect `policy set` to add to them."""
+    if ended := [rule for rule in old.policy.split("; ") if rule not in text.split("; ")]:
+        say(f"with this change, these rules of {_path(old.path)} no longer apply here: {'; '.join(ended)}")
 
 
 def _say_junctions(client: FileCalls, volume: str, path: bytes) -> None:

@@ -99,7 +99,8 @@ class StoreClasses:
             return "the volume's store is a directory, which has no storage classes"
         if name not in self.known:
             advice = f"choose one of {', '.join(self.known)}, or declare it with `keelfs volume set --price {name}=PRICE`"
-            return f"the volume's store has no class {name}; {advice}"
+            spellings = (f"write {one}" for one in self.known if one.lower() == name.lower())
+            return f"the volume's store has no class {name}; {next(spellings, advice)}"
         if for_new_data and self.known[name].is_archive:
             return f"new data in the class {name} could not be read; use move={name} instead"
         return ""

@@ -49,6 +49,14 @@ class FileSelection:
     def at_any_age(self) -> FileSelection:
         return replace(self, unmodified_ns=None, unused_ns=None)
 
+    def includes(self, other: FileSelection) -> bool:
+        """Whether this is sure to select every file that `other` selects."""
+        return (
+            self.at_any_age() in (FileSelection(), other.at_any_age())
+            and (self.unused_ns is None or (other.unused_ns is not None and self.unused_ns <= other.unused_ns))
+            and (self.unmodified_ns or 0) <= max(other.unmodified_ns or 0, other.unused_ns or 0)
+        )
+
 
 def _expression(pattern: bytes) -> str:
     """Translate a pattern into a regular expression. Unlike the shell, fnmatch negates a set only with `!`."""

@@ -15,9 +15,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli import main
-from keelfs.cli.commands import info, status
+from keelfs.cli.commands import info, policy, status
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import footprint
@@ -111,3 +112,32 @@ def test_help_shows_words_instead_of_python_types() -> None:
     for words in ("[OPTIONS] DIR [MOUNTPOINT]", "--nodes COUNT", "--store STORE", "<direct|presigned>"):
         assert words in helps["keelfs up"]
     assert "--grace DURATION" in helps["keelfs quota set"]
+
+
+def test_info_counts_the_clients_that_it_may_not_name(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    reply = admin_pb2.InodeInfoReply(attr=bytes(ATTR.size), shared_by=1)
+    client = SimpleNamespace(inode_info=lambda *_, **__: reply, close=lambda: None)
+    monkeypatch.setattr(info, "calls_for", lambda *_: client)
+    info.info("/film", url="keel://host/vol")
+    assert capsys.readouterr().out.split()[-4:] == ["cached", "by", "1", "client"]
+
+
+@pytest.mark.parametrize("cold", ["move=GLACIER unused=365d", "move=GLACIER unused=90d name=*.tar"])
+@pytest.mark.parametrize("warm", ["move=GLACIER_IR unused=90d", "move=GLACIER_IR unmodified=90d"])
+def test_a_move_that_a_later_one_always_overrides_is_refused(cold: str, warm: str) -> None:
+    with pytest.raises(ClientError, match="would never apply"):
+        policy.policy_text([cold, warm])
+    assert policy.policy_text([warm, cold]) == f"{warm}; {cold}"
+    assert policy.policy_text([cold, warm, "user=0"])
+
+
+def test_a_restore_with_an_address_and_no_name_says_what_to_give(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    words = ["backup", "restore", f"file://{tmp_path}", "--data", str(tmp_path / "meta"), "--listen", "127.0.0.1:7420"]
+    monkeypatch.setattr(sys, "argv", ["keelfs", *words])
+    with pytest.raises(SystemExit):
+        main.main()
+    assert "--listen needs --name" in capsys.readouterr().err

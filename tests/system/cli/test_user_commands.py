@@ -617,7 +617,8 @@ def test_a_policy_is_previewed_and_users_see_only_their_expiring_files(cluster: 
     assert run(BOB, "policy expiring @ --within 6m", here)[0] == ExitCode.USAGE  # minutes, or months?
     policy("run", here)  # the leader's own pass, which could have come at any moment, is now an hour away
     (alice / "c3").write_bytes(b"x")
-    policy("set", alice, "exempt", "--yes")
+    exempted = cluster.keelfs("policy", "set", alice, "exempt", "--yes")
+    assert "no longer apply here: remove unmodified=3d; remove name=c*" in exempted.stderr
     assert "alice" not in ok(ALICE, "policy expiring @", here)
     assert [os.path.basename(one["path"]) for one in policy("remove", alice, "--dry-run")["files"]] == ["c2"]
     policy("remove", alice, "--yes")

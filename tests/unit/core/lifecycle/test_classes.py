@@ -35,6 +35,10 @@ def test_a_price_replaces_the_built_in_one_or_declares_a_class() -> None:
     assert "is a directory" in classes("file:///objects", DISKS=1).objection("DISKS")
 
 
+def test_a_class_in_the_wrong_case_gets_its_spelling_and_no_advice_to_declare_it() -> None:
+    assert classes("s3://bucket").objection("glacier_ir").endswith("; write GLACIER_IR")
+
+
 @pytest.mark.parametrize("prices", ["[]", '{"A": -1}', '{"A": NaN}', '{"A": true}', '{"A": "1"}', '{"a b": 1}'])
 def test_wrong_prices_are_refused(prices: str) -> None:
     with pytest.raises(FsError, match="price"):
