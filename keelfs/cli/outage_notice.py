@@ -16,7 +16,7 @@ from keelfs.base.errors import ClientError
 
 #: The first words of the commands that plain users run on a mount.
 _ON_MOUNTS: Final = frozenset(("file", "find", "policy", "quota", "snapshot", "trash", "usage", "volume", "warmup", "watch"))
-_LOOK_S: Final = 2.0
+_LOOK_S: Final = 1.0
 
 
 @contextlib.contextmanager
@@ -32,12 +32,13 @@ def reporting_outages(words: Sequence[str]) -> Iterator[None]:
 
 
 def _report_outages(words: Sequence[str], ended: threading.Event) -> None:
-    told = set[str]()
+    """Report what two looks in a row have found. A mount also reconnects for a moment when its volume's settings change."""
+    told, before = set[str](), set[str]()
     while not ended.wait(_LOOK_S):
         volumes = {volume for word in {os.curdir, *words[1:16]} for volume in _unreachable_at(word)}
-        for volume in sorted(volumes - told):
+        for volume in sorted((volumes & before) - told):
             say(f"the mount cannot reach the servers of volume {volume}; commands on it wait until they are back")
-        told = volumes
+        told, before = volumes & before, volumes
 
 
 def _unreachable_at(word: str) -> list[str]:

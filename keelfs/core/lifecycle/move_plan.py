@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import keys
 from keelfs.core.data import extents, slices
+from keelfs.core.inode.inode_flags import IMMUTABLE
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lifecycle.classes import PricedClass, StoreClasses
 from keelfs.core.lifecycle.clock import Cutoffs
@@ -52,6 +53,7 @@ class NotMoved(enum.StrEnum):
     BORROWED = "shared with another volume, or with the backups of a lost cluster"
     IN_USE = "open, or used or changed during the pass"
     SNAPSHOT = "in a held or mounted snapshot"
+    IMMUTABLE = "immutable, so it must stay readable"
     NO_SAVING = "the move would cost more than it saves"
     EXPIRES = "a rule removes it within the new class's minimum duration"
     TOO_SOON = "the minimum duration of its present class has not ended"
@@ -240,6 +242,8 @@ class MovePlan:
             NotMoved.NO_CLASS: target.name not in self.classes.known,
             NotMoved.CHANGING: found and slice_classes.change_of(self._txn, self.volume.id, move.slice),
             NotMoved.ARCHIVED: present.is_archive,
+            NotMoved.IMMUTABLE: target.is_archive
+            and any(one.file.entry.inode.flags & IMMUTABLE for one in move.chunks.values()),
             NotMoved.EXPIRES: move.days_left < target.minimum_days,
             NotMoved.NO_SAVING: not self.pays(move),
             NotMoved.RECALLED: recalled_ns and any(recalled_ns >= one.file.recalled_before_ns for one in move.chunks.values()),

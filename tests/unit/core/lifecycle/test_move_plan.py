@@ -10,6 +10,7 @@ from keelfs.core import entry as e
 from keelfs.core import invariants, keys, reads, volumes
 from keelfs.core.cluster import move_keys
 from keelfs.core.entry import ROOT, ChangeClasses
+from keelfs.core.inode.inode_flags import IMMUTABLE
 from keelfs.core.lifecycle import due, rules, slice_classes
 from keelfs.core.lifecycle.move_plan import MovePlan, MoveTally, NotMoved
 from tests.kit.core.aging_world import AgingWorld
@@ -161,3 +162,11 @@ def test_classes_outlast_a_new_address_but_not_a_move_to_another_store() -> None
     assert scene.outcomes() == {"STANDARD_IA"}
     scene.change("STANDARD_IA")
     assert not scene.outcomes()
+
+
+def test_an_immutable_file_moves_only_to_classes_in_which_it_stays_readable() -> None:
+    scene = Scene()
+    scene.inode_of(e.SetFlags(scene.resolve("f"), IMMUTABLE, ROOT))
+    scene.wait(11)
+    assert scene.outcomes() == {"STANDARD_IA"}
+    assert scene.outcomes("move=GLACIER unmodified=10d") == {NotMoved.IMMUTABLE}
