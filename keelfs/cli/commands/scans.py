@@ -163,6 +163,8 @@ def usage(
     request = scan_pb2.ScanRequest(bucket=chosen.grouping) if bucket else scan_pb2.ScanRequest(usage=chosen.grouping)
     cells = [cell for piece in scan.pieces(request) for cell in piece.cells]
     rows, total = usage_rows.rows(cells, chosen), usage_rows.total(cells)
+    if bucket and by is UsageBy.CLASS and not (as_json or as_csv):
+        rows = [row for row in rows if row.name]  # data outside the bucket has no class, and the table omits it
     if as_json:
         described = [_fields(row, bucket) for row in rows]
         emit_json({"by": chosen, "rows": described, "total": _fields(total, bucket)} | scan.omissions())

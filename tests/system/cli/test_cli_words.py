@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli import main
+from keelfs.cli import main, outage_notice
 from keelfs.cli.commands import info, policy, status
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.volume_url import VolumeUrl
@@ -141,3 +141,13 @@ def test_a_restore_with_an_address_and_no_name_says_what_to_give(
     with pytest.raises(SystemExit):
         main.main()
     assert "--listen needs --name" in capsys.readouterr().err
+
+
+def test_a_short_reconnection_is_not_reported_as_an_outage(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    looks = [["short", "long"], ["long"], ["short", "long"]]
+    monkeypatch.setattr(outage_notice, "_unreachable_at", lambda _: looks.pop())
+    outage_notice._report_outages(["find"], SimpleNamespace(wait=lambda _: not looks))
+    said = capsys.readouterr().err
+    assert (said.count("volume long"), said.count("volume short")) == (1, 0)
