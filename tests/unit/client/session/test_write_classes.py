@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
@@ -24,7 +25,6 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.lifecycle import new_data
 from keelfs.objects.slices import SliceExtent
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.logs import capture_logs
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3, place
@@ -116,13 +116,12 @@ async def test_a_client_asks_once_and_only_with_such_a_policy(site: Place, monke
 
 
 @pytest.mark.parametrize("site", ["direct", "presigned"], indirect=True)
-async def test_a_class_that_the_store_refuses_loses_no_data(site: Place) -> None:
+async def test_a_class_that_the_store_refuses_loses_no_data(site: Place, caplog: pytest.LogCaptureFixture) -> None:
     site.s3.fault = lambda call: "x-amz-storage-class" in call.fields and call.refuse(400, "InvalidStorageClass")
     await site.policy(b"a", f"write={COLD}")
     volume = await site.client()
-    with capture_logs() as records:
-        await volume.write_bytes("a/file", DATA)
-    assert [one["rule"] for one in records if "rule" in one] == [f"write={COLD}"]
+    await volume.write_bytes("a/file", DATA)
+    assert re.findall("rule='(.*?)'", caplog.text) == [f"write={COLD}"]
     assert (site.stored(), await site.recorded(volume, "a/file")) == ([WARM] * 3, [])
     assert await (await site.client()).read_bytes("a/file") == DATA
 
@@ -144,15 +143,15 @@ def test_a_crowded_chunk_gets_room_without_its_archived_extents() -> None:
     assert plan.ranges == [(1000 * at + 10, 990) for at in range(20)]
 
 
-async def test_the_api_explains_an_archived_file_and_logs_it_once(site: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_api_explains_an_archived_file_and_logs_it_once(
+    site: Place, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr("keelfs.client.data.archived_reads._WARN_EVERY_S", 3600)
     await (await site.client()).write_bytes("a/file", DATA)
     site.s3.bucket.set_class("GLACIER")
     volume = await site.client()
-    with capture_logs() as records:
-        for _ in range(3):
-            with pytest.raises(OSError, match="keelfs file recall") as caught:
-                await volume.read_bytes("a/file")
-            assert caught.value.errno == errno.ENOMEDIUM
-        await until(lambda: any("reads" in one for one in records))
-    assert [one["path"] for one in records if "reads" in one] == [f"{volume.url}/a/file"]
+    for _ in range(3):
+        with pytest.raises(OSError, match="keelfs file recall") as caught:
+            await volume.read_bytes("a/file")
+        assert caught.value.errno == errno.ENOMEDIUM
+    assert await until(lambda: re.findall("path='(.*?)' reads=", caplog.text)) == [f"{volume.url}/a/file"]
