@@ -14,7 +14,7 @@ from keelfs.core.entry import ROOT, Item
 from keelfs.core.inode.inode_flags import APPEND, IMMUTABLE, TRASHED
 from keelfs.core.inode.xattrs import POLICY
 from keelfs.core.lifecycle import due, policy_index, rules
-from keelfs.core.lifecycle.uses import DAY_NS, UseMap
+from keelfs.core.lifecycle.uses import DAY_NS
 from keelfs.core.model import Inode, Limits
 from keelfs.core.ops import expire
 from keelfs.core.repair.plan import plan
@@ -76,12 +76,26 @@ def test_all_names_of_a_file_expire_in_one_pass_and_one_outside_stays(world: Scr
     assert (world.at("home/h").nlink, world.at("home/h").ctime_ns) == (1, before.ctime_ns)
 
 
+@pytest.mark.parametrize("skip_trash", [False, True])
+def test_a_file_whose_other_name_is_in_a_removed_tree_is_not_lost_with_that_tree(world: Scratch, skip_trash: bool) -> None:
+    file = world.inode_of(e.Link(world.resolve("s/d/f"), *world.place("home/h"), ROOT))
+    world.wait(31)
+    assert world.errnos(e.RemoveTree(world.root, b"home", skip_trash, ROOT), *world.proposals()) == [0, errno.EMLINK]
+    world.wait(2)
+    while world.serve(e.Sweep(world.volume, 100, (), world.index)).count:
+        pass
+    world.wait(31)
+    assert world.errnos(*world.proposals()) == [0]
+    assert reads.getattr(world.txn, file.ino).flags & TRASHED
+
+
 def moving(old: str, new: str) -> Callable[[Scratch], e.Op]:
     return lambda w: e.Rename(*w.place(old), *w.place(new), 0, ROOT)
 
 
 CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
     "written": lambda w: e.Fallocate(w.resolve("s/d/f"), 0, 0, 9, ROOT),
+    "read": lambda w: e.NoteReads((), 0, (w.resolve("s/d/f"),)),
     "renamed": moving("s/d/f", "s/d/g"),
     "moved out": moving("s/d", "home/d"),
     "moved with its policy": moving("s", "home/s"),
@@ -95,12 +109,6 @@ CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_change_after_the_walk_saves_the_file(world: Scratch, change: str) -> None:
     assert world.errnos(CHANGES[change](world), *world.proposals()) == [0, errno.ESTALE]
-
-
-def test_a_read_after_the_walk_saves_the_file(world: Scratch, monkeypatch: pytest.MonkeyPatch) -> None:
-    (op,) = world.proposals()
-    monkeypatch.setattr(UseMap, "read_ns", lambda *_: world.now_ns)
-    assert world.serve(op).errno == errno.ESTALE
 
 
 CHECKPOINT_CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
