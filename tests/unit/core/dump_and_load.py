@@ -73,6 +73,7 @@ def check_reload(txn: DictTxn, path: bytes = b"") -> None:
     for target in (DictTxn(), copy_of(txn)):
         loader = Loader(target, file, "loaded")
         loader.load()
+        assert quotas.of_directory(target, reads.volume_by_name(target, "loaded").root).moved_ns, "ages count from the load"
         assert list(facts(target, "loaded", has_trash=has_trash)) == wanted
         again = dumped(target, "loaded")
         second = Loader(target, again, "second", loader.index)
@@ -107,7 +108,7 @@ def facts(txn: ReadTxn, name: str, path: bytes = b"", *, has_trash: bool = True)
             if kept is not None and not has_trash and inode is root:
                 account = account._replace(dirs=account.dirs - 1 - quotas.of_directory(txn, kept.ino).dirs)
             # Whether a soft limit is exceeded, not since when: its time of grace begins anew (docs/operations/dumps.md).
-            yield where, *account._replace(parent=0, height=0, since_ns=min(account.since_ns, 1))
+            yield where, *account._replace(parent=0, height=0, moved_ns=0, since_ns=min(account.since_ns, 1))
             entries = reads.readdir(txn, inode.ino, 0, 10**6, attrs=True).entries
             names = [one.name for one in entries]
             if inode.flags & (TRASH | IMMUTABLE) == TRASH:  # numbers are others in the copy
