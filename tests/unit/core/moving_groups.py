@@ -21,6 +21,7 @@ from keelfs.core.cluster.moves import Phase
 from keelfs.core.data import extents
 from keelfs.core.entry import Entry, Item, Result
 from keelfs.core.errors import FsError
+from keelfs.core.lifecycle import clock
 from keelfs.core.ops.leave_volume import Leave
 from keelfs.core.ops.receive_volume import Receive
 from keelfs.core.snapshots import history
@@ -210,6 +211,7 @@ class Cluster:
         result = group.serve(op)
         if isinstance(op, e.LeaveVolume) and op.step == Leave.PAUSE and not result.errno:
             self._handed_over = group.keys_of(self.volume)
+            self._handed_over.setdefault(keys.clock_steps(self.volume), clock.shifted(None, 0))  # a move sends the default too
         return result
 
     def deliver(self, number: int, step: Step) -> Result:

@@ -259,7 +259,7 @@ async def test_a_batch_changes_no_key_of_another_volume_or_of_the_group() -> Non
     batch, target, other = await arriving(cluster), cluster.groups[2], cluster.others[1].world
     ino, number = other.inode_of(e.TmpFile(other.root, 0o644, 0, ROOT)).ino, next(cluster.others[1].slices)
     other.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, 4, 0, 4, b"data"),), 0, False))
-    own = cluster.groups[1].keys_of(cluster.volume)
+    own = {*cluster.groups[1].keys_of(cluster.volume), keys.clock_steps(cluster.volume)}
     foreign = {key: value for key, value in target.txn.data.items() if key not in own}
     foreign[keys.dentry(other.root, b"planted")] = next(target.txn.scan(keys.DENTRY))[1]
     foreign[keys.inode(1 << 40)] = b"no inode"
