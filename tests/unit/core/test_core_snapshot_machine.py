@@ -149,8 +149,10 @@ def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[type]:
         one.require_each_slice_used_or_queued()
     while one.apply(e.DestroyVolume(world.volume, 20))[0].count:
         pass
-    assert {key[:1] for key in world.txn.data} <= {keys.COUNTER, keys.META, keys.DELETE_QUEUE}
     one.require_each_slice_used_or_queued()
+    queued = tuple(keys.number_at(key) for key, _ in world.txn.scan(keys.DELETE_QUEUE))
+    one.apply(e.FinishDeletes(queued))  # a slice keeps its storage class until its objects are gone
+    assert {key[:1] for key in world.txn.data} <= {keys.COUNTER, keys.META}
     return one.done
 
 
