@@ -13,12 +13,15 @@ from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads
 from keelfs.core.entry import ROOT, Result
 from keelfs.core.inode import ancestors, inode_flags
+from keelfs.core.lifecycle import clock, due, rules
 from keelfs.core.model import Ino
+from keelfs.core.ops import expire
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.tree import clone_walk
 from keelfs.metaserver.replica import log_format
+from tests.kit.core.core_world import SECOND
 from tests.unit.core.dump_and_load import Loader, dumped
 from tests.unit.core.snapshot_run import Run, walk
 
@@ -88,6 +91,19 @@ def finished_files(run: Run) -> Job:
         run.written.add(pack)
 
 
+def purge(run: Run) -> Job:
+    """Removes some old entries, as a pass of a policy does."""
+    world, policy = run.world, rules.parse("remove unmodified=1d")
+    yield e.SetVolume(world.volume, '{"trash_days": 1}')
+    world.waited_ns += 2 * 86_400 * SECOND
+    yield e.SetPolicy(world.root, policy.text)
+    cutoffs = clock.cutoffs(world.txn, world.volume, world.now_ns, world.now_ns)
+    found = due.due(world.txn, reads.getattr(world.txn, world.root), policy, cutoffs, ())
+    proposals = [expire.proposal(policy, one) for one in found if one is not None][:3]
+    while proposals:
+        yield proposals.pop()
+
+
 def other_volume(run: Run) -> Job:
     """An empty one, or one that is loaded from a dump."""
     if run.random.random() < 0.5:
@@ -110,7 +126,8 @@ class Jobs:
         self.running: dict[Callable[[Run], Job], tuple[Job, e.Op]] = {}
 
     def step(self, *, may_start: bool = True) -> None:
-        for kind, share in ((clone, 0.1), (mount, 0.03), (unnamed_file, 0.05), (finished_files, 0.05), (other_volume, 0.015)):
+        shares = {clone: 0.1, mount: 0.03, unnamed_file: 0.05, finished_files: 0.05, purge: 0.01, other_volume: 0.015}
+        for kind, share in shares.items():
             if may_start and kind not in self.running and self.run.random.random() < share:
                 job = kind(self.run)
                 self.running[kind] = job, next(job)
