@@ -148,6 +148,6 @@ def test_a_short_reconnection_is_not_reported_as_an_outage(
 ) -> None:
     looks = [["short", "long"], ["long"], ["short", "long"]]
     monkeypatch.setattr(outage_notice, "_unreachable_at", lambda _: looks.pop())
-    outage_notice._report_outages(["find"], SimpleNamespace(wait=lambda _: not looks))
+    outage_notice._report_outages(["find"], SimpleNamespace(wait=lambda _: not looks))  # noqa: SLF001
     said = capsys.readouterr().err
     assert (said.count("volume long"), said.count("volume short")) == (1, 0)
