@@ -41,6 +41,7 @@ def main() -> int:
             return 1
     shutil.rmtree(home)
     print(f"passed: {run.used.total()} steps;", ", ".join(f"{name} {count}" for name, count in run.used.most_common()))
+    print(*run.summary(), sep="\n")
     return 0
 
 

@@ -57,11 +57,37 @@ def forgets_lost_backups() -> None:
     defects.patch(VolumeBackups, kept_below=lambda backups, number: 0)
 
 
+def trusts_the_clock() -> None:
+    """Policies measure ages by the time of day alone."""
+    from keelfs.core.lifecycle.clock import Cutoffs
+
+    defects.patch(Cutoffs, before=lambda cutoffs, age_ns: cutoffs.wall_ns - age_ns)
+
+
+def ignores_reads() -> None:
+    """Rules with `unused=` take a file's last change for its last use."""
+    from keelfs.core.lifecycle.uses import UseMap
+
+    defects.patch(UseMap, read_ns=lambda uses, ino: 0)
+
+
+def keeps_one_more() -> None:
+    """Rules with `keep=N` keep N + 1 entries."""
+    from keelfs.core.lifecycle import due
+
+    original = due._Newest
+
+    defects.patch(due, _Newest=lambda keep: original(keep + 1))
+
+
 OWN: Final = {
     "frees-what-snapshots-keep": (SERVER, frees_what_snapshots_keep),
     "moves-lose-times": (SERVER, moves_lose_times),
     "misses-writes": (MOUNT, misses_writes),
     "forgets-lost-backups": (SERVER, forgets_lost_backups),
+    "trusts-the-clock": (SERVER, trusts_the_clock),
+    "ignores-reads": (SERVER, ignores_reads),
+    "keeps-one-more": (SERVER, keeps_one_more),
 }
 DEFECTS: Final = OWN | {name: (one.where, one.patch) for name, one in defects.DEFECTS.items()}
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
-from collections.abc import Callable, Iterable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 from tests.kit.real.cluster import VOLUME
+from tests.system.whole.ages import Ages
 from tests.system.whole.tree import JUNCTION, Tree, scan
 
 #: A path from the top of a mount, or of the model.
@@ -53,7 +56,9 @@ class OpenFile:
 
 @dataclass(slots=True)
 class Model:
-    """`top` has the files, and `trash` the removed ones at the places in `trashed`. `groups`: the Raft group of each volume."""
+    """`top` has the files, and `trash` the removed ones at the places in `trashed`. `groups`: the Raft group of each volume.
+    `arrivals` numbers the checkpoints. `has_future_log`: the clock was ahead since the last disaster. `tally` counts what
+    policies have done with files."""
 
     top: Path
     trash: Path
@@ -63,6 +68,10 @@ class Model:
     trashed: list[Place] = field(default_factory=list)
     open_files: list[OpenFile] = field(default_factory=list)
     new_data_keys: int = 0
+    ages: Ages = field(default_factory=Ages)
+    arrivals: Iterator[int] = field(default_factory=itertools.count)
+    has_future_log: bool = False
+    tally: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
 
     def tree(self, place: Place) -> Tree:
         return scan(self.top / place)

@@ -13,7 +13,7 @@ from typing import Final
 from tests.kit.waiting import let_pass
 from tests.system.whole.plan import Kind, Round, Verb
 from tests.system.whole.step import Skip, Step
-from tests.system.whole.verbs import checks, commands, files
+from tests.system.whole.verbs import checks, commands, files, policies
 from tests.system.whole.world import MOUNTS, World
 
 _ROUND_S: Final = 400.0
@@ -38,7 +38,7 @@ class Run:
 
     def play(self, rounds: Iterable[Round]) -> None:
         """Start the system, play the rounds, and check everything. Raises Failure."""
-        first, last = _alone(files.populate, commands.create_snapshot), _alone(checks.final_check)
+        first, last = _alone(files.populate, commands.create_snapshot, policies.skip_time), _alone(checks.final_check)
         with (
             ThreadPoolExecutor(3, "lane") as pool,
             self._world,
@@ -52,6 +52,14 @@ class Run:
                 raise Failure(f"the last steps:\n{steps}\nseed {self._seed} has failed: {error}") from error
             finally:
                 (self._world.home / "steps.txt").write_text("\n".join([*self.history(), ""]))
+
+    def summary(self) -> list[str]:
+        """How many files policies have removed, under which events, and why the others have stayed."""
+        tally = self._world.model.tally
+        lines = [f"{tally['expired by'].total()} files have expired, as in the model"]
+        for title, counts in sorted(tally.items()):
+            lines.append(f"  {title}: {'; '.join(f'{name} {count}' for name, count in counts.most_common())}")
+        return lines
 
     def history(self) -> list[str]:
         return [f"{number} {line}" for number, lines in sorted(self.lines.items()) for line in lines]

@@ -12,7 +12,7 @@ import pytest
 from tests.system.whole import plan
 from tests.system.whole.run import Failure, Run, for_seconds
 from tests.system.whole.step import Step
-from tests.system.whole.verbs import backups, upkeep
+from tests.system.whole.verbs import backups, policies, upkeep
 from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
@@ -20,7 +20,7 @@ from tests.system.whole.world import MOUNTS
 def test_each_verb_once(home: Path) -> None:
     run, verbs = (
         Run(home, seed=1, watches_backups=False),
-        [verb for verb in plan.VERBS if verb.act not in AT_THE_END + backups.SLOW],
+        [verb for verb in plan.VERBS if verb.act not in AT_THE_END + backups.SLOW + policies.SLOW],
     )
     run.play(plan.each_once(verbs, 1, run.used))
     assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"

@@ -27,6 +27,7 @@ from tests.kit.real.cluster import SUITE_SETTINGS, VOLUME, Cluster, keelfs
 from tests.kit.real.held_mounts import Held
 from tests.kit.waiting import wait_for
 from tests.system.whole import defects
+from tests.system.whole.clocks import ServerClocks
 from tests.system.whole.listed_backups import ListedBackups
 from tests.system.whole.model import AREAS, VOLUMES, Model, OpenFile, Place, volume_of
 from tests.system.whole.submounts import Submounts
@@ -45,6 +46,8 @@ _COMPLAINT: Final = re.compile(r".*(Traceback|set aside |quarantin).*")
 _MNT_FORCE: Final = 1
 #: Longer than any pause. But a new leader removes nothing until the session of a killed mount has expired.
 _SESSION_TTL: Final = ("--session-ttl", "30s")
+#: Longer than all the time that a run skips.
+_TRASH: Final = ("--trash-days", 30)
 
 
 class World:
@@ -60,6 +63,10 @@ class World:
         self.held = Held(self.cluster, HELD)
         self.submounts: dict[str, Submounts] = {}
         self._stack = contextlib.ExitStack()
+        self._stack.callback(self.model.ages.close)
+        self.clocks = ServerClocks(home / "clocks")
+        for server in (*self.cluster.nodes.values(), self.mirror.server):
+            server.env.update(self.clocks.env)
         if defect:
             defects.plant(defect, self.cluster, self.mirror)
 
@@ -88,8 +95,8 @@ class World:
 
     def _start_volumes(self) -> None:
         cluster, second = self.cluster, volume_of(Place(JUNCTION))
-        cluster.start("--group", self.model.groups[VOLUME], "--trash-days", 1, "--block-size", "256KiB")
-        options = ("--group", self.model.groups[second], "--block-size", "64KiB", "--compression", "lz4")
+        cluster.start("--group", self.model.groups[VOLUME], *_TRASH, "--block-size", "256KiB")
+        options = ("--group", self.model.groups[second], "--block-size", "64KiB", "--compression", "lz4", *_TRASH)
         cluster.keelfs("format", cluster.url_of(second), "--store", cluster.store, *options)
         cluster.keelfs("volume", "attach", second, f"{cluster.url}/{JUNCTION}")
 
@@ -217,6 +224,8 @@ class World:
     def rebuild(self, first: str, *, takes_ownership: bool = False) -> None:
         """After `lose_servers`, start the node that has data, add the others, and make the mirror and the mounts anew."""
         cluster = self.cluster
+        self.model.ages.happened("a disaster", *VOLUMES)
+        self.model.has_future_log = False
         nodes = sorted(cluster.plan.nodes, key=lambda node: node.name != first)
         start_and_join(replace(cluster.plan, nodes=tuple(nodes)), cluster.nodes, cluster.connect)
         with cluster.admin() as client:

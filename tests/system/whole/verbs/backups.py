@@ -95,7 +95,7 @@ def lose_servers(step: Step) -> None:
 @verb(Kind.ALONE, weight=0.25)
 def restore_earlier_state(step: Step) -> None:
     def mark() -> Callable[[], None]:
-        then = datetime.now(UTC).isoformat()
+        then = datetime.fromtimestamp(step.model.ages.now_ns() / 1e9, UTC).isoformat()
 
         def come_back() -> None:
             step.world.lose_servers()
@@ -104,6 +104,8 @@ def restore_earlier_state(step: Step) -> None:
 
         return come_back
 
+    if step.model.has_future_log:  # `--until` would stop at the jump. A restored cluster starts a new log
+        lose_servers(step)
     _go_back(step, mark)
 
 

@@ -14,7 +14,7 @@ from tests.system.whole.model import AREAS, VOLUMES, Snapshot, area_of, is_file
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, Skip, Step
 from tests.system.whole.tree import Tree, build, difference, differences, scan
-from tests.system.whole.verbs import files
+from tests.system.whole.verbs import files, policies
 from tests.system.whole.world import MOUNTS, RECOVERY_S
 
 _SNAPSHOTS_MAX: Final = 5
@@ -44,6 +44,7 @@ def clone(step: Step) -> None:
         raise Skip
     step.command("file", "clone", step.top / source, step.top / target, done="exists", asks_mount=_asks_mount(step, step.top))
     build(step.model.tree(source), step.model.top / target)
+    step.model.ages.note(step.model.top / target).events.add("a clone")
     step.compare(target)
 
 
@@ -60,17 +61,20 @@ def restore_to_new_name(step: Step) -> None:
 @verb(Kind.COMMAND, weight=2)
 def restore_in_place(step: Step) -> None:
     """Which names stay hard links, and which open files keep their names, depends on what the restore must replace. The model
-    does not know that. So the verb first closes all files, and afterwards removes the names that had hard links."""
+    does not know that. So the verb first closes all files, and afterwards removes the names that had hard links.
+    The same goes for policies, which it removes first, and for ages, which it renews."""
     name, (area, tree) = step.pick([(name, one) for name, one in step.model.snapshots.items() if one.directory in AREAS])
     step.world.close_files(step.model.open_on(step.mount) if step.is_disturbed else step.model.open_files)
     if step.model.open_files:
         raise Skip  # their mount may be paused
+    policies.remove_idle_policies(step, area)
     step.command("snapshot", "restore", at := step.target(area), name, asks_mount=_asks_mount(step, at))
     step.model.remove(area)
     build(tree, step.model.top / area)
     assert not (lines := differences(_without_links(scan(step.top / area)), _without_links(tree))), lines
     for path in (path for path, entry in tree.items() if entry.links > 1):
         step.call(os.unlink, area / path, user=ROOT)
+    policies.renew(step, area)
     for undo in json.loads(step.world.cluster.keelfs("snapshot", "list", step.top / area, "--json").stdout):
         if undo["period"] == "before-restore":
             step.command("snapshot", "delete", step.top / area, undo["name"], done="no snapshot", is_told=False)

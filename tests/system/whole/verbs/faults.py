@@ -19,9 +19,9 @@ from tests.system.whole.world import GROUPS, HELD, PLAIN
 _PAUSES_S: Final = (0.3, 2, 7)
 
 
-def _server(step: Step, *, leads: bool) -> tuple[str, int]:
+def _server(step: Step, *, leads: bool, group: int = 0) -> tuple[str, int]:
     """A node and a Raft group."""
-    group = step.pick(GROUPS)
+    group = group or step.pick(GROUPS)
     step.tell(f"{'the leader' if leads else 'a follower'} of group {group}")
     leader = step.world.leaders()[group]
     return step.pick([node for node in step.world.cluster.nodes if (node == leader) == leads]), group
@@ -54,7 +54,12 @@ def _pause(step: Step, pid: int) -> None:
 
 @verb(Kind.FAULT, weight=3)
 def kill_leader(step: Step) -> None:
-    _kill_servers(step, [_server(step, leads=True)])
+    kill_leader_of(step, step.pick(GROUPS))
+
+
+def kill_leader_of(step: Step, group: int) -> None:
+    _kill_servers(step, [_server(step, leads=True, group=group)])
+    step.model.ages.happened("a failover", *(volume for volume, at in step.model.groups.items() if at == group))
 
 
 @verb(Kind.FAULT, weight=1)

@@ -152,13 +152,21 @@ def mkdir(step: Step) -> None:
 
 @verb(Kind.FILES, weight=20)
 def rename(step: Step) -> None:
-    places = (old := step.entry(), step.name(old))
+    move(step, old := step.entry(), step.name(old))
+
+
+def move(step: Step, old: Place, new: Place, user: int | None = None) -> None:
+    """Rename an entry, and note that for policies."""
+    places, ages = (old, new), step.model.ages
     if step.mount == HELD or step.model.open_on(step.mount):
         # The reference asks for a stat if another mount has moved a directory that is in use here, or was before a takeover.
         for place in places:
             if (step.model.top / place).is_dir():
                 os.path.lexists(step.top / place)
-    step.call(os.rename, *places)
+    if step.call(os.rename, *places, user=user):
+        (notes := ages.note(step.model.top / new)).events.add("a rename")
+        if old.parent != new.parent:
+            notes.moved = len(ages.eras) - 1
 
 
 @verb(Kind.FILES, weight=6)

@@ -1,0 +1,49 @@
+"""The clocks of all servers, which the test sets through a shared file.
+
+Only the two times of docs/concepts/clocks.md change. Timeouts, leases and TLS keep the machine's clocks.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import time
+from functools import partialmethod
+from pathlib import Path
+from typing import Final
+
+from jepsen import defects
+from tests.kit.real.zygote import INHERITED_PATCH
+
+_FILE: Final = "SYSTEM_TEST_CLOCKS"
+_SKIPPED, _WRONG = range(2)
+
+
+class ServerClocks:
+    """`env` makes a server follow them, and the servers of its further Raft groups."""
+
+    def __init__(self, path: Path) -> None:
+        path.write_bytes(bytes(16))
+        self._offsets = _mapped(path)
+        self.env = {INHERITED_PATCH: __name__, _FILE: str(path)}
+
+    def set(self, skipped_ns: int, wrong_ns: int) -> None:
+        """Put both clocks `skipped_ns` ahead of the machine's, and the time of day another `wrong_ns`."""
+        self._offsets[_SKIPPED], self._offsets[_WRONG] = skipped_ns, wrong_ns
+
+
+def _mapped(path: Path) -> memoryview:
+    with path.open("r+b") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+
+
+def patch() -> None:
+    from keelfs.metaserver.node_time import NodeTime
+
+    offsets = _mapped(Path(os.environ[_FILE]))
+    with_clocks = partialmethod(
+        NodeTime.__init__,
+        clock_ns=lambda: time.time_ns() + offsets[_SKIPPED] + offsets[_WRONG],
+        monotonic_ns=lambda: time.monotonic_ns() + offsets[_SKIPPED],
+    )
+    defects.patch(NodeTime, __init__=with_clocks)

@@ -1,0 +1,349 @@
+"""Policies, the clocks that they go by, and the reports that share their selection.
+
+The leader starts passes when it likes, so a policy that removes anything exists only within one step. Idle ones stay.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import os
+import stat
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from tests.kit.waiting import wait_for
+from tests.system.whole import expiry
+from tests.system.whole.ages import DAY_NS, SKIP_NS
+from tests.system.whole.expiry import CHECKPOINTS, EXPIRING, Conditions, Policy, is_real_directory
+from tests.system.whole.model import AREAS, VOLUMES, Model, Place, is_directory, volume_of
+from tests.system.whole.plan import Kind, verb
+from tests.system.whole.step import ROOT, SIZES, USER, Skip, Step
+from tests.system.whole.tree import SET_TIMES_END_NS, require_equal
+from tests.system.whole.verbs import faults, files, upkeep
+from tests.system.whole.world import MOUNTS, RECOVERY_S
+
+_IDLE: Final = ("exempt", "exempt", "remove unused=3650d")
+_IDLE_MAX: Final = 4
+#: Each jump is larger than the last by this, which is more than all skips of a run.
+_JUMP_NS: Final = 30 * DAY_NS
+
+
+# -- what policies work on -----------------------------------------------------------------------------------------------------
+
+
+def _checkpoint_name(step: Step, directory: Place) -> Place:
+    """The letter keeps the order of the names apart from that of their arrival."""
+    return directory / f"ckpt-{step.pick('xyz')}-{next(step.model.arrivals)}"
+
+
+def _checkpoints(model: Model, directory: Place) -> list[Place]:
+    return sorted((one for one in expiry.entries(model, directory) if one.match(CHECKPOINTS)), key=expiry.arrival)
+
+
+@verb(Kind.FILES, weight=6)
+def save_checkpoints(step: Step) -> None:
+    """Files and directories, of which some are empty. Older entries arrive too, by a rename or a link."""
+    directory, owner = step.parent(), step.pick([ROOT, USER])
+    for _ in range(step.pick([3, 6])):
+        place, kind = _checkpoint_name(step, directory), step.pick(["file", "tree"] * 3 + ["empty", "rename", "link"])
+        if kind == "rename":
+            files.move(step, step.entry(directory), place)
+        elif kind == "link":
+            step.call(os.link, step.file(directory), place, user=ROOT)
+        elif kind == "empty":
+            step.call(step.pick([os.mkdir, os.mknod]), place, user=owner)
+        elif kind == "file" or step.call(os.mkdir, place, user=owner):
+            for file in [place] if kind == "file" else [_checkpoint_name(step, place) for _ in range(2)]:
+                step.call(files.replace, file, step.data(step.pick(SIZES[:3])), user=owner)
+
+
+def _with_idle_policies(model: Model, directory: Place) -> dict[Place, str]:
+    return {one: text for one in expiry.entries(model, directory) if (text := model.ages.of(model.top / one).policy)}
+
+
+def _remove_policy(step: Step, directory: Place) -> None:
+    step.command("policy", "remove", step.target(directory), "--yes", done="no policy")
+    step.model.ages.note(step.model.top / directory).policy = ""
+
+
+@verb(Kind.COMMAND, weight=4)
+def set_idle_policy(step: Step) -> None:
+    """It removes nothing, but shields its directory from the policies above, wherever that moves."""
+    directory, text = step.directory(), step.pick(_IDLE)
+    if len(others := _with_idle_policies(step.model, VOLUMES[volume_of(directory)])) >= _IDLE_MAX:
+        _remove_policy(step, step.pick(list(others)))
+    step.command("policy", "set", step.target(directory), text, "--yes")
+    step.model.ages.note(step.model.top / directory).policy = text
+
+
+def remove_idle_policies(step: Step, area: Place) -> None:
+    for directory in _with_idle_policies(step.model, area):
+        _remove_policy(step, directory)
+
+
+def renew(step: Step, area: Place) -> None:
+    """Give all files of an area a new ctime, and its checkpoints a new order of arrival."""
+
+    def change_ctimes(top: Path) -> None:
+        for place in step.model.below([area]):
+            os.lchown(top / place.relative_to(area), (step.model.top / place).lstat().st_uid, -1)
+
+    step.call(change_ctimes, area, user=ROOT)
+    for place in sorted(_checkpoints(step.model, area), key=lambda one: -len(one.parts)):
+        step.call(os.rename, place, _checkpoint_name(step, place.parent), user=ROOT)
+
+
+# -- clocks --------------------------------------------------------------------------------------------------------------------
+
+
+def _set_clocks(step: Step, skip_ns: int = 0, wrong_ns: int = 0) -> None:
+    """Begin an era. A change from each mount in each volume makes all of them see the new time."""
+    world = step.world
+    world.sync(MOUNTS)
+    era = step.model.ages.begin_era(skip_ns, wrong_ns)
+    world.clocks.set(era.skipped_ns, era.wrong_ns)
+    for mount in MOUNTS:
+        for top in VOLUMES.values():
+            os.utime(world.home / mount / top)
+        world.sync([mount])
+
+
+@verb(Kind.ALONE, weight=5)
+def skip_time(step: Step) -> None:
+    """It also skips the end of a day, so that the reads of the next step count until that has ended."""
+    step.tell(f"begins era {len(step.model.ages.eras)}")
+    is_late = -step.model.ages.now_ns() % DAY_NS < 3 * SKIP_NS
+    _set_clocks(step, SKIP_NS * (4 if is_late else 1))
+
+
+@verb(Kind.ALONE, weight=2)
+def expire_around_clock_jump(step: Step) -> None:
+    """The time of day is wrong by months while programs work. Policies run meanwhile, and after its correction."""
+    model, ages = step.model, step.model.ages
+    wrong_ns = step.pick([1, 1, -1]) * _JUMP_NS * (1 + sum(bool(era.wrong_ns) for era in ages.eras))
+    skip_time(step)
+    _work(step)
+    step.tell(f"the clocks jump by {wrong_ns // DAY_NS} days")
+    _set_clocks(step, wrong_ns=wrong_ns)
+    ages.happened("a clock jump", *VOLUMES)
+    model.has_future_log |= wrong_ns > 0
+    _work(step)
+    step.pick([expire, expire, expire_after_failover])(step)
+    step.tell("the clocks are corrected")
+    _set_clocks(step)
+    expire(step)
+    # The model does not know whether a restore keeps the time of a directory's move, so none may stay in the future.
+    for place in reversed(model.below(AREAS, is_directory)):
+        if ages.of(model.top / place).moved == len(ages.eras) - 2:
+            files.move(step, place, aside := VOLUMES[volume_of(place)] / "aside", ROOT)
+            files.move(step, aside, place, ROOT)
+
+
+def _work(step: Step) -> None:
+    """Some file operations."""
+    for act in step.chance.choices([files.create, files.append, files.rename, files.link, files.chmod], k=10):
+        with contextlib.suppress(Skip):
+            act(step)
+
+
+# -- passes --------------------------------------------------------------------------------------------------------------------
+
+
+def _conditions(step: Step) -> Conditions:
+    further = {
+        "names": step.pick([("[a-d]",), ("many*", "?"), ("*e*",)]),
+        "larger": step.pick([0, *SIZES[:2]]),
+        "smaller": step.pick(SIZES[1:4]),
+        "user": step.pick([ROOT, USER]),
+        "group": step.pick([ROOT, USER]),
+    }
+    chosen = step.chance.sample(list(further.items()), step.pick([0, 0, 1, 1, 2]))
+    return Conditions(step.pick(step.model.ages.after_skips()[-3:]), **dict(chosen))
+
+
+def _policies(step: Step) -> list[Policy]:
+    """One, or two that are nested. The inner one is in no checkpoint, where the order of their passes would matter."""
+    model, outer = step.model, step.pick([*AREAS, *VOLUMES.values()])
+    inner = [one for one in expiry.entries(model, outer) if is_real_directory(model.top / one) and "ckpt-" not in str(one)]
+    policies = []
+    for directory in [outer, *step.chance.sample(inner, min(len(inner), step.pick([0, 1])))]:
+        keep = step.pick([0, 1, 1, 2])
+        policies.append(Policy(directory, None if keep and step.chance.random() < 0.25 else _conditions(step), keep))
+    for place in _checkpoints(model, outer) if any(one.keep for one in policies) else ():
+        _make_comparable(step, place)
+    return policies
+
+
+def _make_comparable(step: Step, checkpoint: Place) -> None:
+    """The model knows neither the order of mtimes that came from a clock, nor whether holes and attributes take space."""
+    path = step.model.top / checkpoint
+    inside = [one for one in path.rglob("*") if not one.is_dir()] if path.is_dir() else []
+    if inside and not any(one.is_file() and any(one.read_bytes()) for one in inside):
+        step.call(files.replace, checkpoint / f"data{step.number}", b"data", user=ROOT)
+    if path.lstat().st_mtime_ns >= SET_TIMES_END_NS:
+        step.call(files.utime, checkpoint, (expiry.arrival(checkpoint) + step.pick([0, 0, 3, 9])) * 10**9, user=ROOT)
+
+
+@verb(Kind.COMMAND, weight=6)
+def expire(step: Step) -> None:
+    _enforce(step, _policies(step))
+
+
+@verb(Kind.ALONE, weight=1)
+def expire_after_failover(step: Step) -> None:
+    """The new leader has to know the policies, the clock's history, and the open files."""
+    _enforce(step, _policies(step), fails_over=True)
+
+
+@verb(Kind.ALONE, weight=1.5)
+def expire_unread(step: Step) -> None:
+    """On new files, because the comparisons read all others. A mount that ends reports its reads at once."""
+    world, directory = step.world, step.new_name()
+    ways = ["unread", "read", *step.chance.choices(["unread", "stat", "read", "snapshot", "link"], k=6)]
+    places = {directory / f"{way}{at}": way for at, way in enumerate(ways)}
+    skip_time(step)
+    step.call(os.mkdir, directory, user=ROOT)
+    for place, way in places.items():
+        step.call(files.replace, place, step.data(), user=ROOT)
+        if way == "link":
+            step.call(os.link, place, place.with_suffix(".other"), user=ROOT)
+    step.command("snapshot", "create", step.target(directory), "read")
+    skip_time(step)
+    with world.fresh_mount() as top:
+        for place, way in places.items():
+            if way == "stat":
+                (top / place).stat()
+            elif way != "unread":
+                (top / directory / (".snapshots/read" if way == "snapshot" else "") / place.name).read_bytes()
+                step.model.ages.note(step.model.top / place).is_read = True
+    step.command("snapshot", "delete", step.target(directory), "read")
+    if step.pick([True, False, False]):
+        upkeep.move_volume(step)
+    unused = Conditions(step.model.ages.after_skips()[-1], unused=True)
+    _compare_find(step, directory, unused)
+    _enforce(step, [Policy(directory, unused)], fails_over=step.pick([True, False, False]))
+
+
+def _enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> None:
+    """Set policies, run them, and remove them. Require that exactly the model's entries have gone to the trash."""
+    model, outer = step.model, policies[0].directory
+    verdicts, volume = expiry.verdicts(model, policies), volume_of(outer)
+    due = {place: (step.top / place).lstat().st_ino for place, verdict in verdicts.items() if verdict in EXPIRING}
+    step.world.sync([step.mount])
+    for policy in reversed(policies):
+        step.tell(f"in era {len(model.ages.eras) - 1}: {policy}")
+        step.command("policy", "set", step.target(policy.directory), *policy.words(model.ages), "--yes", is_told=False)
+    if fails_over:
+        faults.kill_leader_of(step, model.groups[volume])
+    step.tell(f"must expire: {' '.join(map(str, due))}")
+    _run_passes(step, outer, list(due))
+    for policy in policies:
+        _remove_policy(step, policy.directory)
+    lost = {str(one): why for one, why in verdicts.items() if one not in due and not os.path.lexists(step.top / one)}
+    assert not lost, f"these have expired, but had a reason to stay: {lost}"
+    _count(step, verdicts)
+    trash = {int(one.name.split("-")[1]): one for one in (step.top / VOLUMES[volume] / ".trash").glob("*/*/*")}
+    for place, ino in due.items():
+        if (entry := model.tree(place)["."]).links == 1:
+            assert ino in trash, f"{place} has expired, but is not in the trash"
+            require_equal(trash[ino], {".": entry if stat.S_ISDIR(entry.mode) else replace(entry, links=0)})
+        expiry.remove(model, place)
+    for top in VOLUMES.values():
+        step.compare(top)
+    for name, (directory, tree) in model.snapshots.items():
+        if any(directory in place.parents for place in due):
+            require_equal(step.top / directory / ".snapshots" / name, tree)
+
+
+def _run_passes(step: Step, directory: Place, due: list[Place]) -> None:
+    """One pass must do, unless it says that it has skipped entries: the leader hears late that a file was closed."""
+
+    def have_expired() -> bool:
+        passes = json.loads(step.command("policy", "run", step.world.url(directory), "--json", is_told=False))
+        left = [str(place) for place in due if os.path.lexists(step.top / place)]
+        assert not left or any(one["last_pass"]["skipped"] for one in passes), f"these have not expired: {left}; {passes}"
+        return not left
+
+    wait_for(have_expired, "a pass that skips none of the due entries", RECOVERY_S, every_s=0.5)
+
+
+def _count(step: Step, verdicts: dict[Place, str]) -> None:
+    """Add the files to the run's summary."""
+    model, ages, tally = step.model, step.model.ages, step.model.tally
+    in_snapshots = {one.directory / name for one in model.snapshots.values() for name in one.tree}
+    for place, verdict in verdicts.items():
+        if is_real_directory(path := model.top / place):
+            continue
+        tally["expired by" if verdict in EXPIRING else "stayed"][verdict] += 1
+        if verdict in EXPIRING:
+            events = {event for one in (place, *place.parents) for event in ages.of(model.top / one).events}
+            events |= {name for (at, name), ns in ages.events.items() if at == volume_of(place) and ns > ages.ctime_ns(path)}
+            states = {
+                "hard links": path.lstat().st_nlink > 1,
+                "a snapshot": place in in_snapshots,
+                "a wrong clock": ages.eras[-1].wrong_ns,
+                "a fault meanwhile": step.is_disturbed,
+            }
+            tally["expired after"].update(events)
+            tally["expired with"].update(name for name, holds in states.items() if holds)
+
+
+# -- reports -------------------------------------------------------------------------------------------------------------------
+
+
+def _files(model: Model, directory: Place) -> list[Place]:
+    return [one for one in expiry.entries(model, directory) if not is_real_directory(model.top / one)]
+
+
+def _compare_find(step: Step, directory: Place, wanted: Conditions) -> None:
+    """Unlike a policy, `keelfs find` believes the times of files."""
+    model, ages = step.model, step.model.ages
+    step.tell(f"find in {directory}: {wanted}")
+    options = [f"--{word}" for word in wanted.words(ages)]
+    lines = step.command("find", step.top / directory, *options, "--json", is_told=False).splitlines()
+    found = Counter((one["path"], one["size"]) for one in map(json.loads, lines))
+    right = Counter(
+        (str(step.top / file), (model.top / file).lstat().st_size)
+        for file in _files(model, directory)
+        if wanted.select(model.top / file)
+        and all((ages.eras[era].wrong_ns, era) < (0, wanted.before) for era in expiry.eras_of(model, file))
+        and not (wanted.unused and ages.of(model.top / file).is_read)
+    )
+    assert found == right, f"find lists {list(found - right)} too, and lacks {list(right - found)}"
+    model.tally["compared in"]["find"] += right.total()
+
+
+def _compare_usage(step: Step, area: Place) -> None:
+    """File systems allocate differently, so the model gives only limits for the bytes."""
+    model, (by, key) = step.model, step.pick([("user", "st_uid"), ("group", "st_gid")])
+    inodes = {(model.top / one).lstat().st_ino: model.top / one for one in (area, *model.below([area]))}
+    counts, least, most = Counter[int](), Counter[int](), Counter[int]()
+    for path in inodes.values():
+        owner, data = getattr(path.lstat(), key), path.read_bytes() if path.is_file() else b""
+        counts[owner] += not path.is_dir()
+        least[owner] += len(data) - data.count(0)
+        has_more = path.is_symlink() or bool(os.listxattr(path))
+        most[owner] += (math.ceil(len(data) / 4096) + has_more) * 4096
+    rows = json.loads(step.command("usage", step.target(area), "--by", by, "--json"))["rows"]
+    assert Counter({row["id"]: row["files"] for row in rows}) == counts, f"usage has {rows}, and the model {counts} files"
+    assert all(least[row["id"]] <= row["bytes"] <= most[row["id"]] for row in rows), f"usage has {rows}, not {least} to {most}"
+    model.tally["compared in"]["usage"] += counts.total()
+
+
+@verb(Kind.COMMAND, weight=4)
+def compare_reports(step: Step) -> None:
+    """Of `keelfs find`, `keelfs usage` and `keelfs policy list`."""
+    area = step.pick(AREAS)
+    _compare_find(step, area, _conditions(step))
+    _compare_usage(step, area)
+    listed = json.loads(step.command("policy", "list", step.target(area), "--json"))
+    found = {VOLUMES[volume_of(area)] / one["path"].lstrip("/"): one["policy"] for one in listed}
+    assert found == (wanted := _with_idle_policies(step.model, area)), f"the policies are {found}, not {wanted}"
+
+
+#: The verbs that take too long for `make test`.
+SLOW: Final = (expire_around_clock_jump, expire_after_failover, expire_unread)
