@@ -34,9 +34,9 @@ from tests.kit.real.spills import spill
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User, as_user, become, refusal_to
 from tests.kit.waiting import wait_for
-from tests.pairs.place import Place
+from tests.pairs import lifecycle
+from tests.pairs.place import Check, Place
 
-Check = Callable[[Place], None]
 Feature = Callable[[Place], Check]
 
 LIMIT: Final = 64 << 20
@@ -803,6 +803,9 @@ FEATURES: Final[tuple[Feature, ...]] = (
     id_map,
     parts,
     mounted_snapshot,
+    lifecycle.expiry,
+    lifecycle.last_use,
+    lifecycle.reports,
 )
 
 #: Of these the second, after the first, does not give back what was there before, as the documentation says.

@@ -7,6 +7,7 @@ import functools
 import itertools
 import json
 import os
+from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -224,3 +225,7 @@ class Place:
             assert (folder / "file").read_bytes() == self.contents, folder
         if self.mtime_ns is not None:
             assert (self.there / "file").stat().st_mtime_ns == self.mtime_ns
+
+
+#: Requires that a feature has kept its promise.
+Check = Callable[[Place], None]

@@ -1,7 +1,7 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
 `make test` has each feature alone, and every fifth pair in one order. The soak has all others, and those of the gateway,
-of the pyfuse3 driver, of snapshots, of plain users, of ID maps and of jobs in parts.
+of the pyfuse3 driver, of snapshots, of plain users, of ID maps, of jobs in parts, and of lifecycle.py.
 """
 
 from __future__ import annotations
@@ -53,7 +53,6 @@ from tests.pairs.features import (
     FEATURES,
     FLAGGED,
     NO_PAIRS,
-    Check,
     Feature,
     access_list_through_pyfuse3,
     fair_shares,
@@ -68,10 +67,12 @@ from tests.pairs.features import (
     submount,
     user_commands,
 )
-from tests.pairs.place import Place, Stage
+from tests.pairs.lifecycle import expiry, last_use, reports
+from tests.pairs.place import Check, Place, Stage
 
 _COSTLY = frozenset(
     {s3_gateway, access_list_through_pyfuse3, snapshots, user_commands, fair_shares, id_map, parts, mounted_snapshot}
+    | {expiry, last_use, reports}
 )
 
 

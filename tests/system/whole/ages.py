@@ -1,7 +1,8 @@
 """What the model knows beyond its local files: what the servers' clocks have shown, and what has happened to each inode.
 
-A run consists of *eras*. One ends when the servers skip some time, or when their time of day jumps. The ctime that Linux has given
-a file of the model tells its era. Each age that a rule names ends in the middle of a skip, so the machine's speed decides nothing.
+A run consists of *eras*. One ends when the servers skip some time, or when their time of day jumps. The ctime that Linux has
+given a file of the model tells its era. Each age that a rule names ends in the middle of a skip, so the machine's speed
+decides nothing.
 """
 
 from __future__ import annotations

@@ -1,0 +1,87 @@
+"""The rows of features.py for policies, the record of reads, and the reports on usage."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+from collections import Counter
+from pathlib import Path
+
+from keelfs import Volume
+from tests.kit.real.cluster import VOLUME
+from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.waiting import wait_for
+from tests.pairs.place import Check, Place
+
+
+def _in_volume(place: Place, name: str = "") -> bytes:
+    return bytes(Path("/", place.stage.directory, place.name, name))
+
+
+def expiry(place: Place) -> Check:
+    """The place has a policy. At each check, it takes a new file and the last checkpoint to the trash. It spares a file that is
+    open, one that is exempt, and all that the other feature has made."""
+    cluster, numbers = place.stage.cluster, itertools.count()
+    (place.here / "exempt").mkdir()
+    (place.here / "exempt" / "file.due").write_bytes(b"exempt")
+    (place.here / "ckpt-0").write_bytes(b"ckpt-0" * 1500)
+    os.fsync(place.open(place.here / "open.due", os.O_RDWR | os.O_CREAT))
+    with cluster.admin() as admin:
+        admin.set_policy(VOLUME, _in_volume(place, "exempt"), "exempt")
+        admin.set_policy(VOLUME, _in_volume(place), "remove unmodified=0s name=*.due; remove name=ckpt-* keep=1")
+
+    def check(place: Place) -> None:
+        last, new = f"ckpt-{(number := next(numbers))}", f"ckpt-{number + 1}"
+        due = {last: (place.here / last).stat().st_ino}
+        (place.here / new).write_bytes(new.encode() * 1500)
+        with (place.here / "new.due").open("wb") as file:
+            file.write(b"new.due" * 1500)
+            due["new.due"] = os.fstat(file.fileno()).st_ino
+        staying = {*os.listdir(place.here), new, "open.due"} - due.keys()
+
+        def have_expired() -> bool:
+            with cluster.admin() as admin:
+                admin.run_policies(VOLUME, _in_volume(place))
+            return due.keys().isdisjoint(os.listdir(place.here))
+
+        wait_for(have_expired, "the files to expire")
+        assert set(os.listdir(place.there)) == staying
+        assert (place.there / "exempt" / "file.due").read_bytes() == b"exempt"
+        for name, ino in due.items():
+            (kept,) = (place.stage.root / ".trash").glob(f"*/0/*-{ino}-{name}")
+            assert kept.read_bytes() == name.encode() * 1500
+
+    return check
+
+
+def last_use(place: Place) -> Check:
+    """The servers remember that `file` was opened for reading, and do not take a write for a read."""
+    with Volume(place.stage.cluster.url, read_only=True) as volume:  # it reports its reads when it closes
+        volume.open(os.fsdecode(_in_volume(place, "file")), "rb").close()
+
+    def check(place: Place) -> None:
+        (place.here / "unread").write_bytes(b"unread")
+        inodes = [(place.there / name).stat().st_ino for name in ("file", "unread")]
+        with place.stage.cluster.admin() as admin:
+            assert [admin.inode_info(VOLUME, ino=ino, at_leader=True).read_day > 0 for ino in inodes] == [True, False]
+        (place.here / "unread").unlink()
+
+    return check
+
+
+def reports(place: Place) -> Check:
+    """`keelfs find` and `keelfs usage` agree with a walk through the other mount."""
+
+    def check(place: Place) -> None:
+        sync_file_system(place.here)
+        lines = place.stage.run("find", place.there, "--json").splitlines()
+        rows = place.stage.json("usage", place.there)["rows"]
+        files = {str(path): path.lstat() for path in place.there.rglob("*") if path.is_symlink() or not path.is_dir()}
+        assert sorted((one["path"], one["ino"], one["size"]) for one in map(json.loads, lines)) == sorted(
+            (path, one.st_ino, one.st_size) for path, one in files.items()
+        )
+        owners = {one.st_ino: one.st_uid for one in files.values()}
+        assert Counter({row["id"]: row["files"] for row in rows}) == Counter(owners.values())
+
+    return check
