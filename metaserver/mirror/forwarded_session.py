@@ -28,6 +28,7 @@ from keelfs.core.cluster import mirror
 from keelfs.core.declaration import Depends
 from keelfs.core.operations import requests_with
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.mirror.source_holds import SourceHolds
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.endings import DETACHED, SLOW, Ending
 from keelfs.metaserver.session.sessions import LiveSession
@@ -37,6 +38,7 @@ from keelfs.protocol import wire
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
+from keelfs.protos.session_limits import HELD_MAX
 from keelfs.raft.errors import ReplicationError
 
 #: Requests answered here. An `open` is also sent to the source, which must not reap the file.
@@ -89,7 +91,8 @@ class ForwardedSession:
         self._held_bytes = 0
         self._asking: list[Reached] = []
         self._asked: dict[int, list[Reached]] = {}
-        self._own_ids = itertools.count(_OWN_ID + 1)
+        self._own_ids = itertools.count(_OWN_ID)
+        self._holds = SourceHolds()
         self._sent_s = 0.0
         self._received = 0
         self._silent_s = 0
@@ -132,7 +135,9 @@ class ForwardedSession:
         here, expected = [], 0
         # Only the source knows which removed files the session has open, so it decides on reads that the guard here refuses.
         guard = self._stream.guard if self._stream is not None and self._source is not None else None
-        there = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, released=frame.released, detach=frame.detach)
+        there = meta_pb2.ClientFrame(
+            acked_seq=frame.acked_seq, released=self._holds.release(frame.released), detach=frame.detach
+        )
         for raw in requests:
             request = wire.decode_request(raw)
             kind = request.WhichOneof("op")
@@ -141,17 +146,22 @@ class ForwardedSession:
             else:
                 there.requests.append(raw)
                 expected += 1
-            if kind == "open":
+                if self._source is not None and (kind == "create" or request.lookup.hold):
+                    self._holds.opening_by_name(request.id)
+            if kind == "open" and self._source is not None:
+                self._holds.opening(number := next(self._own_ids), request.open.ino)
                 opened = meta_pb2.Open(ino=request.open.ino, flags=request.open.flags, cred=request.open.cred)
-                there.requests.append(meta_pb2.Request(id=_OWN_ID, open=opened).SerializeToString())
+                there.requests.append(meta_pb2.Request(id=number, open=opened).SerializeToString())
         if self._source is None:
             if frame.detach and self._stream is not None:
                 self._stream.end(DETACHED)  # the session expires at the source
             return here
-        if there.requests or frame.released or frame.detach:
+        if there.requests or there.released or frame.detach:
             if self._stream is not None:
                 self._stream.lane.suspend(count=expected)
             self._send(there)
+        if len(self._holds) > HELD_MAX:
+            self._end(SLOW)
         return here
 
     def _send(self, frame: meta_pb2.ClientFrame) -> None:
@@ -182,6 +192,9 @@ class ForwardedSession:
     # --- from the source (client_stream.Receiver) ---
 
     def frame(self, frame: meta_pb2.ServerFrame) -> None:
+        released = [ino for response in frame.responses for ino in self._holds.answered(response)]
+        for at in range(0, len(released), wire.RELEASED_MAX):
+            self._send(meta_pb2.ClientFrame(released=released[at : at + wire.RELEASED_MAX]))
         self._held.append((frame.index, frame))
         self._held_bytes += frame.ByteSize()
         self.release()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from types import SimpleNamespace
 
 import pytest
 
@@ -80,6 +81,27 @@ async def test_a_file_that_is_open_at_a_mirror_outlives_its_name(tmp_path):
         assert not (await here.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
         await here.send(meta_pb2.ClientFrame(released=[ino]))
         await until(lambda: not copy.server.store.get(keys.inode(ino)))
+
+
+@pytest.mark.parametrize("again", ["", "open", "create"])
+async def test_a_release_does_not_overtake_its_open_on_the_way_to_the_source(tmp_path, again):
+    async with sites(tmp_path, "away") as (source, copy):
+        here, tables, waiting = await copy.peer(), source.server.leader_state.tables, []
+        ino = ino_of(await here.create(b"f"))
+        await here.send(meta_pb2.ClientFrame(released=[ino]))
+        stream = source.server.leader_state.sessions.get(here.attached.session).stream
+        stream.barrier = SimpleNamespace(wait=waiting.append)  # as with several nodes
+        assert not (await here.read(open=meta_pb2.Open(ino=ino))).errno
+        await here.send(meta_pb2.ClientFrame(released=[ino]))
+        if again:
+            assert ino_of(await (here.create(b"f") if again == "create" else here.read(open=meta_pb2.Open(ino=ino)))) == ino
+        await here.create(b"the source has all of that")
+        assert waiting
+        for reached in waiting:
+            reached(None)
+        for name in (b"the mirror has the answers", b"the source has the release"):
+            await here.create(name)
+        assert tables.open_files.held(ino) == bool(again)
 
 
 async def test_without_the_source_mounts_read_and_their_changes_wait(tmp_path, monkeypatch):

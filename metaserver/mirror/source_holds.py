@@ -1,0 +1,60 @@
+"""Keeps a release from overtaking its open on the way to the source.
+
+A client may release an inode only while no request that could open it is unanswered (docs/internals/client-protocol.md). A
+mirror answers an open before the source does, so it has to follow that rule itself. Otherwise the file would stay open there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from keelfs.protos import meta_pb2
+
+
+class SourceHolds:
+    """The opens of one session that the source has not answered, and the releases that wait for them."""
+
+    def __init__(self) -> None:
+        self._opens: dict[int, int] = {}  # request ID -> inode
+        self._counts: dict[int, int] = {}  # inode -> its unanswered opens
+        self._by_name: set[int] = set()  # request IDs
+        self._waiting: set[int] = set()  # released inodes with unanswered opens
+        self._ready: set[int] = set()  # those that wait only for requests by name
+
+    def __len__(self) -> int:
+        return len(self._opens) + len(self._by_name) + len(self._ready)
+
+    def opening(self, request_id: int, ino: int) -> None:
+        """Record an open that goes to the source."""
+        self._opens[request_id], self._counts[ino] = ino, self._counts.get(ino, 0) + 1
+        self._keep(ino)
+
+    def opening_by_name(self, request_id: int) -> None:
+        """Record a request that may open any inode."""
+        self._by_name.add(request_id)
+
+    def release(self, inodes: Iterable[int]) -> set[int]:
+        """Take the client's releases. Returns those that can be sent now."""
+        early = self._counts.keys() & (released := set(inodes))
+        self._waiting |= early
+        return released - early
+
+    def answered(self, response: meta_pb2.Response) -> set[int]:
+        """Take an answer of the source. Returns the releases that can be sent now."""
+        if (ino := self._opens.pop(response.id, None)) is not None:
+            if left := self._counts.pop(ino) - 1:
+                self._counts[ino] = left
+            elif ino in self._waiting:
+                self._waiting.remove(ino)
+                self._ready.add(ino)
+        elif response.id in self._by_name:
+            self._by_name.remove(response.id)
+            self._keep(int.from_bytes(response.attr[:8], "little"))
+        if self._by_name:
+            return set()
+        ready, self._ready = self._ready, set()
+        return ready
+
+    def _keep(self, ino: int) -> None:
+        self._waiting.discard(ino)
+        self._ready.discard(ino)
