@@ -124,10 +124,12 @@ class Step:
 
         `done`: the refusal of a repetition which means that an earlier attempt has taken effect.
         `is_told`: false if the words differ between runs, and so do not belong in the list of steps.
-        `asks_mount`: run it without credentials."""
+        `asks_mount`: run it without credentials. Submounts would make the mount refuse, so it gets paths that have none."""
         if is_told:
             self.tell(" ".join(["keelfs", *map(str, words)]) + " through the mount" * asks_mount)
         run = partial(keelfs_as, User(0, 0)) if asks_mount else self.world.cluster.keelfs
+        if asks_mount:
+            words = tuple(str(word).replace(str(self.top), str(self.world.submounts[self.mount].bare)) for word in words)
         attempts = []
 
         def succeeds() -> bool:

@@ -14,9 +14,10 @@ _MARK: Final = "mark"
 
 
 class Submounts:
-    """In each of some directories: a tmpfs, a bind mount of `source`, and a tmpfs in another mount namespace."""
+    """In each of some directories: a tmpfs, a bind mount of `source`, and a tmpfs in another mount namespace.
+    `bare` is a bind mount of `top` that has none of them."""
 
-    def __init__(self, directories: Iterable[Path], source: Path) -> None:
+    def __init__(self, top: Path, directories: Iterable[Path], source: Path) -> None:
         self._own: list[Path] = []
         elsewhere = []
         for directory in directories:
@@ -34,6 +35,10 @@ class Submounts:
         self._all = [*self._own, *(Path(f"/proc/{self._namespace.pid}/root{path}") for path in elsewhere)]
         for path in self._all:
             (path / _MARK).touch()
+        self.bare = top.with_suffix(".bare")
+        self.bare.mkdir(exist_ok=True)
+        subprocess.run(["mount", "--bind", top, self.bare], check=True)
+        self._own.append(self.bare)
 
     def check(self) -> None:
         gone = [str(path) for path in self._all if not (path / _MARK).exists()]

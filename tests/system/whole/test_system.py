@@ -39,6 +39,13 @@ def test_each_slow_verb_once(home: Path) -> None:
 
 
 @pytest.mark.soak
+def test_each_slow_verb_of_policies_once(home: Path) -> None:
+    run = Run(home, seed=1)
+    run.play(in_order(policies.save_checkpoints, *policies.SLOW, backups.restore_earlier_state, policies.expire))
+    assert [act.__name__ for act in policies.SLOW if not run.used[act.__name__]] == []
+
+
+@pytest.mark.soak
 def test_ten_minutes_at_random(home: Path) -> None:
     seed = secrets.randbelow(10**6)
     Run(home, seed).play(for_seconds(plan.at_random(seed), 600))
@@ -71,6 +78,21 @@ def test_a_planted_defect_is_found(home: Path, defect: str, finding: str) -> Non
     For the same reason, the seed is one that draws no rehearsal and no disaster in its first thousand steps."""
     with pytest.raises(Failure, match=finding):
         Run(home, seed=130, defect=defect, watches_backups=False).play(itertools.islice(plan.at_random(seed=130), 3000))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("defect", "acts", "finding"),
+    [
+        ("trusts-the-clock", [policies.expire_around_clock_jump], "had a reason to stay: .*old by the clock"),
+        ("ignores-reads", [policies.expire_unread], "had a reason to stay: .*'read'"),
+        ("keeps-one-more", [policies.save_checkpoints] * 3 + [policies.expire], "have not expired: .*ckpt-"),
+    ],
+    ids=["trusts-the-clock", "ignores-reads", "keeps-one-more"],
+)
+def test_a_defect_of_policies_is_found(home: Path, defect: str, acts: list[Callable[[Step], None]], finding: str) -> None:
+    with pytest.raises(Failure, match=finding):
+        Run(home, seed=1, defect=defect, watches_backups=False).play(in_order(*acts * 10))
 
 
 @pytest.mark.soak

@@ -125,7 +125,7 @@ class World:
     def mount(self, name: str) -> None:
         """One of MOUNTS, with its submounts. Only in a cache group does a mount cache a `file://` store on its disk."""
         top = self.cluster.mount(name, "--cache-group", "system", *(("--state-dir", self.held.state) if name == HELD else ()))
-        self.submounts[name] = Submounts([top / area for area in AREAS], self.home / "bound")
+        self.submounts[name] = Submounts(top, [top / area for area in AREAS], self.home / "bound")
 
     @contextlib.contextmanager
     def fresh_mount(self, url: str = "") -> Iterator[Path]:

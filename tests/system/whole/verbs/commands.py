@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from tests.kit.waiting import wait_for
-from tests.system.whole.model import AREAS, VOLUMES, Place, Snapshot, area_of, is_file
+from tests.system.whole.model import AREAS, VOLUMES, Snapshot, area_of, is_file
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, Skip, Step
 from tests.system.whole.tree import Tree, build, difference, differences, scan
@@ -42,10 +42,7 @@ def clone(step: Step) -> None:
     source = step.file_or_directory()
     if (target := step.new_name(source)).is_relative_to(source):
         raise Skip
-    # A mount refuses if the directory that holds both has submounts, as each area does.
-    has_submounts = Place(os.path.commonpath([source.parent, target.parent])) in (*AREAS, *VOLUMES.values())
-    asks_mount = _asks_mount(step, step.top) and not has_submounts
-    step.command("file", "clone", step.top / source, step.top / target, done="exists", asks_mount=asks_mount)
+    step.command("file", "clone", step.top / source, step.top / target, done="exists", asks_mount=_asks_mount(step, step.top))
     build(step.model.tree(source), step.model.top / target)
     step.model.ages.note(step.model.top / target).events.add("a clone")
     step.compare(target)

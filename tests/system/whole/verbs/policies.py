@@ -262,13 +262,19 @@ def _enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) ->
 def _run_passes(step: Step, directory: Place, due: list[Place]) -> None:
     """One pass must do, unless it says that it has skipped entries: the leader hears late that a file was closed."""
 
+    left, passes = list(map(str, due)), []
+
     def have_expired() -> bool:
+        nonlocal left, passes
         passes = json.loads(step.command("policy", "run", step.world.url(directory), "--json", is_told=False))
         left = [str(place) for place in due if os.path.lexists(step.top / place)]
-        assert not left or any(one["last_pass"]["skipped"] for one in passes), f"these have not expired: {left}; {passes}"
+        assert not left or any(one["last_pass"]["skipped"] for one in passes), "the pass has skipped nothing"
         return not left
 
-    wait_for(have_expired, "a pass that skips none of the due entries", RECOVERY_S, every_s=0.5)
+    try:
+        wait_for(have_expired, "a pass that skips none of the due entries", RECOVERY_S, every_s=0.5)
+    except AssertionError as error:
+        raise AssertionError(f"{error}; these have not expired: {left}; {passes}") from error
 
 
 def _count(step: Step, verdicts: dict[Place, str]) -> None:
