@@ -57,7 +57,7 @@ def forgets_lost_backups() -> None:
     defects.patch(VolumeBackups, kept_below=lambda backups, number: 0)
 
 
-def trusts_the_clock() -> None:
+def ignores_clock_jumps() -> None:
     """Policies measure ages by the time of day alone."""
     from keelfs.core.lifecycle.clock import Cutoffs
 
@@ -85,7 +85,7 @@ OWN: Final = {
     "moves-lose-times": (SERVER, moves_lose_times),
     "misses-writes": (MOUNT, misses_writes),
     "forgets-lost-backups": (SERVER, forgets_lost_backups),
-    "trusts-the-clock": (SERVER, trusts_the_clock),
+    "ignores-clock-jumps": (SERVER, ignores_clock_jumps),
     "ignores-reads": (SERVER, ignores_reads),
     "keeps-one-more": (SERVER, keeps_one_more),
 }

@@ -84,11 +84,11 @@ def test_a_planted_defect_is_found(home: Path, defect: str, finding: str) -> Non
 @pytest.mark.parametrize(
     ("defect", "acts", "finding"),
     [
-        ("trusts-the-clock", [policies.expire_around_clock_jump], "had a reason to stay: .*old by the clock"),
+        ("ignores-clock-jumps", [policies.expire_around_clock_jump], "had a reason to stay: .*(by the clock|by a jump)"),
         ("ignores-reads", [policies.expire_unread], "had a reason to stay: .*'read'"),
         ("keeps-one-more", [policies.save_checkpoints] * 3 + [policies.expire], "have not expired: .*ckpt-"),
     ],
-    ids=["trusts-the-clock", "ignores-reads", "keeps-one-more"],
+    ids=["ignores-clock-jumps", "ignores-reads", "keeps-one-more"],
 )
 def test_a_defect_of_policies_is_found(home: Path, defect: str, acts: list[Callable[[Step], None]], finding: str) -> None:
     with pytest.raises(Failure, match=finding):

@@ -306,7 +306,8 @@ def _files(model: Model, directory: Place) -> list[Place]:
 
 
 def _compare_find(step: Step, directory: Place, wanted: Conditions) -> None:
-    """Unlike a policy, `keelfs find` believes the times of files."""
+    """Unlike a policy, `keelfs find` believes the times of files. The model cannot judge those from a clock that was behind:
+    it does not know whether a clone or a restore has moved a directory above them."""
     model, ages = step.model, step.model.ages
     step.tell(f"find in {directory}: {wanted}")
     options = [f"--{word}" for word in wanted.words(ages)]
@@ -319,6 +320,10 @@ def _compare_find(step: Step, directory: Place, wanted: Conditions) -> None:
         and all((ages.eras[era].wrong_ns, era) < (0, wanted.before) for era in expiry.eras_of(model, file))
         and not (wanted.unused and ages.of(model.top / file).is_read)
     )
+    for file in _files(model, directory):
+        if ages.eras[expiry.eras_of(model, file)[0]].wrong_ns < 0:
+            key = str(step.top / file), (model.top / file).lstat().st_size
+            right[key] = min(right[key], found[key])
     assert found == right, f"find lists {list(found - right)} too, and lacks {list(right - found)}"
     model.tally["compared in"]["find"] += right.total()
 
