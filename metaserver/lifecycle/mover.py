@@ -13,13 +13,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
-import random
 from collections import defaultdict
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
+from keelfs.base.chance import CHANCE
 from keelfs.base.events import News, wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
@@ -29,14 +29,15 @@ from keelfs.core.cluster import catalog, moves, succession
 from keelfs.core.context import load_volume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lifecycle import slice_classes
-from keelfs.core.lifecycle.classes import StorageClass
-from keelfs.core.lifecycle.clock import cutoffs
+from keelfs.core.lifecycle.classes import PricedClass
+from keelfs.core.lifecycle.clock import Cutoffs, cutoffs
 from keelfs.core.lifecycle.move_plan import MovePlan, NotMoved, PlannedMove
 from keelfs.core.lifecycle.slice_classes import ClassChange
 from keelfs.core.lifecycle_entry import ChangeClasses
 from keelfs.core.model import Volume
 from keelfs.core.settings import parse_object
 from keelfs.metaserver.lifecycle.move_checks import FileUsers, MoveChecks, may_lack_data
+from keelfs.metaserver.lifecycle.report import note_damage
 from keelfs.metaserver.lifecycle.slice_objects import SliceObjects
 from keelfs.metaserver.mirror.known_mirrors import Mirrors
 from keelfs.metaserver.replica.writes import Writes
@@ -49,6 +50,7 @@ BATCH_SLICES: Final = 64
 CHUNKS_MAX: Final = 100_000
 _CHUNKS_MIN: Final = 2000
 _FAILURES_MAX: Final = 10_000
+#: A pass waits this long for its moves, which continue afterwards.
 SHORT_PLAN_S: Final = 30.0
 _LOOK_S: Final = 5.0
 _MIRROR_S: Final = 1.0
@@ -84,12 +86,15 @@ class Mover:
             self._volumes[volume] = VolumeMover(self, volume)
         return self._volumes[volume]
 
+    def now(self, volume: int) -> Cutoffs:
+        return cutoffs(self.resources.store, volume, self.resources.time.steady_ns(), self.resources.time.wall_ns())
+
     def plan(self, volume: int) -> MovePlan:
         """Start the plan of a pass, with half of the memory that other volumes leave. Raises FsError."""
-        txn, time = self.resources.store, self.resources.time
+        txn = self.resources.store
         taken = sum(one.planned_chunks for number, one in self._volumes.items() if number != volume)
-        now, chunks_max = cutoffs(txn, volume, time.steady_ns(), time.wall_ns()), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
-        return MovePlan(txn, load_volume(txn, volume), now, chunks_max, random.getrandbits(48))
+        now, chunks_max = self.now(volume), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
+        return MovePlan(txn, load_volume(txn, volume), now, chunks_max, CHANCE.getrandbits(48))
 
     async def run(self) -> None:
         """Keep a task for each volume that has work."""
@@ -113,7 +118,7 @@ class VolumeMover:
         self._clock = mover.resources.clock
         self._plan: MovePlan | None = None
         self._planned_index = 0
-        self._poll_at_s, self._pause_s = 0.0, _POLL_MIN_S
+        self._poll_at_s, self._pause_s = 0.0, _POLL_MIN_S  # the time is 0 for "at once", and infinite during a poll
         self._failure: FsError | None = None  # of the whole volume
         self._failures: BoundedMap[int, FsError] = BoundedMap(_FAILURES_MAX)  # by slice
 
@@ -123,6 +128,8 @@ class VolumeMover:
 
     async def carry_out(self, plan: MovePlan) -> None:
         """Start the moves of a finished plan, in place of what is left of the last one. Waits only for a short plan."""
+        if failure := self._any_failure():
+            plan.note_stuck(failure.detail)
         self._plan, self._planned_index = plan if plan.moves else None, self._mover.resources.last_record()
         self._mover.news.tell()
         await self._mover.news.until(lambda: self._plan is not plan, SHORT_PLAN_S)
@@ -152,6 +159,9 @@ class VolumeMover:
             else:
                 await self._poll()
                 await self._mover.news.until(self._has_work, max(self._poll_at_s - self._clock(), 0))
+
+    def _any_failure(self) -> FsError | None:
+        return self._failure or next(iter(self._failures.values()), None)
 
     def _has_changes(self) -> bool:
         is_here = self._txn.get(keys.volume(self.volume)) is not None and reads.volume(self._txn, self.volume).is_live
@@ -185,7 +195,7 @@ class VolumeMover:
             changes = slice_classes.changes(self._txn, self.volume)
             while batch := list(islice(changes, BATCH_SLICES)):
                 objects, outcomes = SliceObjects.of(self._mover.resources, self._owned()), defaultdict[str, _Outcome](_Outcome)
-                await objects.store.unshared(())
+                await objects.require_access()
                 self._failure = None
                 await run_together(self._continue(objects, change, outcomes[change.name]) for change in batch)
                 for name, outcome in outcomes.items():
@@ -196,7 +206,7 @@ class VolumeMover:
             if self._poll_at_s:  # nobody has called `hurry` meanwhile
                 self._pause_s = min(2 * max(self._pause_s, self._clock() - began_s), _POLL_MAX_S)
                 self._poll_at_s = self._clock() + self._pause_s
-        if failure := self._failure or next(iter(self._failures.values()), None):
+        if failure := self._any_failure():
             _log.warning("cannot finish changes of storage classes yet", volume=self.volume, why=failure.detail)
 
     async def _continue(self, objects: SliceObjects, change: ClassChange, outcome: _Outcome) -> None:
@@ -217,7 +227,7 @@ class VolumeMover:
 
     async def _follow(self, plan: MovePlan) -> None:
         """Make the moves of a plan, until another one replaces it. Archives come last, because they may wait for a mirror."""
-        by_class = defaultdict[StorageClass, list[PlannedMove]](list)
+        by_class = defaultdict[PricedClass, list[PlannedMove]](list)
         try:
             async for move in paced(plan.moves.values()):
                 by_class[move.target].append(move)
@@ -236,7 +246,7 @@ class VolumeMover:
                 self._plan = None
             self._mover.news.tell()
 
-    async def _await_turn(self, plan: MovePlan, target: StorageClass) -> bool:
+    async def _await_turn(self, plan: MovePlan, target: PricedClass) -> bool:
         """Let recalls go first, and wait for the mirrors. Returns whether the plan still applies."""
         while True:
             await self._poll()
@@ -265,6 +275,7 @@ class VolumeMover:
                 plan.settle(move, await self._move(plan, objects, move, outcome))
             except FsError as error:  # the change stays in the state, for `_poll`
                 plan.settle(move, NotMoved.FAILED, error.detail)
+                self._failures.put(move.slice, FsError(error.errno, error.detail))
                 failures.append(error)
 
         await run_together(map(attempt, chosen))
@@ -280,15 +291,16 @@ class VolumeMover:
         unshared = await objects.store.unshared([move.slice for move in possible]) if possible else set()
         await self._mover.users.await_reports(self.volume, [move for move in possible if move.slice in unshared])
         checks, chosen = await MoveChecks.of(self._txn, self._mover.users, self.volume), []
+        now = self._mover.now(self.volume)
         async for move in paced(batch):
-            if (why := await checks.objection(move) or plan.objection(move)) or move.slice not in unshared:
+            if (why := await checks.objection(move, now) or plan.objection(move)) or move.slice not in unshared:
                 plan.settle(move, why or NotMoved.BORROWED)
             else:
                 chosen.append(move)
         return chosen
 
     async def _move(self, plan: MovePlan, objects: SliceObjects, move: PlannedMove, outcome: _Outcome) -> NotMoved | None:
-        """Move a slice, unless the store has it otherwise than the state says. Then later passes learn from its record."""
+        """Move a slice, or return why not. The class that the store reports goes into `outcome`, for later passes."""
         change, present = ClassChange(move.slice, move.size, move.target.name), plan.present(move.slice).name
         if slice_classes.change_of(self._txn, self.volume, move.slice) != change:
             return NotMoved.IN_USE
@@ -309,4 +321,6 @@ class VolumeMover:
 def _as_failure(error: Exception) -> FsError:
     if isinstance(error, FsError):
         return error
-    return FsError(errno.EAGAIN if isinstance(error, ReplicationError) else errno.EIO, str(error))
+    if isinstance(error, CorruptState):
+        return FsError(errno.EIO, note_damage(error))
+    return FsError(errno.EAGAIN, str(error))

@@ -11,6 +11,7 @@ import typer
 from keelfs.base.console import counted, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.shared_options import AdminOption
 from keelfs.config.target import volume_path
 from keelfs.mount_client import calls_for
 from keelfs.protos import admin_pb2
@@ -24,7 +25,7 @@ _PAUSE_FACTOR: Final = 5
 def recall(
     target: Annotated[str, typer.Argument(metavar="PATH", help="A path on a mount, or keel://host[:port]/volume[/path].")],
     wait: Annotated[bool, typer.Option(help="Wait until all data is back, which takes hours for an archive.")] = True,
-    admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
+    admin_at: AdminOption = "",
 ) -> None:
     """Bring a file or a tree back to the default storage class.
 
@@ -35,6 +36,8 @@ def recall(
     reply = _ask(target, admin_at, admin_pb2.RecallFilesRequest(volume=url.volume, path=path, checks_all=True))
     if reply.junctions:
         say(f"the recall stops at {counted(reply.junctions, 'junction', 'junctions')}; recall the attached volumes separately")
+    if reply.links:
+        say(f"skipped {counted(reply.links, 'symbolic link', 'symbolic links')}; recall targets outside the tree separately")
     if reply.has_changed:
         say("some files changed meanwhile; if one of them stays unreadable, repeat the command")
     if reply.waiting_bytes:

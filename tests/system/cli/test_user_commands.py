@@ -535,14 +535,18 @@ def test_a_group_that_the_grant_does_not_list_still_shuts_out(cluster: Cluster, 
 
 
 def test_a_command_says_that_it_waits_for_the_servers(cluster: Cluster, alice: Path, tmp_path: Path) -> None:
-    words = [sys.executable, "-c", WITHOUT_RECORD, "file", "summary", str(alice)]
+    lines = [
+        [sys.executable, "-c", WITHOUT_RECORD, *name.split(), alice]
+        for name in ("file summary", "find", "usage", "policy show")
+    ]
     cluster.kill("n1")
-    with (tmp_path / "said").open("w") as said, subprocess.Popen(words, stderr=said, env={"HOME": "/nonexistent"}) as command:
+    with (tmp_path / "said").open("a") as said, contextlib.ExitStack() as stack:
+        commands = [stack.enter_context(subprocess.Popen(words, stderr=said, env={"HOME": "/nonexistent"})) for words in lines]
         try:
-            wait_for(lambda: "cannot reach the servers" in (tmp_path / "said").read_text(), "the message")
+            wait_for(lambda: (tmp_path / "said").read_text().count("cannot reach the servers") == len(lines), "the messages")
         finally:
             cluster.start_nodes()
-    assert command.returncode == 0
+    assert {command.returncode for command in commands} == {0}
 
 
 def test_an_administrator_turns_commands_off(cluster: Cluster) -> None:
@@ -603,15 +607,21 @@ def test_a_policy_is_previewed_and_users_see_only_their_expiring_files(cluster: 
     assert (unconfirmed.returncode, "alice/c1" in unconfirmed.stdout, policy("show", here)) == (1, True, None)
     assert policy("set", here, *rules, "--yes")["due"][1] == {"rule": "remove name=c* keep=1 user=0", "files": 1, "bytes": 1}
     assert "unmodified=3d" in ok(ALICE, "policy show @/set/secret", alice)
-    (own,) = json.loads(ok(BOB, "policy expiring @ --json", here))
+    listed = keelfs_as(BOB, "policy", "expiring", str(here), "--json")
+    assert "leaves out 1 directory that you may not read" in listed.stderr
+    assert run(BOB, "policy expiring @ --within 6m", here)[0] == ExitCode.USAGE
+    (own,) = json.loads(listed.stdout)
     assert (own["path"].endswith("/bob/set/secret"), round(own["in_s"] / 3600)) == (True, 72)
     assert "0 files" in ok(BOB, "policy expiring @ --within 2d", here)
 
+    assert run(BOB, "policy expiring @ --within 6m", here)[0] == ExitCode.USAGE  # minutes, or months?
+    policy("run", here)  # the leader's own pass, which could have come at any moment, is now an hour away
+    (alice / "c3").write_bytes(b"x")
     policy("set", alice, "exempt", "--yes")
     assert "alice" not in ok(ALICE, "policy expiring @", here)
-    assert [os.path.basename(one["path"]) for one in policy("remove", alice, "--dry-run")["files"]] == ["c1"]
+    assert [os.path.basename(one["path"]) for one in policy("remove", alice, "--dry-run")["files"]] == ["c2"]
     policy("remove", alice, "--yes")
-    assert "c1" in os.listdir(alice)
+    assert sorted(os.listdir(alice)) == ["c2", "c3", "set"]
     policy("run", here)
-    assert sorted(os.listdir(alice)) == ["c2", "set"]
+    assert sorted(os.listdir(alice)) == ["c3", "set"]
     assert "rule=remove name=c* keep=1" in ok(ALICE, "watch @ --history", alice)

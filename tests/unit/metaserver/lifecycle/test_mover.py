@@ -19,6 +19,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.api.async_volume import AsyncVolume
 from keelfs.core import invariants, keys
 from keelfs.core.cluster.positions import Holdings
+from keelfs.core.errors import CorruptState
 from keelfs.core.lifecycle.move_plan import NotMoved
 from keelfs.metaserver.lifecycle import mover
 from keelfs.objects import ownership, sharing
@@ -62,12 +63,15 @@ class Site:
     async def run(self, text: str = ARCHIVE) -> Any:
         """Give the directory a policy and a pass, and return the report."""
         await self.set_policy(text)
-        return await until(self._pass, "a pass that finds the file old enough")
 
-    async def _pass(self) -> Any:
+        async def with_due_files() -> Any:
+            return report if (report := await self.run_once()).due_to_move else None
+
+        return await until(with_due_files, "a pass that finds the file old enough")
+
+    async def run_once(self) -> Any:
         await self.stub.RunPolicies(policy_pb2.RunPoliciesRequest(volume="vol"))
-        report = (await self.stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies[0].last_pass
-        return report if report.due_to_move else None
+        return (await self.stub.ListPolicies(policy_pb2.ListPoliciesRequest(volume="vol"))).policies[0].last_pass
 
     async def recall(self, path: bytes = b"d", *, checks_all: bool = True) -> Any:
         return await self.stub.RecallFiles(admin_pb2.RecallFilesRequest(volume="vol", path=path, checks_all=checks_all))
@@ -226,16 +230,64 @@ async def test_archiving_waits_for_a_mirror_and_then_checks_the_policy_again(
 async def test_a_read_through_a_snapshot_stops_a_planned_move(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mover, "SHORT_PLAN_S", 0)
     async with running(tmp_path, s3) as site:
         await site.files.create_snapshot("d", "s")
-        await site.leader.followed_by.report("far", "far:1", 1, 1, held=Holdings(own_store=True))
-        await site.run()
-        async with AsyncVolume(site.files.url, insecure=True, cache_size=0) as reader:
+        async with planned(site, ARCHIVE, monkeypatch), AsyncVolume(site.files.url, insecure=True, cache_size=0) as reader:
             await reader.read_bytes("d/.snapshots/s/f")
-        await site.leader.followed_by.forget("far")
-        await until(lambda: not site.leader.background.mover.of(1).planned_chunks)
         assert not s3.bucket.copies
+
+
+@asynccontextmanager
+async def planned(site: Site, policy: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
+    """Run the body between a pass and its moves, which wait for a mirror."""
+    monkeypatch.setattr(mover, "SHORT_PLAN_S", 0)
+    await site.leader.followed_by.report("far", "far:1", 1, 1, held=Holdings(own_store=True))
+    await site.run(policy)
+    yield
+    await site.leader.followed_by.forget("far")
+    await until(lambda: not site.leader.background.mover.of(1).planned_chunks)
+
+
+async def test_a_snapshot_that_goes_after_the_pass_does_not_hide_a_clone(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path, s3) as site:
+        await site.files.clone("d/f", "hot")
+        await site.files.create_snapshot("d", "s")
+        await site.files.truncate("d/f", len(DATA) - 1)
+        async with planned(site, ARCHIVE, monkeypatch):
+            await site.files.delete_snapshot("d", "s")
+            await until(lambda: not list(site.harness.server.store.scan(keys.VERSION)))
+        assert not s3.bucket.copies
+
+
+@pytest.mark.parametrize(("removed", "copies"), [("d/f2", 0), ("d/log", 2)])
+async def test_a_checkpoint_is_archived_only_while_it_is_superseded(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, removed: str, copies: int
+) -> None:
+    async with running(tmp_path, s3) as site:
+        for path in ("d/f2", "d/log"):
+            await site.files.write_bytes(path, b"x")
+        async with planned(site, "move=GLACIER name=f* keep=1", monkeypatch):
+            await site.files.remove(removed)
+        assert len(s3.bucket.copies) == copies
+
+
+async def test_a_move_that_is_stuck_halfway_fails_later_passes_too(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        refuse_copies(s3, "_1_")
+        await site.run()
+        assert "InvalidStorageClass" in (await site.run()).failure
+
+
+async def test_a_symbolic_link_does_not_pass_for_its_target(tmp_path: Path, s3: StrictS3) -> None:
+    async with running(tmp_path, s3) as site:
+        await site.files.symlink("d", "link")
+        with pytest.raises(grpc.RpcError, match="symbolic link"):
+            await site.recall(b"link")
+        with pytest.raises(grpc.RpcError, match="symbolic link"):
+            await site.stub.PreviewPolicy(policy_pb2.PreviewRequest(volume="vol", path=b"link")).read()
+        assert (await site.recall(b"")).links == 1
 
 
 async def test_objects_that_others_need_or_own_and_references_stay(tmp_path: Path, s3: StrictS3) -> None:
@@ -260,6 +312,26 @@ async def test_compressed_blocks_count_with_their_stored_size_and_are_asked_for_
         s3.seen.clear()
         await site.run()
         assert not [key for _, key, _, _ in s3.seen if "/chunks/" in key]
+
+
+@pytest.mark.parametrize("step", ["Mover.plan", "MovePlan.objection"])
+async def test_damage_shows_without_names_until_the_policy_is_replaced(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    def damaged(*_: object) -> None:
+        raise CorruptState("the entry b'secret' has no inode")
+
+    monkeypatch.setattr(f"{mover.__name__}.{step}", damaged)
+    async with running(tmp_path, s3) as site:
+        await site.set_policy(ARCHIVE)
+
+        async def failure() -> str:
+            return str((await site.run_once()).failure)
+
+        assert await until(failure) == "the metadata is damaged; run `keelfs fsck`"
+        assert site.leader.failing_policies(1)
+        await site.set_policy("exempt")
+        assert not site.leader.failing_policies(1)
 
 
 async def test_a_policy_needs_a_class_of_the_store_and_its_keys(tmp_path: Path, s3: StrictS3) -> None:
