@@ -121,7 +121,7 @@ def use_all(stage: Stage, title: str = "in-use") -> list[tuple[Place, Check]]:
     """Every feature, each in a place of its own, with what it holds open."""
     used = []
     for feature in FEATURES:
-        if feature in (parts, mounted_snapshot):  # their processes have ended, and have left only plain files
+        if feature in (parts, mounted_snapshot, reports):  # their processes have ended, and have left only plain files
             continue
         if feature is submount:  # events unmount the volume; tests/system/whole has submounts under faults
             continue

@@ -100,8 +100,11 @@ def _verdicts(model: Model, policy: Policy, with_policies: set[Place]) -> Iterat
     for place in entries(model, policy.directory):
         way = [one for one in (*reversed(place.parents), place) if policy.directory in one.parents]
         checkpoint = next((one for one in way if policy.keep and one.match(CHECKPOINTS)), None)
-        if checkpoint:
-            verdict = SUPERSEDED if _is_superseded(model, checkpoint, policy.keep) else "among the newest"
+        owners = {0, *((model.top / one).lstat().st_uid for one in (place, place.parent))}
+        if checkpoint and not _is_superseded(model, checkpoint, policy.keep):
+            verdict = "among the newest"
+        elif checkpoint and (model.top / checkpoint).lstat().st_uid in owners:
+            verdict = SUPERSEDED
         elif policy.aged and not is_real_directory(model.top / place) and policy.aged.select(model.top / place):
             verdict = _by_age(model, place, policy.aged)
         else:
@@ -127,6 +130,8 @@ def _by_age(model: Model, file: Place, rule: Conditions) -> str:
 
 
 def _is_superseded(model: Model, place: Place, keep: int) -> bool:
+    """The verbs set mtimes that are before any creation, so the order by creation is that by mtime."""
+
     def by_mtime(one: Path) -> tuple[int, int]:
         return one.lstat().st_mtime_ns, arrival(one)
 

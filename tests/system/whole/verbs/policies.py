@@ -179,8 +179,12 @@ def _policies(step: Step) -> list[Policy]:
 
 
 def _make_comparable(step: Step, checkpoint: Place) -> None:
-    """The model knows neither the order of mtimes that came from a clock, nor whether holes and attributes take space."""
+    """Remove what the model cannot judge: which of a file's names counts, whether holes and attributes take space, and the
+    order of mtimes that came from a clock."""
     path = step.model.top / checkpoint
+    if path.is_file() and sum(one.is_file() and one.samefile(path) for one in path.parent.glob(CHECKPOINTS)) > 1:
+        step.call(os.unlink, checkpoint, user=ROOT)
+        return
     inside = [one for one in path.rglob("*") if not one.is_dir()] if path.is_dir() else []
     if inside and not any(one.is_file() and any(one.read_bytes()) for one in inside):
         step.call(files.replace, checkpoint / f"data{step.number}", b"data", user=ROOT)
@@ -357,4 +361,4 @@ def compare_reports(step: Step) -> None:
 
 
 #: The verbs that take too long for `make test`.
-SLOW: Final = (expire_around_clock_jump, expire_after_failover, expire_unread)
+SLOW: Final = (set_idle_policy, compare_reports, expire_around_clock_jump, expire_after_failover, expire_unread)
