@@ -17,7 +17,7 @@ from typing import Final, Self
 
 from jepsen.founding import start_and_join
 from keelfs.admin.node import cluster_view, groups, local_plan
-from keelfs.admin.node.cluster_view import ClusterView, Level
+from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.base.errors import ClientError
@@ -182,7 +182,7 @@ class World:
         def healthy() -> tuple[ClusterView, ...]:
             with contextlib.suppress(ClientError):
                 views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
-                if len(views) == len(GROUPS) and all(cluster_view.judge(view).level is Level.OK for view in views):
+                if len(views) == len(GROUPS) and all(map(_works, views)):
                     return views
             return ()
 
@@ -255,6 +255,11 @@ class World:
         """The lines of all logs that tell of a bug, or of data that did not reach its file."""
         logs = [*self.home.glob("*.log"), *self.mirror.home.glob("*.log")]
         return [f"{log}: {line[0]}" for log in logs for line in _COMPLAINT.finditer(log.read_text(errors="replace"))]
+
+
+def _works(view: ClusterView) -> bool:
+    """Whether a Raft group has no problem, except that a jump of the clocks has made its rehearsal overdue."""
+    return all(one.text.startswith("no restore was rehearsed for") for one in cluster_view.judge(view).problems)
 
 
 def _kill_groups(data: Path) -> bool:
