@@ -25,8 +25,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from keelfs.core.cluster import mirror
-from keelfs.core.declaration import Depends
-from keelfs.core.operations import requests_with
+from keelfs.core.declaration import Depends, Does
+from keelfs.core.operations import requests_that, requests_with
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.mirror.source_holds import SourceHolds
 from keelfs.metaserver.replica.read_barrier import Reached
@@ -43,6 +43,7 @@ from keelfs.raft.errors import ReplicationError
 
 #: Requests answered here. An `open` is also sent to the source, which must not reap the file.
 HERE: Final = requests_with(Depends.INODE) | requests_with(Depends.STATE)
+_OPENING: Final = requests_that(Does.OPEN)
 #: Notifications of the source that this node cannot generate itself.
 _PASSED_ON: Final = frozenset(("session_expired", "deletes_waiting", "lock_granted", "limits_changed", "quota_wanted"))
 
@@ -146,7 +147,7 @@ class ForwardedSession:
             else:
                 there.requests.append(raw)
                 expected += 1
-                if self._source is not None and (kind == "create" or request.lookup.hold):
+                if self._source is not None and (kind in _OPENING or request.lookup.hold):
                     self._holds.opening_by_name(request.id)
             if kind == "open" and self._source is not None:
                 self._holds.opening(number := next(self._own_ids), request.open.ino)
