@@ -351,7 +351,8 @@ def _compare_usage(step: Step, area: Place) -> None:
 
 @verb(Kind.COMMAND, weight=4)
 def compare_reports(step: Step) -> None:
-    """Of `keelfs find`, `keelfs usage` and `keelfs policy list`."""
+    """Of `keelfs find`, `keelfs usage` and `keelfs policy list`. A scan does not wait for changes that mounts have not sent."""
+    step.world.sync([] if step.is_disturbed else MOUNTS)  # a round with a fault begins with a sync
     area = step.pick(AREAS)
     _compare_find(step, area, _conditions(step))
     _compare_usage(step, area)
