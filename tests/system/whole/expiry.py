@@ -68,6 +68,10 @@ def is_real_directory(path: Path) -> bool:
     return stat.S_ISDIR(path.lstat().st_mode)
 
 
+def is_regular(path: Path) -> bool:
+    return stat.S_ISREG(path.lstat().st_mode)
+
+
 def entries(model: Model, directory: Place) -> list[Place]:
     """All below a directory in the same volume. A directory comes after its entries."""
     return [one for one in reversed(model.below([directory])) if JUNCTION not in one.relative_to(directory).parts]
@@ -142,7 +146,7 @@ def _is_superseded(model: Model, place: Place, keep: int) -> bool:
 
 
 def _has_data(path: Path) -> bool:
-    return any(map(_has_data, path.iterdir())) if is_real_directory(path) else path.is_file() and path.stat().st_size > 0
+    return any(map(_has_data, path.iterdir())) if is_real_directory(path) else is_regular(path) and path.stat().st_size > 0
 
 
 def remove(model: Model, place: Place) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 from tests.kit.waiting import wait_for
 from tests.system.whole import expiry
 from tests.system.whole.ages import DAY_NS, SKIP_NS
-from tests.system.whole.expiry import CHECKPOINTS, EXPIRING, Conditions, Policy, is_real_directory
+from tests.system.whole.expiry import CHECKPOINTS, EXPIRING, Conditions, Policy, is_real_directory, is_regular
 from tests.system.whole.model import AREAS, VOLUMES, Model, Place, is_directory, volume_of
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, USER, Skip, Step
@@ -182,11 +182,11 @@ def _make_comparable(step: Step, checkpoint: Place) -> None:
     """Remove what the model cannot judge: which of a file's names counts, whether holes and attributes take space, and the
     order of mtimes that came from a clock."""
     path = step.model.top / checkpoint
-    if path.is_file() and sum(one.is_file() and one.samefile(path) for one in path.parent.glob(CHECKPOINTS)) > 1:
+    if is_regular(path) and sum(is_regular(one) and one.samefile(path) for one in path.parent.glob(CHECKPOINTS)) > 1:
         step.call(os.unlink, checkpoint, user=ROOT)
         return
     inside = [one for one in path.rglob("*") if not one.is_dir()] if path.is_dir() else []
-    if inside and not any(one.is_file() and any(one.read_bytes()) for one in inside):
+    if inside and not any(is_regular(one) and any(one.read_bytes()) for one in inside):
         step.call(files.replace, checkpoint / f"data{step.number}", b"data", user=ROOT)
     if path.lstat().st_mtime_ns >= SET_TIMES_END_NS:
         step.call(files.utime, checkpoint, (expiry.arrival(checkpoint) + step.pick([0, 0, 3, 9])) * 10**9, user=ROOT)
@@ -338,7 +338,7 @@ def _compare_usage(step: Step, area: Place) -> None:
     inodes = {(model.top / one).lstat().st_ino: model.top / one for one in (area, *model.below([area]))}
     counts, least, most = Counter[int](), Counter[int](), Counter[int]()
     for path in inodes.values():
-        owner, data = getattr(path.lstat(), key), path.read_bytes() if path.is_file() else b""
+        owner, data = getattr(path.lstat(), key), path.read_bytes() if is_regular(path) else b""
         counts[owner] += not path.is_dir()
         least[owner] += len(data) - data.count(0)
         has_more = path.is_symlink() or bool(os.listxattr(path))
@@ -351,7 +351,7 @@ def _compare_usage(step: Step, area: Place) -> None:
 
 @verb(Kind.COMMAND, weight=4)
 def compare_reports(step: Step) -> None:
-    """Of `keelfs find`, `keelfs usage` and `keelfs policy list`. A scan does not wait for changes that mounts have not sent."""
+    """Of `keelfs find`, `keelfs usage` and `keelfs policy list`. The servers first get all changes of the mounts."""
     step.world.sync([] if step.is_disturbed else MOUNTS)  # a round with a fault begins with a sync
     area = step.pick(AREAS)
     _compare_find(step, area, _conditions(step))
