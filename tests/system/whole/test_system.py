@@ -12,7 +12,7 @@ import pytest
 from tests.system.whole import plan
 from tests.system.whole.run import Failure, Run, for_seconds
 from tests.system.whole.step import Step
-from tests.system.whole.verbs import backups, upkeep
+from tests.system.whole.verbs import backups, policies, upkeep
 from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
@@ -20,7 +20,7 @@ from tests.system.whole.world import MOUNTS
 def test_each_verb_once(home: Path) -> None:
     run, verbs = (
         Run(home, seed=1, watches_backups=False),
-        [verb for verb in plan.VERBS if verb.act not in AT_THE_END + backups.SLOW],
+        [verb for verb in plan.VERBS if verb.act not in AT_THE_END + backups.SLOW + policies.SLOW],
     )
     run.play(plan.each_once(verbs, 1, run.used))
     assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"
@@ -36,6 +36,13 @@ def test_each_slow_verb_once(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(backups.back_up, *[act for slow in backups.SLOW for act in (slow, upkeep.collect_garbage)]))
     assert [act.__name__ for act in backups.SLOW if not run.used[act.__name__]] == []
+
+
+@pytest.mark.soak
+def test_each_slow_verb_of_policies_once(home: Path) -> None:
+    run = Run(home, seed=1)
+    run.play(in_order(policies.save_checkpoints, *policies.SLOW, backups.restore_earlier_state, policies.expire))
+    assert [act.__name__ for act in policies.SLOW if not run.used[act.__name__]] == []
 
 
 @pytest.mark.soak
@@ -71,6 +78,21 @@ def test_a_planted_defect_is_found(home: Path, defect: str, finding: str) -> Non
     For the same reason, the seed is one that draws no rehearsal and no disaster in its first thousand steps."""
     with pytest.raises(Failure, match=finding):
         Run(home, seed=130, defect=defect, watches_backups=False).play(itertools.islice(plan.at_random(seed=130), 3000))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("defect", "acts", "finding"),
+    [
+        ("ignores-clock-jumps", [policies.expire_around_clock_jump], "had a reason to stay: .*(by the clock|by a jump)"),
+        ("ignores-reads", [policies.expire_unread], "had a reason to stay: .*'read'"),
+        ("keeps-one-more", [policies.save_checkpoints] * 3 + [policies.expire], "have not expired: .*ckpt-"),
+    ],
+    ids=["ignores-clock-jumps", "ignores-reads", "keeps-one-more"],
+)
+def test_a_defect_of_policies_is_found(home: Path, defect: str, acts: list[Callable[[Step], None]], finding: str) -> None:
+    with pytest.raises(Failure, match=finding):
+        Run(home, seed=1, defect=defect, watches_backups=False).play(in_order(*acts * 10))
 
 
 @pytest.mark.soak

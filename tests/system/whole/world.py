@@ -17,7 +17,7 @@ from typing import Final, Self
 
 from jepsen.founding import start_and_join
 from keelfs.admin.node import cluster_view, groups, local_plan
-from keelfs.admin.node.cluster_view import ClusterView, Level
+from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.base.errors import ClientError
@@ -27,6 +27,7 @@ from tests.kit.real.cluster import SUITE_SETTINGS, VOLUME, Cluster, keelfs
 from tests.kit.real.held_mounts import Held
 from tests.kit.waiting import wait_for
 from tests.system.whole import defects
+from tests.system.whole.clocks import ServerClocks
 from tests.system.whole.listed_backups import ListedBackups
 from tests.system.whole.model import AREAS, VOLUMES, Model, OpenFile, Place, volume_of
 from tests.system.whole.submounts import Submounts
@@ -45,6 +46,8 @@ _COMPLAINT: Final = re.compile(r".*(Traceback|set aside |quarantin).*")
 _MNT_FORCE: Final = 1
 #: Longer than any pause. But a new leader removes nothing until the session of a killed mount has expired.
 _SESSION_TTL: Final = ("--session-ttl", "30s")
+#: Longer than all the time that a run skips.
+_TRASH: Final = ("--trash-days", 30)
 
 
 class World:
@@ -60,6 +63,10 @@ class World:
         self.held = Held(self.cluster, HELD)
         self.submounts: dict[str, Submounts] = {}
         self._stack = contextlib.ExitStack()
+        self._stack.callback(self.model.ages.close)
+        self.clocks = ServerClocks(home / "clocks")
+        for server in (*self.cluster.nodes.values(), self.mirror.server):
+            server.env.update(self.clocks.env)
         if defect:
             defects.plant(defect, self.cluster, self.mirror)
 
@@ -88,8 +95,8 @@ class World:
 
     def _start_volumes(self) -> None:
         cluster, second = self.cluster, volume_of(Place(JUNCTION))
-        cluster.start("--group", self.model.groups[VOLUME], "--trash-days", 1, "--block-size", "256KiB")
-        options = ("--group", self.model.groups[second], "--block-size", "64KiB", "--compression", "lz4")
+        cluster.start("--group", self.model.groups[VOLUME], *_TRASH, "--block-size", "256KiB")
+        options = ("--group", self.model.groups[second], "--block-size", "64KiB", "--compression", "lz4", *_TRASH)
         cluster.keelfs("format", cluster.url_of(second), "--store", cluster.store, *options)
         cluster.keelfs("volume", "attach", second, f"{cluster.url}/{JUNCTION}")
 
@@ -118,7 +125,7 @@ class World:
     def mount(self, name: str) -> None:
         """One of MOUNTS, with its submounts. Only in a cache group does a mount cache a `file://` store on its disk."""
         top = self.cluster.mount(name, "--cache-group", "system", *(("--state-dir", self.held.state) if name == HELD else ()))
-        self.submounts[name] = Submounts([top / area for area in AREAS], self.home / "bound")
+        self.submounts[name] = Submounts(top, [top / area for area in AREAS], self.home / "bound")
 
     @contextlib.contextmanager
     def fresh_mount(self, url: str = "") -> Iterator[Path]:
@@ -175,7 +182,7 @@ class World:
         def healthy() -> tuple[ClusterView, ...]:
             with contextlib.suppress(ClientError):
                 views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
-                if len(views) == len(GROUPS) and all(cluster_view.judge(view).level is Level.OK for view in views):
+                if len(views) == len(GROUPS) and all(map(_works, views)):
                     return views
             return ()
 
@@ -217,6 +224,8 @@ class World:
     def rebuild(self, first: str, *, takes_ownership: bool = False) -> None:
         """After `lose_servers`, start the node that has data, add the others, and make the mirror and the mounts anew."""
         cluster = self.cluster
+        self.model.ages.happened("a disaster", *VOLUMES)
+        self.model.has_future_log = False
         nodes = sorted(cluster.plan.nodes, key=lambda node: node.name != first)
         start_and_join(replace(cluster.plan, nodes=tuple(nodes)), cluster.nodes, cluster.connect)
         with cluster.admin() as client:
@@ -246,6 +255,11 @@ class World:
         """The lines of all logs that tell of a bug, or of data that did not reach its file."""
         logs = [*self.home.glob("*.log"), *self.mirror.home.glob("*.log")]
         return [f"{log}: {line[0]}" for log in logs for line in _COMPLAINT.finditer(log.read_text(errors="replace"))]
+
+
+def _works(view: ClusterView) -> bool:
+    """Whether a Raft group has no problem, except that a jump of the clocks has made its rehearsal overdue."""
+    return all(one.text.startswith("no restore was rehearsed for") for one in cluster_view.judge(view).problems)
 
 
 def _kill_groups(data: Path) -> bool:
