@@ -25,7 +25,7 @@ _BRACKETS: Final = re.compile(rb"\[([!^]?+)([ -~][ -\\^-~]*)\]")
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class FileSelection:
     """Conditions that a file must all meet; None stands for no condition. Raises FsError (EINVAL) for invalid patterns."""
 
     names: tuple[bytes, ...] = ()  # patterns as in the shell, of which one must match the whole name
@@ -46,7 +46,7 @@ class Selection:
             why = "a pattern has no backslashes or [:classes:], and its brackets must enclose ASCII characters"
             raise FsError(errno.EINVAL, f"{why}; write for example [0-9], or [[] for a bracket")
 
-    def at_any_age(self) -> Selection:
+    def at_any_age(self) -> FileSelection:
         return replace(self, unmodified_ns=None, unused_ns=None)
 
 
@@ -70,7 +70,7 @@ def used_ns(inode: Inode, moved_ns: int, uses: UseMap) -> int:
 class FileMatcher:
     """A selection at one moment."""
 
-    def __init__(self, selection: Selection, cutoffs: Cutoffs, uses: UseMap) -> None:
+    def __init__(self, selection: FileSelection, cutoffs: Cutoffs, uses: UseMap) -> None:
         self._selection = selection
         self._uses = uses
         self._names = re.compile("|".join(map(_expression, selection.names))) if selection.names else None
