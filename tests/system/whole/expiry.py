@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from tests.system.whole.ages import Ages
 from tests.system.whole.model import Model, Place
@@ -100,8 +100,10 @@ def _verdicts(model: Model, policy: Policy, with_policies: set[Place]) -> Iterat
     for place in entries(model, policy.directory):
         way = [one for one in (*reversed(place.parents), place) if policy.directory in one.parents]
         checkpoint = next((one for one in way if policy.keep and one.match(CHECKPOINTS)), None)
-        if checkpoint:
-            verdict = SUPERSEDED if _is_superseded(model, checkpoint, policy.keep) else "among the newest"
+        if checkpoint and not _is_superseded(model, checkpoint, policy.keep):
+            verdict = "among the newest"
+        elif checkpoint and _owner(model, checkpoint) in (0, _owner(model, place), _owner(model, place.parent)):
+            verdict = SUPERSEDED
         elif policy.aged and not is_real_directory(model.top / place) and policy.aged.select(model.top / place):
             verdict = _by_age(model, place, policy.aged)
         else:
@@ -109,6 +111,10 @@ def _verdicts(model: Model, policy: Policy, with_policies: set[Place]) -> Iterat
         if verdict in EXPIRING and any(one in with_policies or model.ages.of(model.top / one).policy for one in way):
             verdict = "a nearer policy"
         yield place, "open" if verdict in EXPIRING and (model.top / place).lstat().st_ino in held else verdict
+
+
+def _owner(model: Model, place: Place) -> int:
+    return (model.top / place).lstat().st_uid
 
 
 def _by_age(model: Model, file: Place, rule: Conditions) -> str:
@@ -127,13 +133,25 @@ def _by_age(model: Model, file: Place, rule: Conditions) -> str:
 
 
 def _is_superseded(model: Model, place: Place, keep: int) -> bool:
+    """The order of creation plays no part, because all mtimes were set to earlier times."""
+
     def by_mtime(one: Path) -> tuple[int, int]:
         return one.lstat().st_mtime_ns, arrival(one)
 
     path = model.top / place
     siblings = [one for one in path.parent.iterdir() if one.match(CHECKPOINTS)]
     rivals = [one for one in siblings if one.lstat().st_uid == path.lstat().st_uid and _has_data(one)]
-    return not path.is_symlink() and all(sum(rank(one) > rank(path) for one in rivals) >= keep for rank in (by_mtime, arrival))
+    counts = [sum(rank(one) > rank(path) for one in _newest(rivals, rank, keep)) for rank in (by_mtime, arrival)]
+    return not path.is_symlink() and min(counts) == keep
+
+
+def _newest(rivals: list[Path], rank: Callable[[Path], Any], keep: int) -> list[Path]:
+    """A name does not count if its file was already among the newest when it arrived."""
+    newest: list[Path] = []
+    for one in sorted(rivals, key=arrival):
+        if not any(map(one.samefile, newest)):
+            newest = sorted([*newest, one], key=rank)[-keep:]
+    return newest
 
 
 def _has_data(path: Path) -> bool:
