@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from keelfs.base.paced import paced
 from keelfs.core.cluster import positions
@@ -28,8 +26,6 @@ from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.mirror.known_mirrors import MirrorProgress
 from keelfs.metaserver.session.open_files import OpenFiles
 
-_GRACE_LOOK_S: Final = 0.1
-
 
 @dataclass(frozen=True, slots=True)
 class FileUsers:
@@ -41,8 +37,7 @@ class FileUsers:
 
     async def await_reports(self, volume: int, batch: Sequence[PlannedMove]) -> None:
         """Wait until the mounts have reported whether they use these files: after a failover, and by returning their leases."""
-        while self.orphans.is_in_grace(volume):  # noqa: ASYNC110  # rare, and it ends within a session's time-to-live
-            await asyncio.sleep(_GRACE_LOOK_S)
+        await self.orphans.await_open_files(volume)
         while wanted := self.leases.grace(volume):
             await self.leases.answered(wanted)
         directories = {directory for move in batch for _, directory, _ in move.chunks}

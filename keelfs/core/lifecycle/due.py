@@ -187,10 +187,11 @@ class _Judge:
     def due_for(self, entry: WalkedEntry, verdicts: dict[int, _Verdict]) -> DueEntry | None:
         """The rule that wins for an entry, if any is due."""
         inode, found = as_judged(entry.inode), []
-        spared = {self._rules[at].removes for at, verdict in verdicts.items() if verdict is _Standing.KEPT}
+        keeping = [self._rules[at] for at, verdict in verdicts.items() if verdict is _Standing.KEPT]
         for at in self._order:
             rule, matcher, verdict = self._rules[at], self._matchers[at], verdicts.get(at)
-            if rule.removes in spared or not (rule.removes or inode.is_reg):
+            is_spared = keeping and any(one.removes == rule.removes for one in keeping)
+            if is_spared or not (rule.removes or inode.is_reg):
                 continue
             if rule.keep:
                 is_named = isinstance(verdict, tuple) and _belongs_to(entry, verdict[0].inode.uid)
