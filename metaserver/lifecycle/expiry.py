@@ -22,8 +22,9 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.open_files import OpenFiles
 
-#: The most work in one batch (see `work_of`). About 32 ordinary files fit, which take as long as a sweeper's step.
-BATCH_WORK: Final = 1024
+#: A batch ends at this much work (see `work_of`), which is two ordinary files. Requests wait while a batch is applied: with 32
+#: files their p99 grew nine times, and with 4 it more than doubled (`python -m bench.lifecycle`).
+BATCH_WORK: Final = 60
 _REMOVAL_WORK: Final = 30
 
 _REASONS: Final = {
