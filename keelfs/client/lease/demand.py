@@ -3,6 +3,9 @@
 A mount asks after a few changes in a row. A directory is contended while other mounts change it or recall it: then the mount
 waits for a quiet time, which doubles with each recall. So mounts that take turns in a directory do not pass a lease back and
 forth. After a refusal, the mount asks again when it has made twice as many changes.
+
+Removals use the entries that a lease brings, so they get one sooner. A series of them is worth a directory of any size. And a
+mount that has emptied and removed a directory is probably removing a tree: it asks for the next ones at their first removal.
 """
 
 from __future__ import annotations
@@ -13,13 +16,19 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.base.bounded import Recent
+from keelfs.core.declaration import Does
+from keelfs.core.operations import changes_that
 
+REMOVALS: Final = changes_that(Does.REMOVE_NAME) - changes_that(Does.ADD_NAME)
 CHANGES_MIN: Final = 4
 CHANGES_MAX: Final = 1024
 QUIET_S: Final = 2.0
 QUIET_MAX_S: Final = 60.0
 #: Loading this many entries costs about as much as one change at the service. A large directory needs more changes first.
 ENTRIES_PER_CHANGE: Final = 32
+#: After a removed directory, so many others are asked for at once. `rm -r` may enter several before it removes the next.
+TREE_DIRECTORIES: Final = 8
+_ANY_SIZE: Final = CHANGES_MAX * ENTRIES_PER_CHANGE
 _KNOWN_MAX: Final = 20_000
 
 
@@ -27,6 +36,7 @@ _KNOWN_MAX: Final = 20_000
 class _History:
     needed: int
     changes: int = 0
+    removals: int = 0  # in a row
     quiet_s: float = 0.0
     contended_until_s: float = -math.inf
 
@@ -37,24 +47,37 @@ class Demand:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._known: Recent[int, _History] = Recent(_KNOWN_MAX)
+        self._tree_directories = 0  # what is left of TREE_DIRECTORIES
 
-    def count(self, ino: int, *, saves_lease: bool) -> int:
+    def count(self, ino: int, *, saves_lease: bool, is_removal: bool) -> int:
         """Count a change in a directory without a lease. Returns how many entries a lease is worth now; 0: do not ask.
         `saves_lease`: the change also needs a directory that the mount holds and would otherwise have to return."""
         history = self._history(ino)
         if self._clock() < history.contended_until_s:
             return 0
         history.changes += 1
-        if history.changes < history.needed and not (saves_lease and history.needed == CHANGES_MIN):
+        history.removals = history.removals + 1 if is_removal else 0
+        is_first = history.needed == CHANGES_MIN
+        if is_first and is_removal and self._tree_directories:
+            self._tree_directories -= 1
+            worth = _ANY_SIZE
+        elif history.changes >= history.needed or (is_first and saves_lease):
+            worth = _ANY_SIZE if history.removals > history.needed else history.needed * ENTRIES_PER_CHANGE
+        else:
             return 0
-        worth = history.needed * ENTRIES_PER_CHANGE
         history.changes, history.needed = 0, min(2 * history.needed, CHANGES_MAX)
         return worth
+
+    def removed(self, ino: int) -> None:
+        """Note that this mount has removed an inode. Only a directory that it has changed without a lease counts."""
+        if (history := self._known.get(ino)) is not None and history.removals:
+            self._known.drop(ino)
+            self._tree_directories = TREE_DIRECTORIES
 
     def changed_elsewhere(self, ino: int) -> None:
         """Mark a directory that another mount has changed as contended."""
         history = self._history(ino)
-        history.changes = 0
+        history.changes = history.removals = 0
         history.contended_until_s = max(history.contended_until_s, self._clock() + QUIET_S)
 
     def recalled(self, ino: int) -> None:
@@ -64,7 +87,7 @@ class Demand:
             history.quiet_s, history.needed = QUIET_S, CHANGES_MIN
         else:
             history.quiet_s = min(max(2 * history.quiet_s, QUIET_S), QUIET_MAX_S)
-        history.changes, history.contended_until_s = 0, now_s + history.quiet_s
+        history.changes, history.removals, history.contended_until_s = 0, 0, now_s + history.quiet_s
 
     def _history(self, ino: int) -> _History:
         history = self._known.get(ino)

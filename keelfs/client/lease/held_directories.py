@@ -16,7 +16,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr, version_of
 from keelfs.client.cache.staleness import Overtakes
-from keelfs.client.lease.demand import Demand
+from keelfs.client.lease.demand import REMOVALS, Demand
 from keelfs.client.lease.journal import Journal
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.local_state import LocalState
@@ -131,6 +131,8 @@ class HeldDirectories:
                 moved = [Attr(raw).ino for raw in (response.attr, response.other_attr) if raw]
                 self.hand_over(moved)
                 named = named + moved
+                if kind in REMOVALS:
+                    self.demand.removed(moved[0])
         for touched in self._touched.values():
             touched.update(named)
 
@@ -181,6 +183,7 @@ class HeldDirectories:
     def removed(self, ino: int) -> None:
         """Drop an inode and its lease, when the change that removes its last name is about to enter the journal."""
         self.state.drop(ino)
+        self.demand.removed(ino)
         self.departures.mark(ino)
         self.gate = self.state.version
         self._invalidate_trash()  # the service would do that only when it has the change

@@ -21,6 +21,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
 from keelfs.client.lease import local_reads
 from keelfs.client.lease.batch import begins_batch
+from keelfs.client.lease.demand import REMOVALS
 from keelfs.client.lease.held_directories import HeldDirectories
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import Packer
@@ -198,7 +199,7 @@ class Router:
         message, state = getattr(request, kind), self.state
         named, subdirectories = footprint.reach(state.store, kind, message)
         if not state.inodes.issuperset(named):
-            waiting = self._acquire(footprint.parents(kind, message) + subdirectories, named) if may_acquire else []
+            waiting = self._acquire(kind, footprint.parents(kind, message) + subdirectories, named) if may_acquire else []
             if waiting:
                 return asyncio.ensure_future(self._after_acquiring(waiting, request))
         elif (cost_bytes := self._local_cost(kind, message, named, subdirectories)) is not None:
@@ -219,12 +220,12 @@ class Router:
         except (errors.FsError, *errors.DETERMINISTIC):  # `change` meets the same error, and deals with it
             return None
 
-    def _acquire(self, directories: list[int], named: list[int]) -> list[asyncio.Task[None]]:
+    def _acquire(self, kind: str, directories: list[int], named: list[int]) -> list[asyncio.Task[None]]:
         """Ask for those of a change's directories that are worth it. Returns what the change has to wait for."""
         held = self.held
         missing = set(directories) - self.state.inodes
         for ino in missing - held.acquiring.keys():
-            entries_max = held.demand.count(ino, saves_lease=not missing.issuperset(directories))
+            entries_max = held.demand.count(ino, saves_lease=not missing.issuperset(directories), is_removal=kind in REMOVALS)
             if entries_max:
                 held.acquire(ino, entries_max)
         return [held.acquiring[ino] for ino in named if ino in held.acquiring]
