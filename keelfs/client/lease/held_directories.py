@@ -1,7 +1,8 @@
 """The exclusive leases of a mount: takes them, and returns them when the service has all changes (docs/concepts/leases.md).
 
 When an inode leaves the local state, the service answers for it again. Two things must happen first:
- - The service must have the inode's changes. So reads wait until the journal has reached `gate`.
+ - The service must have the inode's changes. So reads wait until the journal has reached `gate`. Those that cannot meet
+   a removed inode or the trash wait only for `live_gate`, so that `rm -r` does not end a run in each directory.
  - The service must know whether the file is open here. Otherwise it would delete the data of a removed file.
 """
 
@@ -45,6 +46,7 @@ class HeldDirectories:
         self.demand = Demand(lambda: clock_ns() / 1e9)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0  # the last change of the journal that may concern an inode which has left the state
+        self.live_gate = 0  # the same, without the inodes that have left because they were removed
         self._listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
         self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
@@ -63,7 +65,7 @@ class HeldDirectories:
 
     async def _acquire(self, ino: int, entries_max: int) -> None:
         try:
-            reached = self.journal.reached(self.gate)
+            reached = self.journal.reached(self.live_gate)  # the service refuses a directory that this mount has removed
             if reached is not None:
                 await reached
             asked = pb.AcquireLease(ino=ino, entries_max=entries_max, partial=entries_max > footprint.WHOLE_ENTRIES_MAX)
@@ -95,7 +97,7 @@ class HeldDirectories:
         rest.used, touched = 0, self._touched.setdefault(key, set())
         try:
             send = partial(self._link.sender.send, pb.Request(acquire_lease=asked), change=False)
-            lease = (await self.journal.after(self.gate, send)).lease
+            lease = (await self.journal.after(self.live_gate, send)).lease  # removed names are resolved
         finally:
             del self._touched[key]
         if self.state.partial.resolved is not resolved:
@@ -219,14 +221,14 @@ class HeldDirectories:
                 self._left(dropped, ())
         if len(state.partial.resolved) > RESOLVED_MAX:
             state.partial.forget_resolved()
-            self.gate = self.journal.last
+            self.gate = self.live_gate = self.journal.last
 
     def reset(self, *, connected: bool) -> None:
         """Drop all leases when a stream ends or begins. The service recalls everything on the new one."""
         self._stream = object() if connected else None
         self.journal.late.leases_ended(self.journal.last)
         self.state.clear()
-        self.gate = self.journal.last
+        self.gate = self.live_gate = self.journal.last
 
     def _forget_all(self) -> None:
         inodes, directories = list(self.state.inodes), list(self.state.directories)
@@ -235,7 +237,7 @@ class HeldDirectories:
 
     def _left(self, inodes: Collection[int], directories: Collection[int]) -> None:
         """Invalidate inodes that have left the local state, and tell the service which of them are open."""
-        self.gate = self.journal.last
+        self.gate = self.live_gate = self.journal.last
         for ino in inodes:
             self.departures.mark(ino)
         opened = list(filter(self._link.session.is_open, inodes))

@@ -24,12 +24,12 @@ from keelfs.core.context import Context
 from keelfs.core.entry import Op, Result
 from keelfs.core.inode import acl_store
 from keelfs.core.inode.usage import Cost
-from keelfs.core.model import LEASED_LEVELS, Inode, StateSettings
+from keelfs.core.model import DIRECTORY_TYPE, LEASED_LEVELS, Inode, StateSettings
 from keelfs.core.operations import OPERATIONS, function
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.space.budgets import Stage
 from keelfs.core.space.removals import Removals
-from keelfs.core.tree import directory, inode_removal
+from keelfs.core.tree import directory, inode_removal, trash
 from keelfs.core.tree.inode_creation import Template
 from keelfs.core.tree.open_run import OpenRun, RunOfOne
 from keelfs.core.txn import WriteTxn
@@ -148,6 +148,7 @@ class LocalState:
         self.levels: dict[int, int] = {}
         self.partial = PartialDirectories()
         self.inodes: set[int] = set()
+        self.subdirectories: set[int] = set()  # came as entries of `directories`, and are neither removed nor the trash
         self.names: dict[int, bytes] = {}  # one of each inode, to tell users which file was set aside
         self.version = 0
         self.has_limits = False  # False: no directory is under a limit
@@ -240,6 +241,8 @@ class LocalState:
                 directory.put_entry(store, parent, name, ino, kind, keys.number_at(key, 9))
                 if keys.inode(ino) in records:
                     self.names[ino] = name
+                elif kind == DIRECTORY_TYPE and name != trash.NAME:
+                    self.subdirectories.add(ino)
             elif not key.startswith(keys.ACL):
                 store.put(key, value)
 
@@ -260,6 +263,7 @@ class LocalState:
         store, dropped = self.store, [ino]
         if self.directories.pop(ino, None) is not None:
             del self.levels[ino]
+            self.subdirectories.discard(ino)
             if not self.directories:
                 self.owners = None
             self.partial.end(ino)
@@ -293,6 +297,7 @@ class LocalState:
         for key, value in listing:
             child, _, name = codec.decode_listing(value)
             directory.delete_entry(self.store, ino, name, keys.number_at(key, 9))
+            self.subdirectories.discard(child)
             if child in self.inodes and child not in self.directories:
                 dropped += self.drop(child)
         return dropped
@@ -306,6 +311,7 @@ class LocalState:
         self.levels.clear()
         self.partial = PartialDirectories()
         self.inodes.clear()
+        self.subdirectories.clear()
         self.names.clear()
         self._contents.clear()
         self._contents_bytes = 0

@@ -1,7 +1,7 @@
 """Leased directories of which a mount has only some entries, because they are large (docs/concepts/leases.md).
 
 The local state decides for a name only if it *knows* the name: it has the entry, the name is resolved, or a filter of names
-rules it out. No unanswered change has touched an unknown name, once the journal has reached the gate (held_directories.py). So
+rules it out. No unanswered change has touched an unknown name, once the journal has reached `HeldDirectories.live_gate`. So
 the service answers for that name, and a change loads it first. Each load also brings a page of names for the filter.
 """
 

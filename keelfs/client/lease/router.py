@@ -35,6 +35,7 @@ from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import SPILL_MAX, Ino
 from keelfs.core.operations import changes_that, changes_with
 from keelfs.core.snapshots import namespace
+from keelfs.core.tree import trash
 from keelfs.protocol.wire import accept, encode_success
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -125,12 +126,12 @@ class Router:
         8. Neither read waits for 9.
         """
         if ino not in self.state.inodes:
-            return self.held.gate
+            return self.held.live_gate if ino in self.state.subdirectories else self.held.gate
         changed = min(self.state.inode(ino).version, self.journal.last)
         if not request.HasField("lookup"):
             return max(self.held.gate, changed) if request.HasField("readdir") else changed
-        # The name leads to an inode that is not here. Only ".." also depends on the directory's newer changes.
-        return max(self.held.gate, changed) if request.lookup.name == b".." else self.held.gate
+        # The name leads to an inode that is not here. Only these two also depend on newer changes.
+        return max(self.held.gate, changed) if request.lookup.name in (b"..", trash.NAME) else self.held.live_gate
 
     def _read_here(self, kind: str, message: Any) -> _Answer | None:
         """None: only the service has the answer."""

@@ -84,6 +84,7 @@ async def test_a_load_brings_back_no_entry_that_the_journal_has_removed(both: Sc
     await both.one.write("d/waits for its pack", bytes(9000))
     for name in ("old5", "old6", "old4"):
         await both.one.unlink(f"d/{name}")
+    assert b"old5" in both.at_server("d")  # no load has waited for the journal
     for name in (b"old5", b"old6"):
         with pytest.raises(FsError, match="ENOENT"):
             await both.one.meta.read(pb.Request(lookup={"parent": await both.one.ino("d"), "name": name}))

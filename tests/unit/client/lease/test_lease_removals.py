@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -89,3 +90,34 @@ def test_the_removal_of_a_tree_leaves_a_contended_directory_shared() -> None:
     wanted.removed(1)
     wanted.changed_elsewhere(2)
     assert [bool(wanted.count(ino, saves_lease=False, is_removal=True)) for ino in (2, 3)] == [False, True]
+
+
+async def test_removals_do_not_wait_for_the_journal(both: Scene) -> None:
+    await write_tree(both, 6, 2)
+    for directory in range(2):
+        await remove_directory(both.one, f"tree/{directory}")
+    await both.one.mkdir("tree/new")
+    both.store.open.clear()
+    await both.one.write("tree/new/holds the journal back", bytes(9000))
+    for directory in range(2, 6):
+        await remove_directory(both.one, f"tree/{directory}")
+    assert b"2" in both.at_server("tree")
+
+
+async def test_reads_of_the_trash_and_of_a_removed_directory_wait_for_the_journal(both: Scene) -> None:
+    await write_tree(both, 3, 1)
+    one = both.one
+    for directory in range(2):
+        await remove_directory(one, f"tree/{directory}")
+    await one.take("")
+    trash, removed = await one.ino(".trash"), await one.ino("tree/2")
+    both.store.open.clear()
+    await one.write("holds the journal back", bytes(9000))
+    await remove_directory(one, "tree/2")
+    requests = [pb.Request(getattr={"ino": ino}) for ino in (trash, removed)]
+    requests.append(pb.Request(lookup={"parent": one.fs.root, "name": b".trash"}))
+    answers = [one.meta.read(request) for request in requests]
+    await one.meta.read(pb.Request(confirm={}))
+    assert not any(waiting.done() for waiting in answers)
+    both.store.open.set()
+    await asyncio.gather(*answers)
