@@ -331,14 +331,16 @@ class Listings:
         """Count a lookup that missed the cache. After several misses, start to prefetch the directory."""
         if directory.filling or directory.huge:
             return
+        needed = max(MISSES, len(directory.names) // 10 if directory.complete else 0)
         if directory.complete and name not in directory.names:
-            return  # only this name is in doubt: no reason to read the others
+            if name not in directory.doubt or len(directory.doubt) < max(needed, _BATCH_MIN):
+                return  # few names are in doubt: no reason to read the others
+            needed = MISSES
         now = self._clock()
         if now - directory.missed_at_s > MISSES_WITHIN_S:
             directory.misses = 0
             directory.missed_at_s = now
         directory.misses += 1
-        needed = max(MISSES, len(directory.names) // 10 if directory.complete else 0)
         if directory.misses >= needed or self._wants_chunks(directory):
             directory.filling = True
             self._cache.run_in_background(self._prefetch(directory), "reading a directory ahead")

@@ -12,6 +12,7 @@ import pytest
 
 from keelfs.client.attr import Attr
 from keelfs.client.cache import lookahead
+from keelfs.client.files.listings import MISSES
 from keelfs.client.filesystem import FileSystem, FileSystemOptions
 from keelfs.client.lease import demand
 from keelfs.client.warmup.blocks import Blocks
@@ -179,3 +180,16 @@ async def test_a_warm_up_of_a_snapshot_gets_the_maps_from_listings(both: Scene, 
         await until(lambda: not one.fs.listings._walks)
     assert counts["read_slices"] == FIRST
     assert found == {ino: await blocks.of(ino, 0) for ino in found}
+
+
+async def test_a_listing_settles_many_names_that_another_mount_has_added(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert await both.one.fs.listings.with_maps(await both.one.ino("d"))
+    paths = [f"d/new{number}" for number in range(40)]
+    for path in paths:
+        await both.two.write(path)
+    monkeypatch.setattr(both.one.fs.listings, "_clock", lambda: 0.0)
+    counts = count_requests(both.one, monkeypatch)
+    for path in paths:
+        assert await both.one.find(path)
+    assert counts["readdir"] == 1
+    assert counts["lookup"] <= MISSES + 1  # and "d"
