@@ -209,6 +209,9 @@ class FileIo:
         if file.atime_due:
             self._first_read(file)
         file.has_pages = True
+        if file.used is None and file.first_map is None and self._cached.get(ino) is None and not self._meta.is_leased(ino):
+            # The open has counted on the kernel's pages. But the kernel keeps no page that a write has filled only in part.
+            file.first_map = self._listings.first_read(file.attr)
         # Most small files get this one read. Setting up their `data` would take longer than the read itself.
         if not offset and file.used is None and file.first_map is not None and size >= (whole := size_of(file.attr)):
             contents = file.path.cached_contents(file.first_map, whole)

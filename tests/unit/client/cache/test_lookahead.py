@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -193,3 +194,13 @@ async def test_a_listing_settles_many_names_that_another_mount_has_added(both: S
         assert await both.one.find(path)
     assert counts["readdir"] == 1
     assert counts["lookup"] <= MISSES + 1  # and "d"
+
+
+async def test_listings_bring_a_mounts_own_files_that_the_kernel_lacks(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    two = both.two
+    two.fs.cache.kernel = mock.Mock(**{"cleared.return_value": None, "settled.return_value": None})
+    two.fs.cache.late_holds._after_s = 3600
+    await begin_reading(two, FIRST + 2)
+    counts = count_requests(two, monkeypatch)
+    assert [await two.read(f"d/{number}") for number in (7, 8)] == [contents(7), contents(8)]
+    assert not counts
