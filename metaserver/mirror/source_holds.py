@@ -18,16 +18,20 @@ class SourceHolds:
         self._opens: dict[int, int] = {}  # request ID -> inode
         self._counts: dict[int, int] = {}  # inode -> its unanswered opens
         self._by_name: set[int] = set()  # request IDs
-        self._waiting: set[int] = set()  # released inodes with unanswered opens
+        self._last_open = 0
+        self._waiting: dict[int, int] = {}  # released inode with unanswered opens -> the last open before its release
         self._ready: set[int] = set()  # those that wait only for requests by name
 
     def __len__(self) -> int:
         return len(self._opens) + len(self._by_name) + len(self._ready)
 
     def opening(self, request_id: int, ino: int) -> None:
-        """Record an open that goes to the source."""
+        """Record an open that goes to the source. The IDs must grow."""
         self._opens[request_id], self._counts[ino] = ino, self._counts.get(ino, 0) + 1
-        self._keep(ino)
+        if ino in self._ready:
+            self._ready.remove(ino)
+            self._waiting[ino] = self._last_open
+        self._last_open = request_id
 
     def opening_by_name(self, request_id: int) -> None:
         """Record a request that may open any inode."""
@@ -36,16 +40,18 @@ class SourceHolds:
     def release(self, inodes: Iterable[int]) -> set[int]:
         """Take the client's releases. Returns those that can be sent now."""
         early = self._counts.keys() & (released := set(inodes))
-        self._waiting |= early
+        self._waiting |= dict.fromkeys(early, self._last_open)
         return released - early
 
     def answered(self, response: meta_pb2.Response) -> set[int]:
         """Take an answer of the source. Returns the releases that can be sent now."""
         if (ino := self._opens.pop(response.id, None)) is not None:
+            if not response.errno and response.id > self._waiting.get(ino, 0):
+                self._keep(ino)
             if left := self._counts.pop(ino) - 1:
                 self._counts[ino] = left
             elif ino in self._waiting:
-                self._waiting.remove(ino)
+                del self._waiting[ino]
                 self._ready.add(ino)
         elif response.id in self._by_name:
             self._by_name.remove(response.id)
@@ -56,5 +62,6 @@ class SourceHolds:
         return ready
 
     def _keep(self, ino: int) -> None:
-        self._waiting.discard(ino)
+        """Cancel the release of an inode that the client has opened again."""
+        self._waiting.pop(ino, None)
         self._ready.discard(ino)

@@ -61,7 +61,8 @@ def last_use(place: Place) -> Check:
         volume.open(os.fsdecode(_in_volume(place, "file")), "rb").close()
 
     def check(place: Place) -> None:
-        (place.here / "unread").write_bytes(b"unread")
+        with Volume(place.stage.cluster.url) as volume:
+            volume.write_bytes(os.fsdecode(_in_volume(place, "unread")), b"")
         inodes = [(place.there / name).stat().st_ino for name in ("file", "unread")]
         with place.stage.cluster.admin() as admin:
             assert [admin.inode_info(VOLUME, ino=ino, at_leader=True).read_day > 0 for ino in inodes] == [True, False]

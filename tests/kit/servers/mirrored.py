@@ -55,6 +55,8 @@ async def sites(tmp_path, *names, **config):
         copies = [await running.enter_async_context(serving(tmp_path / name, volume=False)) for name in names]
         for copy in copies:
             await equal(source, copy)
+        # Until then, a mirror gives an attach at its source only a second, which a busy machine can exceed.
+        await until(lambda: not any(copy.server.leader_state.follower.source_report.trouble for copy in copies))
         yield source, *copies
 
 

@@ -53,6 +53,10 @@ class Run:
             finally:
                 (self._world.home / "steps.txt").write_text("\n".join([*self.history(), ""]))
 
+    def count(self, title: str) -> int:
+        """The sum of one line of the summary."""
+        return self._world.model.tally[title].total()
+
     def summary(self) -> list[str]:
         """How many files policies have removed, under which events, and why the others have stayed."""
         tally = self._world.model.tally

@@ -24,6 +24,7 @@ def test_each_verb_once(home: Path) -> None:
     )
     run.play(plan.each_once(verbs, 1, run.used))
     assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"
+    assert run.count("expired by")
 
 
 def in_order(*acts: Callable[[Step], None]) -> list[plan.Round]:
@@ -48,7 +49,9 @@ def test_each_slow_verb_of_policies_once(home: Path) -> None:
 @pytest.mark.soak
 def test_ten_minutes_at_random(home: Path) -> None:
     seed = secrets.randbelow(10**6)
-    Run(home, seed).play(for_seconds(plan.at_random(seed), 600))
+    (run := Run(home, seed)).play(for_seconds(plan.at_random(seed), 600))
+    assert run.count("expired by"), seed
+    assert run.count("compared in"), seed
 
 
 @pytest.mark.soak

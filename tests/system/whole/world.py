@@ -178,11 +178,12 @@ class World:
 
     def leaders(self) -> dict[int, str]:
         """Wait until all servers work. Returns the leader of each Raft group."""
+        has_jumped = any(era.wrong_ns for era in self.model.ages.eras)
 
         def healthy() -> tuple[ClusterView, ...]:
             with contextlib.suppress(ClientError):
                 views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
-                if len(views) == len(GROUPS) and all(map(_works, views)):
+                if len(views) == len(GROUPS) and all(_works(one, has_jumped) for one in views):
                     return views
             return ()
 
@@ -257,9 +258,9 @@ class World:
         return [f"{log}: {line[0]}" for log in logs for line in _COMPLAINT.finditer(log.read_text(errors="replace"))]
 
 
-def _works(view: ClusterView) -> bool:
+def _works(view: ClusterView, has_jumped: bool) -> bool:
     """Whether a Raft group has no problem, except that a jump of the clocks has made its rehearsal overdue."""
-    return all(one.text.startswith("no restore was rehearsed for") for one in cluster_view.judge(view).problems)
+    return all(has_jumped and one.text.startswith("no restore was rehearsed for") for one in cluster_view.judge(view).problems)
 
 
 def _kill_groups(data: Path) -> bool:

@@ -10,6 +10,7 @@ import pytest
 
 from keelfs.core import keys
 from keelfs.metaserver.mirror import forwarded_session
+from keelfs.metaserver.mirror.source_holds import SourceHolds
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
@@ -102,6 +103,16 @@ async def test_a_release_does_not_overtake_its_open_on_the_way_to_the_source(tmp
         for name in (b"the mirror has the answers", b"the source has the release"):
             await here.create(name)
         assert tables.open_files.held(ino) == bool(again)
+
+
+@pytest.mark.parametrize(("second", "released"), [(0, set()), (errno.EACCES, {7})])
+async def test_only_an_open_that_succeeds_cancels_a_waiting_release(second, released):
+    holds = SourceHolds()
+    holds.opening(1, 7)
+    assert not holds.release([7])
+    holds.opening(2, 7)
+    assert not holds.answered(meta_pb2.Response(id=1))
+    assert holds.answered(meta_pb2.Response(id=2, errno=second)) == released
 
 
 async def test_without_the_source_mounts_read_and_their_changes_wait(tmp_path, monkeypatch):
