@@ -129,6 +129,7 @@ INFO = {
     "shared_by": int,
     "shared_with": list,
     "last_read": str | None,
+    "classes": list,
     "leased_to": str | None,
     "leased_directory": str | None,
     "symlink": str | None,
@@ -244,7 +245,7 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
     )
     done = document("compact", here)
     assert_shape(done, dict.fromkeys(numbers, int) | {"failures": list})
-    assert [done[name] for name in numbers] == [1, 1, 2, 2, 30_000, 0, 0, 0, 0]
+    assert [done[name] for name in numbers] == [1, 1, 2, 2, 30_000, 0, 0, 0, 0, 0]
     kinds = ("live", "queued", "writing", "young", "leaked", "unknown", "removed")
     found = document("gc", here)
     assert_shape(found, {"volume": str, "unknown_names": list} | dict.fromkeys(kinds, dict))

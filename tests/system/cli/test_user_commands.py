@@ -49,6 +49,7 @@ OWN: Final = {
     "policy expiring @": "0 files",
     "file info @/set/secret": "/alice/set/secret",
     "file summary @ --depth 2": "secret",
+    "file recall @": "in the default class",
     "find @": "/alice/set/secret",
     "usage @ --by directory": "8 KiB",
     "volume junctions @": "volume",

@@ -118,7 +118,9 @@ def test_the_memory_of_the_logs_progress_is_bounded():
             queue.now_s += 0.01
             queue.log_s += 0.01
             deletes.announce(())
-        assert tracemalloc.get_traced_memory()[0] < 20_000
+        # Threads of other tests' fixtures allocate meanwhile.
+        own = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/metaserver/*")])
+        assert 0 < sum(trace.size for trace in own.traces) < 20_000
     finally:
         tracemalloc.stop()
 

@@ -115,7 +115,8 @@ def test_commas_in_the_source_do_not_become_options(tmp_path: Path, monkeypatch:
 def test_paths_with_blanks_are_found_in_mountinfo(monkeypatch: pytest.MonkeyPatch) -> None:
     line = "36 35 0:52 / /a\\040b\\134c rw,nosuid - fuse.keelfs keel://host/vol rw\n"
     monkeypatch.setattr(Path, "read_bytes", lambda _: line.encode())
-    assert mounted_at("/a b\\c") == ("0:52", "/a b\\c", "fuse.keelfs", ("rw", "rw", "nosuid"), "keel://host/vol", "/", False)
+    expected = ("0:52", "/a b\\c", "fuse.keelfs", ("rw", "rw", "nosuid"), "keel://host/vol", "/", False, "36", "35")
+    assert mounted_at("/a b\\c") == expected
 
 
 def test_unmounting_a_path_that_is_no_mount(tmp_path: Path) -> None:

@@ -590,8 +590,11 @@ async def test_slices_are_read_by_chunk_with_their_inline_contents(service: Fake
 # --- company for a frame ---
 
 
-async def test_requests_wait_for_company_until_something_is_answered(service: FakeMeta, client: MetaClient) -> None:
+async def test_requests_wait_for_company_until_something_is_answered(
+    service: FakeMeta, client: MetaClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """While a frame is unanswered, what comes shares the next one; the wait is short and needs no answer to end."""
+    monkeypatch.setattr("keelfs.client.session.sender.HOLD_BACK_S", 0.5)  # a busy machine pauses for more than 2 ms
     service.answer = silent
     client.read(getattr_of())
     await until(lambda: len(service.live.requests) == 1)
