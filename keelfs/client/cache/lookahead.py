@@ -3,8 +3,6 @@
 A file's entry is valid while its cached attributes equal those that came with it, so no invalidation has to reach it.
 Each first read allows prefetching FILES_PER_READ more files. So a program that reads a few files, or only
 lists, causes no waste. A random reader of a huge data set fills the table once, and that ends the lookahead.
-A reader that goes through a directory in order, and leaves some files to other mounts, fills it too. But nearly all its reads
-are hits, so the older half of the table makes room when the reader has come to its end.
 """
 
 from __future__ import annotations
@@ -28,7 +26,6 @@ PAUSE_S: Final = 10.0
 _BYTES_MAX: Final = 32 << 20
 _FILE_BYTES: Final = 450  # besides its chunk. So the files are fewer than the attribute cache keeps
 _DIRECTORY_FILES: Final = 16  # a request costs as much as this many entries
-_HITS_PER_MISS: Final = 8  # with fewer, the reader is random
 _DIRECTORIES_MAX: Final = 20_000
 _SUBDIRECTORIES_MAX: Final = 16
 
@@ -51,7 +48,6 @@ class Lookahead:
         self._files: dict[int, tuple[bytes, bytes]] = {}  # attributes, DirEntry.first_chunk
         self._directories: Recent[int, ListingProgress] = Recent(_DIRECTORIES_MAX)
         self._bytes = 0
-        self._hits = 0  # since the table last made room, less _HITS_PER_MISS for each miss
         self._credit = -READS_MIN * FILES_PER_READ  # entries
 
     @property
@@ -96,19 +92,8 @@ class Lookahead:
         now_s, found = self._clock(), self._files.pop(attr.ino, None)
         if found is not None:
             self._bytes -= len(found[1]) + _FILE_BYTES
-            self._hits += 1
         elif now_s - self._read_s > PAUSE_S:
             self.clear()
-        else:
-            self._missed()
         self._read_s = now_s
         self._credit += FILES_PER_READ
         return found[1] if found is not None and found[0] == attr.raw else None
-
-    def _missed(self) -> None:
-        """Count a miss. Make room in a full table, if the hits have saved more requests than its unread files have cost."""
-        self._hits = max(self._hits - _HITS_PER_MISS, 0)
-        if not self.has_capacity and self._hits * _DIRECTORY_FILES >= len(self._files):
-            self._hits = 0
-            for ino in list(self._files)[: len(self._files) // 2]:
-                self._bytes -= len(self._files.pop(ino)[1]) + _FILE_BYTES

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -205,16 +204,3 @@ async def test_listings_bring_a_mounts_own_files_that_the_kernel_lacks(both: Sce
     counts = count_requests(two, monkeypatch)
     assert [await two.read(f"d/{number}") for number in (7, 8)] == [contents(7), contents(8)]
     assert not counts
-
-
-@pytest.mark.parametrize("in_order", [True, False])
-def test_skipped_files_make_room_only_for_a_reader_in_order(monkeypatch: pytest.MonkeyPatch, in_order: bool) -> None:
-    monkeypatch.setattr(lookahead, "_BYTES_MAX", 100_000)
-    files = [pb.DirEntry(ino=ino, attr=ino.to_bytes(128, "little"), first_chunk=b"x") for ino in range(1, 2001)]
-    ahead, wanted, listed, misses = lookahead.Lookahead(lambda: 0.0), files[::2], 0, 0
-    for file in wanted if in_order else random.Random(0).sample(wanted, len(wanted)):
-        misses += ahead.take(Attr(file.attr)) is None
-        if ahead.is_paid and ahead.has_capacity:
-            ahead.add(1, pb.Response(entries=files[listed : listed + 20]), lambda _: False)
-            listed += 20
-    assert misses < 20 if in_order else listed < 500
