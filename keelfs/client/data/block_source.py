@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, cast
 
@@ -24,6 +23,7 @@ from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_tier import NoUrl
 from keelfs.client.blocks.tier import BlockNeed, BlockSpan, Fetch, Tier
 from keelfs.client.blocks.url_source import FilePosition
+from keelfs.client.data.pack_reads import PackReads
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt
 from keelfs.objects.durations import Waits
 from keelfs.objects.object_store import ObjectArchived, ObjectDenied, ObjectMissing, ObjectStoreError
@@ -34,12 +34,6 @@ _WHOLE_BYTES: Final = 4 * SEGMENT_BYTES
 #: After this many random reads from the store, a block is fetched whole, if there is a disk cache to keep it.
 _RANGED_MAX: Final = 8
 _RANGED_BLOCKS_MAX: Final = 1024
-#: A pack is fetched whole after this many fetches of its files among the last _RECENT_PACKS of all packs. Older ones do not
-#: count, or random samples from a large data set would keep fetching whole packs.
-_PACK_RANGED_MAX: Final = 3
-_RECENT_PACKS: Final = 32
-#: A program that reads two files of one pack in a row is probably reading a tree. So many further packs are fetched whole.
-PACKS_PREFETCHED: Final = 8
 
 _log = get_logger(__name__)
 
@@ -70,9 +64,7 @@ class BlockSource:
         self._disk = disk
         self._running: dict[BlockRef, list[_Running]] = {}
         self._ranged: BoundedMap[BlockRef, int] = BoundedMap(_RANGED_BLOCKS_MAX)
-        self._recent_packs: deque[BlockRef] = deque(maxlen=_RECENT_PACKS)
-        self._pack_credit_max = PACKS_PREFETCHED if settings.prefetch else 0
-        self._pack_credit = 0  # how many of them are left
+        self._packs = PackReads(prefetch=settings.prefetch)
         self.background = BackgroundTasks(awaited=True)
         self.prefetches = 0
         self.memory_hits = self.memory_misses = 0
@@ -176,16 +168,7 @@ class BlockSource:
             return BlockSpan(0, ref.size)
         if packed is None or not unit:
             return needed.widened(unit or SEGMENT_BYTES, ref.size)
-        # The rest of a pack belongs to other files, which are perhaps never read.
-        recent = self._recent_packs
-        recent.append(ref)
-        if len(recent) > 1 and recent[-2] == ref:
-            self._pack_credit = self._pack_credit_max
-        elif self._pack_credit:
-            self._pack_credit -= 1
-        elif recent.count(ref) <= _PACK_RANGED_MAX:
-            return BlockSpan(packed.off, packed.off + packed.length).widened(SEGMENT_BYTES, ref.size)
-        return BlockSpan(0, ref.size)
+        return self._packs.span_for(ref, BlockSpan(packed.off, packed.off + packed.length).widened(SEGMENT_BYTES, ref.size))
 
     def _running_at(self, ref: BlockRef, at: int) -> _Running | None:
         for running in self._running.get(ref, ()):

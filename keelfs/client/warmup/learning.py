@@ -26,7 +26,7 @@ class Learning:
         if file.size > SAMPLE_BYTES_MAX:
             self._models.missed(file.ino, file.size, offset, ref)
         elif file.parent:
-            self._samples.missed(file.parent, file.ino)
+            self._samples.missed(file.parent, file.ino, min(file.size, ref.size))
 
     def closed(self, ino: int) -> None:
         self._models.closed(ino)

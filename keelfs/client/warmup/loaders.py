@@ -28,7 +28,9 @@ _FULL_S: Final = 60.0
 
 
 class Loader(abc.ABC):
-    """Loads blocks into a cache, which can hold about `capacity_bytes`."""
+    """Loads blocks into a cache, which can hold about `capacity_bytes`. `is_shared`: other machines read it, too."""
+
+    is_shared = False
 
     def __init__(self, settings: DataSettings, clock: Clock) -> None:
         self._clock = clock
@@ -106,6 +108,8 @@ class DiskLoader(Loader):
 
 class GroupLoader(Loader):
     """Loads blocks into the group. `own_bytes`: the size of this member's cache. The others are assumed to have as much."""
+
+    is_shared = True
 
     def __init__(self, group: CacheGroup, own_bytes: int, settings: DataSettings, clock: Clock) -> None:
         super().__init__(settings, clock)

@@ -4,8 +4,9 @@ Each miss loads a window of the files that follow the missed one, in the order o
 were written, and so that of their packs. The window grows with the mount's misses. Only misses drive it, so it ends with the
 readers, and no file is loaded twice.
 
-A data set that is larger than the cache would push its own files out before they are read. So after half of the cache's size,
-only readers that follow the order get a window.
+A reader in another order may be one of many ranks, and need only a small part of the files. So it gets windows only once its
+misses have cost a quarter of the directory's size, unless a cache group loads for all ranks together. It gets none after half
+of the cache's size, because a data set that is larger than the cache would push its own files out before they are read.
 """
 
 from __future__ import annotations
@@ -27,9 +28,11 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import parse, size_of
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.files.listings import page_request
+from keelfs.client.lease.packer import PACK_MAX
 from keelfs.client.session.meta_api import MetaApi
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.client.warmup.loaders import Loader
+from keelfs.objects.block import SEGMENT_BYTES
 
 SAMPLE_BYTES_MAX: Final = 16 << 20
 #: Nothing is loaded before the mount has missed this many files without a pause, and two in the directory.
@@ -41,6 +44,8 @@ _FILES_PER_MISS: Final = 4
 _WINDOW_FILES_MAX: Final = 1024
 _WINDOW_BYTES_MAX: Final = 64 << 20
 _IN_ORDER: Final = 3  # misses in a row that show a reader who follows the order
+#: For a reader in any order, a mount loads at most this many times what the misses have cost.
+_TRUST: Final = 4
 _LISTED_MAX: Final = 1 << 20  # files of one directory
 _KNOWN_MAX: Final = 4 << 20  # files of all directories, 13 bytes each
 _DIRECTORIES_MAX: Final = 20_000
@@ -57,6 +62,7 @@ class DirectorySamples:
     inodes: array[int] = field(default_factory=lambda: array("Q"))
     sizes: array[int] = field(default_factory=lambda: array("I"))
     done: bytearray = field(default_factory=bytearray)
+    total_bytes: int = 0
     last: int = 0  # the position after the last miss
     ahead: int = 0  # the position after the last window
     in_order: int = 0
@@ -64,8 +70,7 @@ class DirectorySamples:
     def window(self, ino: int, files: int, *, any_order: bool) -> list[int]:
         """Record a miss. Returns those of the next `files` that are not loaded yet."""
         start = bisect_right(self.inodes, ino)
-        follows = 0 < start - self.last <= 2 or (self.in_order >= _IN_ORDER and self.last <= start <= self.ahead + 2)
-        self.in_order, self.last = self.in_order + 1 if follows else 0, start
+        self._note_order(start)
         if not any_order and self.in_order < _IN_ORDER:
             return []
         found, size = [], 0
@@ -79,6 +84,16 @@ class DirectorySamples:
                 found.append(self.inodes[at])
         return found
 
+    def _note_order(self, start: int) -> None:
+        """Count the misses in a row that follow the order. Such a reader may miss only one file of each pack, and its threads
+        may overtake each other."""
+        step = start - self.last
+        is_near = abs(step) <= 2 or (abs(step) - 2) * self.total_bytes <= PACK_MAX * len(self.inodes)
+        if is_near and step <= 0:
+            return
+        follows = is_near or (self.in_order >= _IN_ORDER and self.last <= start <= self.ahead + 2)
+        self.in_order, self.last = self.in_order + 1 if follows else 0, start
+
 
 class SamplePrefetch:
     """Prefetches small files near those that miss the cache. Files of at most `inline_bytes` never have blocks."""
@@ -89,31 +104,34 @@ class SamplePrefetch:
         self._blocks = blocks
         self._clock = clock
         self._inline_bytes = inline_bytes
-        self._last: Recent[int, int] = Recent(_DIRECTORIES_MAX)  # directory -> the file that was missed last
+        #: For each directory, the file that was missed last, and the bytes that all its misses have cost.
+        self._last: Recent[int, tuple[int, int]] = Recent(_DIRECTORIES_MAX)
         self._surveys: dict[int, DirectorySamples] = {}  # oldest first
         self._known = 0
         self._started: Recent[BlockRef, bool] = Recent(_PACKS_MAX)  # many files share a pack
-        self._waiting: deque[tuple[int, int]] = deque(maxlen=_WAITING_MAX)  # directory, file
+        self._waiting: deque[tuple[int, int, int]] = deque(maxlen=_WAITING_MAX)  # directory, file, cost
         self._misses = 0
         self._missed_s = -math.inf
         self._loaded_bytes = 0
         self._tasks = BackgroundTasks()
 
-    def missed(self, directory: int, ino: int) -> None:
-        """Count a cache miss of a small file, and prefetch in its directory after several."""
-        last = self._last.get(directory)
+    def missed(self, directory: int, ino: int, size: int) -> None:
+        """Count a cache miss of `size` bytes of a small file, and prefetch in its directory after several."""
+        last, cost_bytes = self._last.get(directory) or (None, 0)
         if last == ino:
             return
-        self._last.put(directory, ino)
         now_s = self._clock.time()
         if now_s - self._missed_s > _FORGET_S:
             self._surveys.clear()
             self._started.clear()
-            self._known = self._loaded_bytes = 0
+            self._last.clear()
+            self._known = self._loaded_bytes = cost_bytes = 0
+        cost_bytes += size + SEGMENT_BYTES  # a fetch from a pack is rounded to segments
+        self._last.put(directory, (ino, cost_bytes))
         self._misses = 1 if now_s - self._missed_s > _PAUSE_S else self._misses + 1
         self._missed_s = now_s
         if last is not None and self._misses >= MISSES_MIN:
-            self._waiting.append((directory, ino))
+            self._waiting.append((directory, ino, cost_bytes))
             if not self._tasks.is_busy:
                 self._tasks.start(self._work())
 
@@ -126,10 +144,11 @@ class SamplePrefetch:
 
     async def _work(self) -> None:
         while self._waiting and self._is_wanted:
-            directory, ino = self._waiting.popleft()
+            directory, ino, cost_bytes = self._waiting.popleft()
             survey = self._surveys.get(directory) or await self._survey(directory)
             files = min(_FILES_PER_MISS * self._misses, _WINDOW_FILES_MAX)
-            window = survey.window(ino, files, any_order=2 * self._loaded_bytes < self._loader.capacity_bytes)
+            is_earned = self._loader.is_shared or _TRUST * cost_bytes >= survey.total_bytes
+            window = survey.window(ino, files, any_order=is_earned and 2 * self._loaded_bytes < self._loader.capacity_bytes)
             for at in range(0, len(window), _MAPS_AT_ONCE):
                 await self._load(window[at : at + _MAPS_AT_ONCE])
         self._waiting.clear()
@@ -148,9 +167,8 @@ class SamplePrefetch:
     async def _survey(self, directory: int) -> DirectorySamples:
         sizes = await self._sizes(directory)
         found = sorted([(ino, size) for ino, size in sizes if self._inline_bytes < size <= SAMPLE_BYTES_MAX])
-        survey = DirectorySamples(
-            array("Q", (ino for ino, _ in found)), array("I", (size for _, size in found)), bytearray(len(found))
-        )
+        lengths = array("I", (size for _, size in found))
+        survey = DirectorySamples(array("Q", (ino for ino, _ in found)), lengths, bytearray(len(found)), sum(lengths))
         while self._known + len(found) > _KNOWN_MAX or len(self._surveys) >= _DIRECTORIES_MAX:
             self._known -= len(self._surveys.pop(next(iter(self._surveys))).inodes)
         self._surveys[directory] = survey

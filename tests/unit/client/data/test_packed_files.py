@@ -16,9 +16,9 @@ from keelfs.admin.volume import pack_survey
 from keelfs.admin.volume.compaction import Compaction, CompactionReport, Start
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.data.block_source import PACKS_PREFETCHED
 from keelfs.client.data.compaction import ASKED
 from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.data.pack_reads import PACKS_PREFETCHED
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import entry as ops
 from keelfs.core import invariants, reads

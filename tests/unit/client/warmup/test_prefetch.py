@@ -31,7 +31,7 @@ from keelfs.client.warmup.learning import Learning
 from keelfs.client.warmup.loaders import DiskLoader
 from keelfs.client.warmup.models import is_model
 from keelfs.client.warmup.requests import CacheAction
-from keelfs.client.warmup.samples import MISSES_MIN, DirectorySamples
+from keelfs.client.warmup.samples import MISSES_MIN, DirectorySamples, SamplePrefetch
 from keelfs.client.warmup.warmer import DiskWarmer
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import meta_pb2 as pb
@@ -275,8 +275,19 @@ async def test_many_misses_in_a_directory_load_the_files_that_follow(world: Worl
     assert len(set(world.whole_gets())) == (40 if reads > MISSES_MIN else reads)
 
 
+@pytest.mark.parametrize(("reads", "is_shared", "loads"), [(200, False, False), (300, False, True), (50, True, True)])
+async def test_a_shuffled_reader_earns_its_prefetch_unless_a_group_shares_it(reads: int, is_shared: bool, loads: bool) -> None:
+    blocks = mock.Mock(known=mock.Mock(return_value=[]))
+    prefetch = SamplePrefetch(mock.Mock(), blocks, mock.Mock(is_shared=is_shared, capacity_bytes=1 << 40), ManualClock(), 0)
+    with mock.patch.object(prefetch, "_sizes", return_value=[(ino, 100_000) for ino in range(1600)]):
+        for ino in random.Random(0).sample(range(1600), reads):
+            prefetch.missed(ROOT, ino, 100_000)
+        await until(lambda: len(asyncio.all_tasks()) == 1)
+    assert blocks.known.called == loads
+
+
 def _survey(count: int) -> DirectorySamples:
-    survey = DirectorySamples(done=bytearray(count))
+    survey = DirectorySamples(done=bytearray(count), total_bytes=10_000 * count)
     survey.inodes.extend(range(count))
     survey.sizes.extend([10_000] * count)
     return survey
@@ -300,3 +311,8 @@ def test_a_random_reader_misses_few_files_and_none_is_loaded_twice() -> None:
 def test_beyond_the_cache_only_a_reader_in_order_is_served() -> None:
     assert _misses(_survey(50_000), random.Random(0).sample(range(50_000), 5000), any_order=False) == (5000, [])
     assert _misses(_survey(50_000), list(range(20_000, 50_000)), any_order=False)[0] < 40
+
+
+def test_threads_that_miss_only_the_first_files_of_each_pack_are_in_order() -> None:
+    order = [first + file for first in range(0, 2000, 400) for file in (2, 0, 1)]
+    assert _misses(_survey(50_000), order, any_order=False)[1]
