@@ -137,6 +137,12 @@ class Read(NamedTuple):
     lock_owner: int
     flags: int
 
+    @property
+    def is_direct(self) -> bool:
+        """Whether the data goes to a program, and not to the page cache. Only then does the kernel name a lock owner.
+        O_DIRECT does not tell: such a handle can be mapped, and the mount can make others direct."""
+        return bool(self.read_flags & p.READ_LOCKOWNER)
+
 
 class Write(NamedTuple):
     """WRITE; `data` is a view of the frame."""

@@ -408,7 +408,7 @@ class KernelDriver:
     ) -> Any:
         """The result of a READ, or None if its answer is delayed. Raises FsError if the kernel might ignore the end of the file
         that it shows (file_ends.py)."""
-        if ino not in self._old_sizes or request.flags & os.O_DIRECT:
+        if ino not in self._old_sizes or request.is_direct:
             return pieces
         length = sum(map(len, pieces))
         verdict = self._notifier.ends.may_answer(
@@ -430,12 +430,7 @@ class KernelDriver:
         those that are being repeated."""
         reads, truncating = [], False
         for unique, (_, route, file, request, *_, attempt) in self._pending.items():
-            if (
-                file == ino
-                and route.opcode == Opcode.READ
-                and attempt is not Attempt.REPEATED
-                and not request.flags & os.O_DIRECT
-            ):
+            if file == ino and route.opcode == Opcode.READ and attempt is not Attempt.REPEATED and not request.is_direct:
                 self._mark(unique, Attempt.OUTDATED)
                 reads.append((request.offset, request.size))
             elif file == ino and route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:

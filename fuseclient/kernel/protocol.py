@@ -128,6 +128,7 @@ FOPEN_PASSTHROUGH: Final = 1 << 7
 FMODE_EXEC: Final = 1 << 5  # in the flags of an open: to execute a program. Not in fuse.h: it is the kernel's __FMODE_EXEC
 GETATTR_FH: Final = 1 << 0
 OPEN_KILL_SUIDGID: Final = 1 << 0
+READ_LOCKOWNER: Final = 1 << 1
 WRITE_CACHE: Final = 1 << 0
 WRITE_KILL_SUIDGID: Final = 1 << 2
 FSYNC_FDATASYNC: Final = 1 << 0

@@ -312,6 +312,20 @@ def test_a_file_that_changes_during_every_read_shows_no_zeros_beyond_its_new_end
     acknowledge(mnt, ino)
 
 
+def test_a_read_through_a_handle_that_the_mount_made_direct_is_not_refused(mnt: LiveMount, file: Path) -> None:
+    """The kernel repeats only reads of pages, so the program got the EINTR."""
+    ino, read = file.stat().st_ino, mnt.toy.read
+
+    def overtaken(*arguments: int) -> object:
+        mnt.toy.kernel.invalidate_inode(ino, data=True, old_size=3000)
+        return read(*arguments)
+
+    change(mnt, ino, b"y" * 100)
+    mnt.toy.direct_io, mnt.toy.read = True, overtaken
+    with open(file, "rb", buffering=0) as reader:
+        assert {pread(reader.fileno(), 3000, 0) for _ in range(20)} == {b"y" * 100}
+
+
 def test_a_file_that_grows_during_a_read_is_not_read_twice(mnt: LiveMount, file: Path) -> None:
     ino = file.stat().st_ino
     with open(file, "rb", buffering=0) as reader:
