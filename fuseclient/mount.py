@@ -67,7 +67,7 @@ from keelfs.client.volume_url import following
 from keelfs.fuseclient import signals
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.loop import KernelDriver
-from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions, is_safe_without_opens
+from keelfs.fuseclient.kernel.negotiation import WANTED, DriverOptions, is_safe_without_opens, linux_version
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.kernel.watchdog import watchdog
 from keelfs.fuseclient.passthrough.copies import CopyLimits
@@ -122,6 +122,7 @@ class MountConfig(ClientConfig):
     source: str = ""  # the URL as typed: `mount -a` compares it with the one in fstab
     options: tuple[str, ...] = ()
     passthrough_bytes: int = 0  # 0 = no passthrough
+    direct_read_bytes: int = 0  # see FileSystemOptions
     attr_ttl_s: float = 1.0
     entry_ttl_s: float = 1.0
     driver: str = "kernel"
@@ -180,6 +181,9 @@ def run_mount(config: MountConfig, ready: Callable[[], None]) -> int:
         raise ClientError(
             f"--passthrough does not work with --driver {config.driver}; remove one of them", exit_code=ExitCode.USAGE
         )
+    if config.direct_read_bytes and (config.driver != "kernel" or linux_version(os.uname().release) < (6, 6)):
+        why = "--direct-reads needs Linux 6.6 and --driver kernel, or shared mappings would fail; mount without it"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
     options = config.mount_options()
     if config.mounts:
         kernel_mount.check_mountpoint(config.mountpoint, options)  # before anything is started
@@ -322,13 +326,16 @@ def _check_idmap(config: MountConfig, options: kernel_mount.MountOptions, terms:
 
 def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:
     """Whether SnapshotCalls serves the mount. Raises ClientError."""
-    needs_opens = config.driver != "kernel" or config.passthrough_bytes or config.squash.who != "none" or config.squash.inside
+    bypasses_pages = config.passthrough_bytes or config.direct_read_bytes
+    needs_opens = config.driver != "kernel" or bypasses_pages or config.squash.who != "none" or config.squash.inside
     # Under a grant with users, only the server can check an open.
     wanted = bool(attachment.snapshot) and is_read_only and not needs_opens and not attachment.terms.users
     wanted = wanted and is_safe_without_opens(os.uname().release)
     skips = wanted if config.worker is None else config.worker.skips_opens(attachment.snapshot, wanted=wanted)
     if skips and needs_opens:
-        raise ClientError("cannot add passthrough or squashing to a running mount of a snapshot. Unmount, and mount again")
+        raise ClientError(
+            "cannot add direct reads, passthrough or squashing to a running mount of a snapshot. Unmount, and mount again"
+        )
     return skips
 
 
@@ -416,6 +423,7 @@ def _file_system(
         entry_ttl_s=entry_ttl_s,
         attr_ttl_s=0.0 if strong else config.attr_ttl_s,
         prefetch=config.prefetch,
+        direct_read_bytes=config.direct_read_bytes,
         strong=strong,
         atime=NOATIME if options.read_only else options.atime,
         acl=acl if config.worker is None else config.worker.has(InitFlag.POSIX_ACL, wanted=acl),

@@ -62,6 +62,7 @@ class FileSystemOptions:
     huge_directory: int = HUGE
     page_entries: int = PAGE_ENTRIES
     prefetch: bool = True  # cache/lookahead.py
+    direct_read_bytes: int = 0  # from this size on, handles that only read bypass the page cache; 0 = never
     strong: bool = False  # lookup, getattr and opendir always ask the server, even when the answer is cached
     diratime: bool = True  # listings count as reads
     acl: bool = False  # POSIX ACLs: enabled on the volume, and the driver makes the kernel enforce them
@@ -117,6 +118,7 @@ class FileSystem:
         self.names = Namespace(cache, self.listings, times)
         self.table = FileTable(cache)
         self.io = FileIo(cache, self.table, self.names, self.listings, times)
+        self.io.direct_read_bytes = options.direct_read_bytes
         self.reopening = Reopening(cache, self.table)
         self.locks = Locks(cache, self.table)
         self.attributes = Attributes(cache, self.io, clock, options.acl)

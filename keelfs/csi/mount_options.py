@@ -23,6 +23,7 @@ _ID: Final = (r"\d{1,9}", "a number")
 _SETTINGS: Final = {
     "buffer_size": (r"\d{1,6}([KMG]i?B?)", "a size such as 300MiB"),
     "passthrough": (r"0|\d{1,6}([MGT]i?B?)", "a size such as 200GiB"),
+    "direct_reads": (r"0|\d{1,6}([KMG]i?B?)", "a size such as 64MiB"),
     **dict.fromkeys(("attr_cache", "entry_cache", "group_timeout", "store_timeout"), _DURATION),
     **dict.fromkeys(("upload_limit", "download_limit"), (r"0|\d{1,6}([KMG]i?B?)", "bytes a second, such as 100MiB")),
     "cache_free": (r"1[6-9]%|[2-9]\d%", "a share of 16% to 99%"),  # less would let the kubelet evict other pods

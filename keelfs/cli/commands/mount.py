@@ -52,7 +52,7 @@ SETTINGS: Final = frozenset(
         *("store_timeout", "upload_limit", "download_limit"),
         *("consistency", "prefer_node", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
         *("tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "trace_slow", "state_dir"),
-        *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
+        *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough", "direct_reads"),
     )
 )
 SWITCHES: Final = frozenset(("insecure", "takeover", "no_prefetch", "no_group_encryption", "no_user_commands"))
@@ -83,6 +83,9 @@ class ReadOptions:
         str,
         typer.Option(metavar="SIZE", help="Disk space for copies that the kernel reads directly; 0 = none.", show_default="0"),
     ] = ""
+    direct_reads: Annotated[
+        str, typer.Option(metavar="SIZE", help="Read files of at least this size past the page cache; 0 = none.")
+    ] = "0"
     attr_cache: Annotated[str, typer.Option(help="How long the kernel caches attributes.", show_default="1s")] = ""
     entry_cache: Annotated[str, typer.Option(help="How long the kernel caches names.", show_default="1s")] = ""
     consistency: Annotated[
@@ -218,6 +221,7 @@ def mount(
             store=defaults.store_limits(),
             prefetch=not reads.no_prefetch,
             passthrough_bytes=parse_size(reads.passthrough or defaults.passthrough),
+            direct_read_bytes=parse_size(reads.direct_reads),
             attr_ttl_s=parse_duration(reads.attr_cache or defaults.attr_cache),
             entry_ttl_s=parse_duration(reads.entry_cache or defaults.entry_cache),
             consistency=reads.consistency or defaults.consistency,

@@ -45,6 +45,7 @@ class FileIo:
         self._cache = cache
         self._times = times
         self.sync = False  # every file is written as with O_SYNC
+        self.direct_read_bytes = 0  # see FileSystemOptions
         self.terms: Terms | None = None  # of a grant that is not read-write
         self.denied = False  # the server denies all access
         self._meta = cache.meta
@@ -186,7 +187,11 @@ class FileIo:
             else:
                 file.atime_due = True
         file.has_pages |= keep and flags & os.O_ACCMODE != os.O_WRONLY
-        return Opened(self._handles.open_file(file, flags), keep, _is_direct(flags))
+        return Opened(self._handles.open_file(file, flags), keep, _is_direct(flags) or self._streams(flags, attr))
+
+    def _streams(self, flags: int, attr: Attr) -> bool:
+        """Whether `--direct-reads` applies to a new handle."""
+        return 0 < self.direct_read_bytes <= size_of(attr) and not flags & os.O_ACCMODE
 
     async def open_own(self, ino: int, flags: int = os.O_RDONLY) -> int:
         """Open a file for the mount's own use. Returns a handle that the kernel does not know."""
