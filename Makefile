@@ -11,7 +11,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-goals bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -128,6 +128,9 @@ bench: setup-dev ## ratios against a local directory and JuiceFS, written to ben
 	$(BIN)/python -m bench --juicefs "$(JUICEFS)"
 	$(MAKE) bench-data
 	$(BIN)/python -m bench.small_files --record --juicefs "$(JUICEFS)" --juicefs-origin "$(JUICEFS_ORIGIN)"
+
+bench-io500: setup-dev ## the patterns of IO500 against JuiceFS and a local disk; updates docs/benchmarks.md
+	$(BIN)/python -m bench.io500 --record --juicefs "$(JUICEFS)" --origins "$(or $(JUICEFS_ORIGIN),not stated)"
 
 bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/benchmarks.md
 	$(BIN)/python -m bench.data --record --juicefs "$(JUICEFS)" --juicefs-origin "$(JUICEFS_ORIGIN)"

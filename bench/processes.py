@@ -7,7 +7,7 @@ import os
 import re
 import resource
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,6 +15,9 @@ from bench.programs import run
 
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 _SECTORS_WRITTEN, _SECTOR_BYTES = 6, 512  # Linux's Documentation/block/stat.rst
+#: Processes are idle when they use less than this share of a core for that long.
+_IDLE_SHARE, _IDLE_S = 0.05, 0.1
+_SETTLE_S_MAX = 10.0
 _PID = re.compile(r"\bpid=(\d+)")
 _SENT = re.compile(r"\bbytes_sent:(\d+)")
 
@@ -27,6 +30,15 @@ def cpu_s(pids: Iterable[int]) -> float:
         total += sum(int(field) for field in fields[13:15]) * _TICK_S
         total += time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid(3) returns
     return total
+
+
+def await_idle(pids: Collection[int]) -> None:
+    """Wait until the processes are idle, but no longer than ten seconds."""
+    for _ in range(round(_SETTLE_S_MAX / _IDLE_S)):
+        before = cpu_s(pids)
+        time.sleep(_IDLE_S)
+        if cpu_s(pids) - before < _IDLE_SHARE * _IDLE_S:
+            return
 
 
 def threads_cpu_s(pids: Iterable[int]) -> dict[int, float]:

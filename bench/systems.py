@@ -50,6 +50,7 @@ class Setup(NamedTuple):
     version: str = ""  # of that program
     s3: bool = False
     checkout: Path = Path(__file__).resolve().parents[1]  # whose code KeelFS runs
+    store: str = ""  # host:port of a running S3 server with the bucket `bench`; the environment has its keys
 
     @property
     def trash_days(self) -> int:
@@ -83,15 +84,17 @@ class System(ABC):
     #: Of one phase of metadata.py: enough for about a second at the system's speed.
     operations = 8000
     only_phases: tuple[str, ...] = ()  # of metadata.py; empty = all
+    mount_options: tuple[str, ...] = ()  # of every mount
 
     def __init__(self, name: str, setup: Setup) -> None:
         self.name = name
         self.home = setup.home / f"mounted-{name}"
         self.mount = self.home / "mnt"
+        self.server_pids: list[int] = []  # of the metadata servers
         self._setup = setup
         self._pids: list[int] = []
         self._mounts: list[Path] = []
-        self._s3 = ""  # host:port
+        self._s3 = setup.store  # host:port
         self._started = contextlib.ExitStack()
 
     def start(self) -> None:
@@ -163,6 +166,9 @@ class Local(System):
     def _start(self) -> None:
         """The directory is all that it needs."""
 
+    def barrier(self) -> None:
+        run(["sync", "--file-system", str(self.mount)])
+
 
 class Passthrough(System):
     only_phases = ("create",)  # it keeps a descriptor for each inode, and would run out of them
@@ -184,6 +190,7 @@ class KeelFS(System):
     def _start(self) -> None:
         with mock.patch.dict(os.environ, PYTHONPATH=str(self._setup.checkout)):
             self._address = self._start_servers()
+        self.server_pids = [*self._pids]
         self.add_volume("bench")
         self.add_mount(self.mount.name)
 
@@ -208,7 +215,7 @@ class KeelFS(System):
         """Mount until the system stops, or its `scope` ends."""
         path = self.home / name
         keelfs = ["env", f"PYTHONPATH={self._setup.checkout}", sys.executable, "-P", "-m", "keelfs"]
-        self._mount(path, [*keelfs, "mount", "--cache-dir", f"{path}.cache", *options, self.url(where)])
+        self._mount(path, [*keelfs, "mount", "--cache-dir", f"{path}.cache", *self.mount_options, *options, self.url(where)])
         return path
 
 
@@ -254,6 +261,7 @@ class KeelFSAccess(KeelFS):
 
 class JuiceFS(System):
     operations = 2000
+    mount_options: tuple[str, ...] = ("--cache-size=4096",)
 
     def __init__(self, name: str, setup: Setup, appendfsync: str) -> None:
         """`appendfsync`: Redis's setting for when it makes its log durable."""
@@ -265,19 +273,20 @@ class JuiceFS(System):
         self._meta, days = f"redis://127.0.0.1:{self._redis()}/1", self._setup.trash_days
         store = ["--storage", "file", "--bucket", f"{self.home}/objects/"]
         if self._s3:
-            store = ["--storage", "minio", "--bucket", f"http://{self._s3}/bench", "--access-key", "b", "--secret-key", "b"]
-        run([self._setup.juicefs, "format", *store, *(["--trash-days", str(days)] if days else []), self._meta, "bench"])
+            store = ["--storage", "minio", "--bucket", f"http://{self._s3}/bench"]
+            store += ["--access-key", os.environ["AWS_ACCESS_KEY_ID"], "--secret-key", os.environ["AWS_SECRET_ACCESS_KEY"]]
+        run([self._setup.juicefs, "format", *store, *(["--trash-days", str(days)] if days else []), self._meta, "juicefs"])
         self.add_mount(self.mount.name)
 
     def add_mount(self, name: str) -> Path:
         """Mount until the system stops, or its `scope` ends."""
         path, days = self.home / name, self._setup.trash_days
         quiet = ["--no-usage-report", "--no-syslog", "--metrics", "127.0.0.1:0", *(["--backup-meta", "0"] if days else [])]
-        cache = ["--cache-dir", f"{path}.cache", "--cache-size", "4096", "--free-space-ratio", "0.01"]
-        self._mount(path, [self._setup.juicefs, "mount", *quiet, *cache, self._meta])
+        cache = ["--cache-dir", f"{path}.cache", "--free-space-ratio", "0.01"]
+        self._mount(path, [self._setup.juicefs, "mount", *quiet, *cache, *self.mount_options, self._meta])
         for pid in self._pids:  # it gives itself nice -19 as root; all run at equal priority here
             for thread in Path(f"/proc/{pid}/task").iterdir():
-                os.setpriority(os.PRIO_PROCESS, int(thread.name), 0)
+                os.setpriority(os.PRIO_PROCESS, int(thread.name), os.getpriority(os.PRIO_PROCESS, 0))
         return path
 
     def _redis(self) -> int:
@@ -285,6 +294,7 @@ class JuiceFS(System):
         command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", str(self.home), "--save", ""]
         command += ["--appendonly", "yes", "--appendfsync", self._appendfsync]
         self._pids.append(self._spawn("redis", command, lambda: answers(port)).pid)
+        self.server_pids = [*self._pids]
         return port
 
 

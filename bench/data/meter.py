@@ -6,7 +6,6 @@ import contextlib
 import signal
 import subprocess
 import sys
-import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -20,9 +19,6 @@ from bench.models.site import Site
 from bench.profile import PY_SPY
 from bench.programs import BenchError, run
 
-#: A mount is idle when it uses less than this share of a core for that long.
-_IDLE_SHARE, _IDLE_S = 0.05, 0.1
-_SETTLE_S_MAX: Final = 10.0
 _HOTTEST: Final = 25
 
 
@@ -58,7 +54,7 @@ class Meter:
         processes.reset_peak(self.pid)
         threads, lock_s, before = processes.threads_cpu_s(self._pids), self._lock_s(), self._counters()
         spans = jobs.together(work)
-        self._settle()
+        processes.await_idle(self._pids)
         cpu_s, programs_s, store_bytes = (now - then for now, then in zip(self._counters(), before, strict=True))
         used = {thread: now - threads.get(thread, 0.0) for thread, now in processes.threads_cpu_s(self._pids).items()}
         gb = size / 1e9
@@ -79,13 +75,6 @@ class Meter:
 
     def _counters(self) -> tuple[float, float, float]:
         return processes.cpu_s(self._pids), processes.children_cpu_s(), processes.written_bytes(self._store)
-
-    def _settle(self) -> None:
-        for _ in range(round(_SETTLE_S_MAX / _IDLE_S)):
-            before = processes.cpu_s(self._pids)
-            time.sleep(_IDLE_S)
-            if processes.cpu_s(self._pids) - before < _IDLE_SHARE * _IDLE_S:
-                return
 
 
 @contextlib.contextmanager

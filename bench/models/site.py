@@ -29,7 +29,7 @@ KEY: Final = "benchmark"  # MinIO's user and password, in a network that nothing
 CACHE_MIB: Final = 10240
 _MINIO: Final = "minio-server=2025.01.20.14.49.07"
 _KEELFS: Final = (sys.executable, "-m", "keelfs")
-_ENVIRONMENT: Final = {
+ENVIRONMENT: Final = {
     **dict.fromkeys(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD"), KEY),
     "AWS_EC2_METADATA_DISABLED": "true",
     "MINIO_BROWSER": "off",
@@ -79,7 +79,7 @@ class Site:
         (self.source,) = self.mount([STORE], "--cache-size=0")
 
     def _start_servers(self) -> None:
-        os.environ.update(_ENVIRONMENT)
+        os.environ.update(ENVIRONMENT)
         delay = self.start("link", STORE, DELAY_COMMAND)
         certs, address = self.home / "certs", self.lab.address[META]
         make_missing(certs, "admin", ["server"], [address])

@@ -1,0 +1,77 @@
+"""The table of rates, ratios and CPU times, and its chart."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple
+from pathlib import Path
+from statistics import geometric_mean, median
+from typing import Final
+
+from bench.io500.patterns import EPOCHS, Pattern, Sample
+from bench.models.figures import number
+
+KEELFS, JUICEFS, LOCAL = "keelfs", "juicefs", "local"
+_BOTH: Final = "both reads"
+_HEAD: Final = (
+    "| pattern | KeelFS | JuiceFS | ratio | local disk | CPU of KeelFS | CPU of JuiceFS |\n|---|---|---|---|---|---|---|"
+)
+
+Rounds = Mapping[str, Sequence[Mapping[str, Sample]]]  # by system, round and phase
+
+
+def table(results: Mapping[Pattern, Rounds]) -> str:
+    """Render the medians in Markdown. Of two epochs, only the sum counts; their own ratios are in parentheses."""
+    lines, counted = [_HEAD], []
+    for pattern, rounds in results.items():
+        for phase in (*pattern.phases, *([_BOTH] if EPOCHS[0] in pattern.phases else [])):
+            ours, theirs, local = ([_sample(one, phase) for one in rounds.get(name, ())] for name in (KEELFS, JUICEFS, LOCAL))
+            ratios = [other.seconds / one.seconds for one, other in zip(ours, theirs, strict=False)]
+            if ratios and phase not in EPOCHS:
+                counted.append(median(ratios))
+            rates = _rate(pattern, ours), _rate(pattern, theirs), _ratio(phase, ratios), _rate(pattern, local)
+            lines.append(
+                f"| {pattern.title}: {phase} | {' | '.join(rates)} | {_cpu(pattern, ours)} | {_cpu(pattern, theirs)} |"
+            )
+    if counted:
+        mean, behind = geometric_mean(counted), sum(ratio < 1 for ratio in counted)
+        lines.append(f"\nThe geometric mean of the ratios is **{mean:.2f}**. KeelFS is behind in {behind} of {len(counted)}.")
+    return "\n".join(lines)
+
+
+def _sample(phases: Mapping[str, Sample], phase: str) -> Sample:
+    if phase != _BOTH:
+        return phases[phase]
+    return Sample(*(sum(pair) / 2 for pair in zip(*(astuple(phases[epoch]) for epoch in EPOCHS), strict=True)))
+
+
+def _ratio(phase: str, ratios: Sequence[float]) -> str:
+    if not ratios:
+        return "-"
+    if phase in EPOCHS:
+        return f"({median(ratios):.2f})"
+    return f"**{median(ratios):.2f}**" + (f", {min(ratios):.2f} to {max(ratios):.2f}" if len(ratios) > 1 else "")
+
+
+def _rate(pattern: Pattern, samples: Sequence[Sample]) -> str:
+    unit = "files/s" if pattern.counts_files else "MB/s"
+    return f"{number(median(pattern.amount / one.seconds for one in samples))} {unit}" if samples else "-"
+
+
+def _cpu(pattern: Pattern, samples: Sequence[Sample]) -> str:
+    if not samples:
+        return "-"
+    mounts = median(one.mounts_cpu_s for one in samples) / pattern.amount
+    servers = median(one.servers_cpu_s for one in samples) / pattern.amount
+    if pattern.counts_files:
+        return f"{mounts * 1e6:,.0f} + {servers * 1e6:,.0f} µs"
+    return f"{mounts * 1e3:.2f} + {servers * 1e3:.2f} s/GB"
+
+
+def draw(text: str, file: Path) -> None:
+    """Draw the ratios that count in a table."""
+    from bench import charts  # matplotlib is slow to import
+
+    ratios = {row: float(ratio) for row, ratio in re.findall(r"^\| (.+?) \|.* \*\*([\d.]+)\*\*", text, re.MULTILINE)}
+    charts.draw_ratios(file, "The patterns of IO500: speed relative to JuiceFS", {"KeelFS, three nodes": ratios})

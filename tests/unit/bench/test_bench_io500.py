@@ -1,0 +1,79 @@
+"""The benchmark of IO500's patterns counts only work that was done, on files that the other mount wrote."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from bench.io500 import fio
+from bench.io500.patterns import PATTERNS, Pattern, Sample, jobs
+from bench.io500.table import table
+from bench.programs import BenchError
+from tests.kit.stores import emulators
+
+LARGE, SHARED, EMPTY, SMALL = (replace(pattern, count=3) for pattern in PATTERNS)
+
+
+def run_phase(pattern: Pattern, phase: str, root: Path) -> None:
+    work = list(jobs(pattern, phase, [root, root]))
+    for job in work:
+        job.directory.mkdir(exist_ok=True)
+    with fio.prepared(work) as run_jobs:
+        run_jobs()
+
+
+def test_a_rank_uses_only_what_the_other_mount_wrote() -> None:
+    def parts(pattern: Pattern, phase: str, *mounts: str) -> set[tuple[object, ...]]:
+        work = jobs(pattern, phase, [*map(Path, mounts)])
+        return {(job.directory, job.stem, *(one for one in job.options if one.startswith("offset"))) for job in work}
+
+    for pattern in PATTERNS:
+        for phase in pattern.phases[1:]:
+            assert parts(pattern, phase, "b", "a") == parts(pattern, pattern.phases[0], "a", "b")
+
+
+def test_of_two_epochs_only_the_sum_counts() -> None:
+    def rounds(*seconds: float) -> list[dict[str, Sample]]:
+        return [{phase: Sample(time, 0, 0) for phase, time in zip(LARGE.phases, seconds, strict=True)}]
+
+    text = table({LARGE: {"keelfs": rounds(1, 7, 1), "juicefs": rounds(8, 2, 2)}})
+    assert "| **0.50** |" in text
+    assert text.endswith("is **2.00**. KeelFS is behind in 1 of 2.")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("phase", SMALL.phases[1:])
+def test_a_lost_file_fails_the_run(phase: str, tmp_path: Path) -> None:
+    run_phase(SMALL, "write", tmp_path)
+    (tmp_path / "shared/rank2.1").unlink()
+    with pytest.raises(BenchError, match="No such file"):
+        run_phase(SMALL, phase, tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("pattern", [LARGE, SHARED, SMALL], ids=lambda pattern: pattern.name)
+@pytest.mark.parametrize("end", [b"", b"?"], ids=["missing", "wrong"])
+def test_a_bad_last_byte_fails_the_run(pattern: Pattern, end: bytes, tmp_path: Path) -> None:
+    run_phase(pattern, "write", tmp_path)
+    run_phase(pattern, "read", tmp_path)
+    file = max(tmp_path.glob("*/*"))
+    file.write_bytes(file.read_bytes()[:-1] + end)
+    with pytest.raises(BenchError):
+        run_phase(pattern, "read", tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.fuse
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_tiny_run_measures_every_phase(tmp_path: Path) -> None:
+    emulators.install()
+    options = "--systems=keelfs", "--rounds=1", "--scale=0.01", f"--home={tmp_path}", f"--minio={emulators.PREFIX}/bin/minio"
+    done = subprocess.run([sys.executable, "-m", "bench.io500", *options], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert all(f"| {pattern.title}: {phase} |" in done.stdout for pattern in PATTERNS for phase in pattern.phases)
+    assert not list(tmp_path.glob("io500-*"))
