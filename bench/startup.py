@@ -42,15 +42,26 @@ COMMANDS: Final = (
     "file remove ./copy",
     "watch . --history",
 )
+TAB: Final = "<Tab>"
+#: These only list commands.
+LISTS: Final = ("--help", "cluster --help", TAB, f"volume key {TAB}")
 FILL: Final = "mkdir set && echo data >set/f && echo data >gone && sync set/f gone && rm gone && sync ."
 _KEELFS: Final = str(Path(sys.executable).with_name("keelfs"))
 _PYTHON: Final = (sys.executable, "-c", "pass")
 _HEAD: Final = "| command | CPU, ms | `python -c pass`, ms | ratio |\n|---|---|---|---|"
 
 
-def _cpu_s(command: Sequence[str], at: Path, user: int) -> float:
+def typed(line: str) -> tuple[list[str], dict[str, str]]:
+    """Return the arguments and the variables that bash gives `keelfs` for a line, which may end with TAB."""
+    if not line.endswith(TAB):
+        return line.split(), {}
+    words = f"keelfs {line.removesuffix(TAB)}"
+    return [], {"_KEELFS_COMPLETE": "complete_bash", "COMP_WORDS": words, "COMP_CWORD": str(len(line.split()))}
+
+
+def _cpu_s(command: Sequence[str], at: Path, user: int, **variables: str) -> float:
     """Run a program in a directory, which is also its home. Returns its CPU time. Raises BenchError."""
-    env = {"PATH": os.environ["PATH"], "HOME": str(at)}
+    env = {"PATH": os.environ["PATH"], "HOME": str(at), **variables}
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     try:
         subprocess.run(command, cwd=at, env=env, user=user, group=user, extra_groups=[], capture_output=True, check=True)
@@ -67,7 +78,11 @@ def _round(at: Path, user: int) -> dict[str, tuple[float, float]]:
     at.mkdir()
     os.chown(at, user, user)
     _cpu_s(["sh", "-c", FILL], at, user)
-    return {line: (_cpu_s([_KEELFS, *line.split()], at, user), _cpu_s(_PYTHON, at, user)) for line in COMMANDS}
+    found = {}
+    for line in (*LISTS, *COMMANDS):
+        words, variables = typed(line)
+        found[line] = _cpu_s([_KEELFS, *words], at, user, **variables), _cpu_s(_PYTHON, at, user)
+    return found
 
 
 def measure(rounds: int) -> list[dict[str, tuple[float, float]]]:
@@ -92,7 +107,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"bench: {error}", file=sys.stderr)
         return 1
     rows, ratios = [], []
-    for line in COMMANDS:
+    for line in rounds[0]:
         pairs = [one[line] for one in rounds]
         command_s, python_s = map(median, zip(*pairs, strict=True))
         ratios.append(median(command / python for command, python in pairs))

@@ -98,9 +98,14 @@ class CommandList(TyperGroup):
 
     order: ClassVar[tuple[str, ...]] = ()  # the full names of all commands
 
+    @staticmethod
+    def words_of(ctx: Any) -> list[str]:
+        """Return the words that lead to a group, without the program's name."""
+        return list(ctx.command_path.removeprefix(ctx.find_root().command_path).split())
+
     def list_commands(self, ctx: Any) -> list[str]:
         """The commands in the table's order. Typer would put all groups after all other commands."""
-        above = ctx.command_path.removeprefix(ctx.find_root().command_path).split()
+        above = self.words_of(ctx)
         return sorted(self.commands, key=lambda name: self.order.index(" ".join((*above, name))))
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:

@@ -3,6 +3,7 @@
 A user never sees a traceback. KEELFS_DEBUG=1 adds it for a bug report.
 
 Only the module of the command that is asked for is imported, and what it needs: most of a short command's time is imports.
+Lists of commands, for `--help` and the Tab key, import none.
 """
 
 from __future__ import annotations
@@ -14,27 +15,45 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from typing import Annotated, Final
+from importlib.util import find_spec
+from types import CodeType, FunctionType
+from typing import Annotated, Any, Final
 
 import typer
+from typer.core import TyperCommand
 
 from keelfs import __version__
 from keelfs.base.console import fail, fail_by_bug
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.command import Command, CommandList
-from keelfs.cli.command_table import COMMANDS, SECTIONS, Lists
+from keelfs.cli.command_table import COMMANDS, SECTIONS, CommandEntry, Lists
 from keelfs.cli.outage_notice import reporting_outages
 
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
+class _Listed(TyperCommand):
+    """Stands in for a command or a group in a list. It has only a name and a help text."""
+
+
 class _CommandList(CommandList):
     order = tuple(COMMANDS)
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Find a command, and load it if it was only listed. The Tab key's words are not in the program's arguments."""
+        found: Any
+        name, found, rest = super().resolve_command(ctx, args)
+        if isinstance(found, _Listed):
+            path = [*self.words_of(ctx), args[0]]
+            found = typer.main.get_command(make_app([*path, *rest]))
+            for word in path:
+                found = found.commands[word]
+        return name, found, rest
 
-def make_app(words: Sequence[str] = ()) -> typer.Typer:
-    """The command line, with only those commands that a line of these words can mean."""
+
+def make_app(words: Sequence[str] | None = None) -> typer.Typer:
+    """Build the command line for these words: the command that they name, or the list of their group. None loads all."""
     root = typer.Typer(
         name="keelfs",
         cls=_CommandList,
@@ -46,28 +65,46 @@ def make_app(words: Sequence[str] = ()) -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     root.callback()(_options)  # without it a command that is alone would have no name
-    if "--version" in words[:1]:
+    if words and words[0] == "--version":
         return root
-    asked: list[str] = []
-    for word in words:
-        if " ".join((*asked, word)) not in COMMANDS:
-            break
-        asked += word.split()
+    asked = _command_in(words or ())
     groups = {"": root}
     for heading, rows in SECTIONS.items():
         for name, row in rows.items():
-            if any(one != other for one, other in zip(asked, name.split(), strict=False)):
-                continue
             above, _, last = name.rpartition(" ")
             panel = None if above else heading
-            if isinstance(row, Lists):
+            is_loaded = words is None or f"{asked} ".startswith(f"{name} ")
+            if is_loaded and isinstance(row, Lists):
                 groups[name] = typer.Typer(cls=_CommandList, help=row.help, hidden=row.hidden, no_args_is_help=True)
                 groups[above].add_typer(groups[name], name=last, rich_help_panel=panel)
-            else:
-                module, _, function = f"keelfs.cli.commands.{row.function}".rpartition(".")
+            elif is_loaded and isinstance(row, CommandEntry):
+                module, function = _place_of(row)
                 kind = type("Command", (Command,), {"setting_options": row.setting_options, "usage_code": row.usage_code})
                 groups[above].command(last, cls=kind, rich_help_panel=panel)(getattr(import_module(module), function))
+            elif above == asked:
+                text, hidden = row if isinstance(row, Lists) else (_docstring(*_place_of(row)), False)
+                groups[above].command(last, cls=_Listed, help=text, hidden=hidden, rich_help_panel=panel)(lambda: None)
     return root
+
+
+def _command_in(words: Sequence[str]) -> str:
+    """Return the full name of the command or group that the first words name; empty if there is none."""
+    count = 0
+    while count < len(words) and " ".join(words[: count + 1]) in COMMANDS:
+        count += 1
+    return " ".join(words[:count])
+
+
+def _place_of(row: CommandEntry) -> tuple[str, str]:
+    module, _, function = f"keelfs.cli.commands.{row.function}".rpartition(".")
+    return module, function
+
+
+def _docstring(module: str, function: str) -> str | None:
+    """Read a function's docstring from its module's bytecode, without running the module's imports."""
+    spec: Any = find_spec(module)
+    codes = {one.co_name: one for one in spec.loader.get_code(module).co_consts if isinstance(one, CodeType)}
+    return FunctionType(codes[function], {}).__doc__
 
 
 def _show_version(wanted: bool) -> None:

@@ -290,9 +290,12 @@ def run_main() -> NoReturn:
     import typer.main
 
     import keelfs.cli.main
+    from keelfs.cli.command_table import COMMANDS, CommandEntry
 
-    parser = parser_of(command_in(sys.argv[1:]))
-    typer.main.get_command = lambda _: parser
+    command = command_in(sys.argv[1:])
+    if isinstance(COMMANDS.get(" ".join(command)), CommandEntry):  # a list may still have to build its commands
+        parser = parser_of(command)
+        typer.main.get_command = lambda _: parser
     code: object = 1
     try:
         keelfs.cli.main.main()

@@ -6,7 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-from bench.startup import COMMANDS, FILL
+import typer
+from typer.testing import CliRunner
+
+from bench.startup import COMMANDS, FILL, LISTS, TAB, typed
+from keelfs.cli import command_table
+from keelfs.cli.main import make_app
+from tests.command_reference import COMMANDS as LOADED
 
 #: Administration, certificates and S3 are for those who use them. Of the state machine, a mount has what it applies itself.
 NOT_NEEDED = (
@@ -48,6 +54,20 @@ for line in {COMMANDS}:
         main()
     assert not (loaded := sys.modules.keys() & {NOT_FOR_USERS}), (line, loaded)
 """
+GROUPS = [name for name, row in command_table.COMMANDS.items() if isinstance(row, command_table.Lists)]
+_RUN_LISTS = f"""
+import contextlib, os, sys, typer
+before = set(sys.modules)
+from keelfs.cli.main import main
+
+for words, variables in {[typed(line) for line in ("", "mistyped", *GROUPS, *LISTS)]}:
+    sys.argv[:] = "keelfs", *words
+    os.environ.clear()
+    os.environ.update(variables)
+    with contextlib.suppress(SystemExit):
+        main()
+print(*sorted(sys.modules.keys() - before))
+"""
 
 
 def test_a_mount_loads_nothing_of_administration_or_of_the_server(tmp_path: Path) -> None:
@@ -75,3 +95,26 @@ def test_a_users_commands_load_no_heavy_libraries(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     # --version, warmup and `file remove` open no session.
     assert done.stderr.count("cannot ask the mount") == len(COMMANDS) - 3, done.stderr
+
+
+def test_help_and_the_tab_key_import_no_command() -> None:
+    done = subprocess.run([sys.executable, "-c", _RUN_LISTS], capture_output=True, text=True, check=True)
+    *shown, imported = done.stdout.splitlines()
+    assert {"Get started:", "mount", "rotate"} < {*shown}
+    assert len(imported.split()) <= 50, imported
+
+
+def test_a_list_shows_the_help_of_the_real_commands() -> None:
+    listed = {}
+    for words in ([], *map(str.split, GROUPS)):
+        group = typer.main.get_command(make_app(words))
+        for word in words:
+            group = group.commands[word]
+        listed |= {" ".join(("keelfs", *words, name)): one.help for name, one in group.commands.items()}
+    assert {name: listed[name] for name in LOADED} == {name: one.help for name, one in LOADED.items()}
+
+
+def test_a_listed_command_is_loaded_when_the_line_reaches_it() -> None:
+    for line, expected in ((f"quota get --ui{TAB}", "--uid"), ("-- file -- info", "Missing argument")):
+        words, variables = typed(line)
+        assert expected in CliRunner().invoke(make_app(words), words, env=variables).output
