@@ -11,7 +11,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-goals bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -124,30 +124,25 @@ upgrade-test: setup-dev ## a rolling upgrade under load, forwards and back; test
 posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checkout, NODES=1 or 3
 	tests/posix_suite.sh "$(SUITE)" $(or $(NODES),1)
 
-bench: setup-dev ## ratios against a local directory and JuiceFS, written to bench/results
-	$(BIN)/python -m bench --juicefs "$(JUICEFS)"
-	$(MAKE) bench-data
+bench: bench-io500 ## the table and both charts of docs/benchmarks.md; JUICEFS=its program, if it is not in PATH
 	$(BIN)/python -m bench.small_files --record --juicefs "$(JUICEFS)" --juicefs-origin "$(JUICEFS_ORIGIN)"
 
 bench-io500: setup-dev ## the patterns of IO500 against JuiceFS and a local disk; updates docs/benchmarks.md
 	$(BIN)/python -m bench.io500 --record --juicefs "$(JUICEFS)" --origins "$(or $(JUICEFS_ORIGIN),not stated)"
 
-bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/benchmarks.md
+bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/internals/measurements.md
 	$(BIN)/python -m bench.data --record --juicefs "$(JUICEFS)" --juicefs-origin "$(JUICEFS_ORIGIN)"
 
-bench-goals: setup-dev ## one round of the parts about small files; JUICEFS=its program, if it is not in PATH
-	$(BIN)/python -m bench metadata scenario modes s3 report --goals-only --rounds 1 --systems keelfs,juicefs,keelfs3,passthrough --juicefs "$(JUICEFS)"
-
-bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/benchmarks.md
+bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/internals/measurements.md
 	$(BIN)/python -m bench.models --record --juicefs "$(JUICEFS)"
 
-bench-snapshots: setup-dev ## creating, reading and deleting snapshots, and what they cost other operations; updates docs/benchmarks.md
+bench-snapshots: setup-dev ## creating, reading and deleting snapshots, and what they cost other operations; updates docs/internals/measurements.md
 	$(BIN)/python -m bench.snapshots --record
 
-bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs; updates docs/benchmarks.md
+bench-urls: $(LIBRARIES)/.ready ## Parquet and safetensors by URL, against a mount and s3fs; updates docs/internals/measurements.md
 	$(LIBRARIES)/bin/python -m bench.urls --record
 
-bench-worst: setup-dev ## the leader's longest step for the worst input of every operation; updates docs/benchmarks.md
+bench-worst: setup-dev ## the leader's longest step for the worst input of every operation; updates docs/internals/measurements.md
 	$(BIN)/python -m bench.worst --record
 
 jepsen: setup-dev ## real clusters under faults, their histories judged: 10 minutes; results in jepsen/results

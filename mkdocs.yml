@@ -56,6 +56,7 @@ nav:
   - Home:
       - index.md
       - benchmarks.md
+      - scale.md
   - Guides:
       - First steps:
           - guides/install.md
@@ -175,3 +176,4 @@ nav:
           - internals/testing.md
           - internals/simulator.md
           - internals/jepsen.md
+          - internals/measurements.md

@@ -77,7 +77,7 @@ def main() -> None:
     parser.add_argument("--files", type=int, default=400, help="for each thread")
     either = parser.add_mutually_exclusive_group()  # the recorded table needs all rows
     either.add_argument("--durable", action="store_true", help="only the durable create")
-    either.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    either.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args()
     phases = PHASES[-1:] if options.durable else PHASES
     times_us: dict[tuple[str, str, int], list[float]] = defaultdict(list)

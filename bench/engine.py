@@ -23,7 +23,7 @@ from typing import Any
 
 import uvloop
 
-from bench import limits
+from bench import latencies
 from bench.load import OPS, Session, create, mkdir
 from bench.nodes import Nodes, OneNode, ThreeNodes, make_volume
 from bench.processes import Usage
@@ -43,19 +43,9 @@ class Load:
 
 
 #: One in flight is latency; etcd is driven by as many clients.
-LOADS = (Load(1, 2000), Load(16, 8000), Load(64, 20_000))
-
-
 def scaled(count: int, scale: float, least: int) -> int:
     """A number of operations, or fewer of them for a quick check."""
     return max(int(count * scale), least)
-
-
-def measure(nodes: Nodes, round_number: int, home: Path, scale: float = 1.0) -> Iterator[dict[str, Any]]:
-    """Rows of one round on nodes that run: the limits of the machine at this moment, then each operation under each load."""
-    yield from limits.measure(nodes, round_number, home, scale)
-    loads = [Load(load.in_flight, scaled(load.count, scale, 2 * load.in_flight)) for load in LOADS]
-    yield from uvloop.run(one_round(nodes, home, round_number, loads, tuple(OPS), DIRS))
 
 
 async def one_round(
@@ -118,7 +108,7 @@ async def drive(meter: Meter, session: Session, op: str, dirs: list[int], load: 
         "in_flight": load.in_flight,
         "ops": load.count,
         "ops_s": load.count / answered.seconds,
-        **limits.percentiles(answered.latencies),
+        **latencies.percentiles(answered.latencies),
         **before.per_op(after, load.count, answered.cpu_s, answered.seconds),
         "log_bytes": max(grown, 0) / load.count,  # too small when the log gave back a segment meanwhile, which is seldom
         "errors": 0,  # one ends the benchmark

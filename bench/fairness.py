@@ -1,4 +1,4 @@
-"""The latency of one client, alone and while another identity floods the leader. Three nodes; about 40 seconds."""
+"""The latency of one client, alone and while another identity floods the leader: `python -m bench.fairness`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import multiprocessing
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from multiprocessing.synchronize import Event
@@ -15,7 +16,7 @@ from typing import Any, NamedTuple
 import uvloop
 
 from bench.engine import made, scaled
-from bench.limits import percentiles
+from bench.latencies import percentiles
 from bench.load import Session, create, lookup
 from bench.nodes import ThreeNodes, make_volume
 from bench.programs import BenchError
@@ -135,3 +136,19 @@ async def _send(flood: Flood, writer: asyncio.StreamWriter) -> None:
             writer.write(framed(pb.ClientFrame(requests=requests).SerializeToString()))
         await writer.drain()
         await asyncio.sleep(0.01)
+
+
+def main(scale: float = 1.0) -> None:
+    with tempfile.TemporaryDirectory(prefix="keelfs-bench-", dir="/var/tmp") as home:
+        nodes = ThreeNodes(Path(home))
+        try:
+            nodes.start()
+            print("| flood | operation | p50, µs | p99, µs |\n|---|---|---|---|")
+            for row in measure(nodes, Path(home), scale):
+                print("| {flood} | {op} | {p50_us:,.0f} | {p99_us:,.0f} |".format_map(row))
+        finally:
+            nodes.stop()
+
+
+if __name__ == "__main__":
+    main()

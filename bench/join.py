@@ -24,7 +24,6 @@ from typing import Any, Final
 
 import uvloop
 
-from bench.__main__ import HERE
 from bench.programs import BenchError
 from bench.recording import record
 from keelfs.admin.node import joining, node_directory, state_comparison
@@ -237,8 +236,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--files", type=int, default=20_000_000, help=f"at least {WRITERS}")
     parser.add_argument("--rate", type=float, default=3.0, help="of the log, in MB/s")
     parser.add_argument("--timeout", type=float, default=360.0, help="seconds that a step may make no progress")
-    parser.add_argument("--home", type=Path, default=HERE / "peers-state", help="where the nodes live")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    parser.add_argument("--home", type=Path, default=Path(__file__).with_name("peers-state"), help="where the nodes live")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     options = parser.parse_args(argv)
     configure_logs("warning", "console")
     try:

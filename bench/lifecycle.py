@@ -142,7 +142,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=40, help="the longest time for which latencies are measured")
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
     parser.add_argument("--keep", action="store_true", help="keep the state, for a later run with --keep")
-    parser.add_argument("--record", action="store_true", help="write the tables into docs/benchmarks.md")
+    parser.add_argument("--record", action="store_true", help="write the tables into docs/scale.md")
     args = parser.parse_args()
     files, sample = (max(count // FILES_EACH, 1) * FILES_EACH for count in (args.files, min(args.sample, args.files)))
     (home := Path(args.home, f"keelfs-lifecycle-{files}" + ("" if args.keep else f"-{os.getpid()}"))).mkdir(exist_ok=True)

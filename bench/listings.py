@@ -85,7 +85,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.listings", description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000, help=f"at least {2 * PAGE} for each round")
     parser.add_argument("--rounds", type=int, default=15, help="pages from the middle, each another one")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     options = parser.parse_args(argv)
     configure_logs("warning", "console")
     try:

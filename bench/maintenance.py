@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from bench import filled_volume, processes
 from bench.cold_state import FILES_EACH, SLOWDOWN_MAX, Client, limited, server
-from bench.limits import percentiles
+from bench.latencies import percentiles
 from bench.programs import BenchError
 from bench.recording import record
 from keelfs.admin.volume.formatting import create_volume
@@ -164,7 +164,7 @@ def main() -> int:
     parser.add_argument("--tools", nargs="*", choices=TOOLS, default=["verify", "gc", "fsck"])
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
     parser.add_argument("--keep", action="store_true", help="keep the node and the rows, for a later run with other tools")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()
     files, is_missed = args.files // FILES_EACH * FILES_EACH, False
     name = f"keelfs-maintenance-{files}"

@@ -1,4 +1,4 @@
-"""Benchmarks write their own tables into docs/benchmarks.md, each between its two markers, and note the commit."""
+"""Benchmarks write their own tables into the documents, each between its two markers, and note the commit."""
 
 from __future__ import annotations
 
@@ -8,17 +8,25 @@ from pathlib import Path
 from typing import Final
 
 DOCUMENT: Final = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
+PAGES: Final = (DOCUMENT, DOCUMENT.with_name("scale.md"), DOCUMENT.parent / "internals/measurements.md")
 _COMMITS: Final = "commits"
 
 
-def recorded(name: str, document: Path = DOCUMENT) -> str:
+def page_of(name: str) -> Path:
+    """Find the page that has a table's markers."""
+    (page,) = (one for one in PAGES if _markers(name)[0] in one.read_text())
+    return page
+
+
+def recorded(name: str, document: Path | None = None) -> str:
     """The text between `<!-- NAME: begin -->` and `<!-- NAME: end -->`."""
     begin, end = _markers(name)
-    return document.read_text().partition(begin)[2].partition(end)[0].strip()
+    return (document or page_of(name)).read_text().partition(begin)[2].partition(end)[0].strip()
 
 
-def record(name: str, text: str, document: Path = DOCUMENT) -> None:
+def record(name: str, text: str, document: Path | None = None) -> None:
     """Replace the text between these markers. If the document lists the commits of its tables, update that list."""
+    document = document or page_of(name)
     _replace(name, text, document)
     if known := commits(document):
         known[name] = _checked_out(document.parent)
@@ -27,7 +35,7 @@ def record(name: str, text: str, document: Path = DOCUMENT) -> None:
         _replace(_COMMITS, "\n".join(["| commit | tables |", "|---|---|", *rows]), document)
 
 
-def commits(document: Path = DOCUMENT) -> dict[str, str]:
+def commits(document: Path) -> dict[str, str]:
     """For each table, the commit of its last run."""
     rows = re.findall(r"^\| (.+?) \| (`.+`) \|$", recorded(_COMMITS, document), re.MULTILINE)
     return {name: commit for commit, names in rows for name in re.findall("`(.+?)`", names)}

@@ -315,7 +315,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=6, help="cost: in each, both clusters have one turn with backups")
     parser.add_argument("--turn-seconds", type=float, default=9, help="cost: of each load in a turn")
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
-    parser.add_argument("--record", action="store_true", help="write the tables into docs/benchmarks.md")
+    parser.add_argument("--record", action="store_true", help="write the tables into docs/scale.md")
     args, is_missed = parser.parse_args(), False
     if unknown := set(args.parts) - set(parts):
         parser.error(f"there is no part {min(unknown)}; choose from {', '.join(parts)}")

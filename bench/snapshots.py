@@ -289,7 +289,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--batch", type=int, default=256, help="files in a round")
     parser.add_argument("--rounds", type=int, default=15, help="at least 2")
     parser.add_argument("--before", default=BEFORE, help="the commit to compare with")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
     if unknown := {*options.only} - {*PARTS}:
         parser.error(f"there is no part {unknown.pop()}")

@@ -1,20 +1,11 @@
 """The file systems that are compared, brought up and down on loopback below one directory, all on the same disk.
 
-local           a plain directory: what the disk and the kernel can do
-passthrough     libfuse's example `passthrough_ll` on a plain directory: what FUSE can do
-keelfs          one server, file:// store
-keelfs3         three servers with mutual TLS, file:// store
-juicefs         JuiceFS, file store, Redis with appendfsync everysec
-juicefs-always  the same with appendfsync always
-
-For the part `s3`, KeelFS and JuiceFS store their data in s3_server.py. Both have a trash or neither has, and neither makes
-backups of its metadata.
+KeelFS and JuiceFS store their data in a directory, in s3_server.py or in a given S3 server. Both have a trash or neither has.
 """
 
 from __future__ import annotations
 
 import contextlib
-import http.client
 import os
 import re
 import shutil
@@ -23,9 +14,8 @@ import sys
 import zipfile
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 from unittest import mock
 
 from bench.nodes import LEADER, ThreeNodes
@@ -36,10 +26,6 @@ from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.supervisor import Supervisor
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import asked
-from keelfs.config import own_certificates
-from keelfs.tls.certificates import make_missing
-
-_EXAMPLE: Final = "/usr/share/doc/libfuse3-dev/examples/passthrough_ll.c"
 
 
 class Setup(NamedTuple):
@@ -81,9 +67,6 @@ def _old_juicefs(home: Path) -> Path:
 
 
 class System(ABC):
-    #: Of one phase of metadata.py: enough for about a second at the system's speed.
-    operations = 8000
-    only_phases: tuple[str, ...] = ()  # of metadata.py; empty = all
     mount_options: tuple[str, ...] = ()  # of every mount
 
     def __init__(self, name: str, setup: Setup) -> None:
@@ -138,14 +121,6 @@ class System(ABC):
             finally:
                 os.close(fd)
 
-    def puts(self) -> int:
-        """How many objects were written to the S3 server; 0 without one."""
-        if not self._s3:
-            return 0
-        with contextlib.closing(http.client.HTTPConnection(self._s3, timeout=60)) as connection:
-            connection.request("GET", "/puts")
-            return int(connection.getresponse().read())
-
     def _spawn(self, name: str, command: list[str], is_ready: Callable[[], bool]) -> subprocess.Popen[bytes]:
         log = self.home / f"{name}.log"
         child = spawn(command, log)
@@ -168,20 +143,6 @@ class Local(System):
 
     def barrier(self) -> None:
         run(["sync", "--file-system", str(self.mount)])
-
-
-class Passthrough(System):
-    only_phases = ("create",)  # it keeps a descriptor for each inode, and would run out of them
-
-    def _start(self) -> None:
-        if not os.path.exists(_EXAMPLE):
-            raise BenchError(f"{_EXAMPLE} is missing: apt-get install libfuse3-dev, or leave passthrough out of --systems")
-        program, source = self._setup.home / "passthrough_ll", self.home / "source"
-        if not program.exists():
-            run(["gcc", "-O2", "-o", str(program), _EXAMPLE, "-I/usr/include/fuse3", "-lfuse3", "-lpthread"])
-        source.mkdir()
-        unlimited = ["sh", "-c", 'ulimit -n "$(ulimit -Hn)" && exec "$@"', "sh"]
-        self._mount(self.mount, [*unlimited, str(program), "-f", "-o", f"source={source}"])
 
 
 class KeelFS(System):
@@ -220,7 +181,6 @@ class KeelFS(System):
 
 
 class KeelFS3(KeelFS):
-    operations = 6000
     leader_pid = 0
 
     def _start_servers(self) -> str:
@@ -232,35 +192,7 @@ class KeelFS3(KeelFS):
         return nodes.address()
 
 
-class KeelFSAccess(KeelFS):
-    """One server, and two mounts for each way to reach the S3 server. The mounts have no cache on disk."""
-
-    WAYS: Final = ("direct", "presigned", "subdirectory")
-
-    def _start(self) -> None:
-        address, keelfs = self._start_servers(), [sys.executable, "-m", "keelfs"]
-        settings = {"store": f"s3://bench?endpoint=http://{self._s3}", "backup_interval_s": 0}
-        certs = own_certificates.authority()
-        for path in (certs / "bench.crt", certs / "bench.key"):
-            if not path.exists():
-                self._started.callback(path.unlink, missing_ok=True)
-        make_missing(certs, "bench", (), ())
-        as_bench = ["--tls-ca", f"{certs}/ca.crt", "--tls-cert", f"{certs}/bench.crt", "--tls-key", f"{certs}/bench.key"]
-        with asked(address, "") as client:
-            for name in ("direct", "presigned"):
-                create_volume(client, name, settings | {"data_access": name})
-        for way in self.WAYS:
-            url, options = f"keel://{address}/{way}", []
-            if way == "subdirectory":
-                (self.home / "presigned.writer/home").mkdir()
-                url, options = f"keel://{address}/presigned/home", as_bench
-                run([*keelfs, "grant", "add", "bench", url])
-            for role in ("writer", "reader"):
-                self._mount(self.home / f"{way}.{role}", [*keelfs, "mount", "--cache-size", "0", *options, url])
-
-
 class JuiceFS(System):
-    operations = 2000
     mount_options: tuple[str, ...] = ("--cache-size=4096",)
 
     def __init__(self, name: str, setup: Setup, appendfsync: str) -> None:
@@ -296,14 +228,3 @@ class JuiceFS(System):
         self._pids.append(self._spawn("redis", command, lambda: answers(port)).pid)
         self.server_pids = [*self._pids]
         return port
-
-
-#: Those with goals come first, so that a run that is cut short has the most useful rows.
-SYSTEMS: dict[str, Callable[[str, Setup], System]] = {
-    "keelfs": KeelFS,
-    "juicefs": partial(JuiceFS, appendfsync="everysec"),
-    "keelfs3": KeelFS3,
-    "passthrough": Passthrough,
-    "local": Local,
-    "juicefs-always": partial(JuiceFS, appendfsync="always"),
-}

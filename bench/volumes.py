@@ -145,7 +145,7 @@ def main() -> int:
     parser.add_argument("--groups", type=int, nargs="+", default=[1, 8])
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--idle", type=float, default=20, help="seconds for measuring the idle servers")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="keelfs-volumes-", dir="/var/tmp") as home:
         found = {one: measure(Path(home, str(one)), one, args.volumes, args.rounds, args.idle) for one in args.groups}

@@ -16,7 +16,6 @@ from bench import processes
 from bench.data.lock_time import LockTime
 from bench.models import jobs
 from bench.models.site import Site
-from bench.profile import PY_SPY
 from bench.programs import BenchError, run
 
 _HOTTEST: Final = 25
@@ -81,7 +80,7 @@ class Meter:
 def profiled(pid: int, file: Path) -> Iterator[None]:
     """py-spy writes the stacks that hold the interpreter lock into `file`. The most frequent lines are printed."""
     command = [
-        str(PY_SPY),
+        str(Path(sys.executable).with_name("py-spy")),
         "record",
         "--gil",
         "--nonblocking",

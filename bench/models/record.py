@@ -1,4 +1,4 @@
-"""The last figures of each part, in `recorded.json`, which is committed. The tables in docs/benchmarks.md are made from it."""
+"""The last figures of each part, in `recorded.json`, which is committed. The documents' tables are made from it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.models.figures import Figure, table
-from bench.recording import DOCUMENT, record
+from bench.recording import record
 
 FILE: Final = Path(__file__).with_name("recorded.json")
 #: The title of each table, and its parts.
@@ -19,7 +19,7 @@ TABLES: Final = {
 }
 
 
-def add(found: Mapping[str, Sequence[Figure]], conditions: str, file: Path = FILE, document: Path = DOCUMENT) -> None:
+def add(found: Mapping[str, Sequence[Figure]], conditions: str, file: Path = FILE, document: Path | None = None) -> None:
     """Replace the figures of these parts, and write the tables. `conditions`: a sentence about the run."""
     recorded = json.loads(file.read_text()) if file.exists() else {}
     recorded |= {part: {"conditions": conditions, "figures": list(map(asdict, own))} for part, own in found.items()}

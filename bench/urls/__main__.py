@@ -126,7 +126,7 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
     add("--scale", type=float, default=1.0, help="of the sizes of the files")
     add("--minio", default="", help="its program; default: the one in PATH, or one that micromamba installs")
     add("--home", type=Path, default=Path(__file__).parent.parent / "peers-state", help="for caches, on the disk to measure")
-    add("--record", action="store_true", help="write the figures into docs/benchmarks.md")
+    add("--record", action="store_true", help="write the figures into docs/internals/measurements.md")
     options = parser.parse_args(argv)
     if lack := "needs root" if os.geteuid() else why_not():
         parser.error(lack)

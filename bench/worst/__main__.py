@@ -45,7 +45,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--depth", type=int, default=model.DEPTH_MAX, help="of the directory trees")
     parser.add_argument("--links", type=int, default=model.NAMES_MAX, help="of one file; other counts follow it")
     parser.add_argument("--snapshots", action="store_true", help="take a snapshot before each row")
-    parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
+    parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
     lines, longest_s = (
         ["| operation or call | longest step, ms | of the limit | with pauses of the machine, ms |", "|---|---|---|---|"],

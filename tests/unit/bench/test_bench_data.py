@@ -17,7 +17,7 @@ from bench.data.lock_time import LockTime
 from bench.data.meter import Sample
 from bench.models.figures import table
 from bench.programs import BenchError
-from bench.recording import DOCUMENT
+from bench.recording import DOCUMENT, page_of
 from jepsen import network
 from keelfs.fuseclient.kernel.mount import PAGES_LIMIT
 from tests.kit.real import programs
@@ -87,7 +87,7 @@ def test_the_caches_of_a_run_work_on_a_nearly_full_disk(package):
 
 
 def test_every_part_of_the_data_path_is_described():
-    text = DOCUMENT.read_text().partition("## The data path")[2].partition("<!-- data: begin -->")[0]
+    text = page_of("data").read_text().partition("## The data path")[2].partition("<!-- data: begin -->")[0]
     assert sorted(re.findall(r"`([\w-]+)`", "".join(re.findall(r"^\|(.*?)\|", text, re.MULTILINE)))) == sorted(PARTS)
 
 

@@ -13,7 +13,7 @@ from bench.models import jobs, record
 from bench.models.__main__ import PARTS
 from bench.models.figures import Figure, table
 from bench.programs import BenchError
-from bench.recording import DOCUMENT
+from bench.recording import page_of
 from jepsen import network
 from tests.kit.real import programs
 
@@ -49,7 +49,7 @@ def test_a_recorded_part_replaces_only_its_own_figures(tmp_path):
 
 def test_every_part_is_described_and_in_a_table():
     assert [part for parts in record.TABLES.values() for part in parts] == list(PARTS)
-    text = DOCUMENT.read_text().partition("## Model data")[2]
+    text = page_of("models").read_text().partition("## Model data")[2]
     assert re.findall(r"^\| `(\w+)` \|", text.partition("<!-- models: begin -->")[0], re.MULTILINE) == list(PARTS)
 
 

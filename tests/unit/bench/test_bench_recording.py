@@ -16,21 +16,23 @@ def git(checkout: Path, *words: str) -> str:
 
 def test_a_table_names_its_commit_and_says_if_the_code_was_changed(tmp_path: Path) -> None:
     (tmp_path / "docs").mkdir()
-    (document := tmp_path / "docs/benchmarks.md").write_text(recording.DOCUMENT.read_text())
+    (document := tmp_path / "docs/benchmarks.md").write_text(recording.page_of("data").read_text())
     (tmp_path / "code.py").write_text("")
     for command in ("init -q", "add .", "commit -qm first"):
         git(tmp_path, *command.split())
     before, commit = recording.commits(document), git(tmp_path, "rev-parse", "--short=8", "HEAD")
 
-    recording.record("join", "new", document)
+    recording.record("data", "new", document)
     recording.record("small files", "new", document)
     (tmp_path / "code.py").write_text("changed")
     recording.record("urls", "new", document)
 
-    assert recording.commits(document) == before | {"join": commit, "small files": commit, "urls": f"{commit}, with changes"}
-    assert recording.recorded("join", document) == "new"
+    assert recording.commits(document) == before | {"data": commit, "small files": commit, "urls": f"{commit}, with changes"}
+    assert recording.recorded("data", document) == "new"
 
 
 def test_every_table_has_a_commit() -> None:
-    tables = set(re.findall(r"<!-- (.+): begin -->", recording.DOCUMENT.read_text()))
-    assert set(recording.commits()) == tables - {"commits"}
+    for page in recording.PAGES:
+        tables = set(re.findall(r"<!-- (.+): begin -->", page.read_text())) - {"commits"}
+        assert set(recording.commits(page)) == tables
+        assert {*map(recording.page_of, tables)} == {page}
