@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from bench.programs import BenchError
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.framing import MAGIC, PING, SERVER_FRAME_BYTES_MAX, Deframer, framed
+from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 _REQUESTS_TAG = 0x12  # ClientFrame.requests: field 2, length-delimited
 _INO_BYTES = 8  # attributes begin with the inode's number, little-endian (protos/attr_layout.py)
@@ -59,7 +59,6 @@ class Session(asyncio.Protocol):
         self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
         self._attached: asyncio.Future[pb.Attached] = self._loop.create_future()
-        self._pong: asyncio.Future[None] | None = None
         self._next_id = 1
         self._run: _Run | None = None
         self._failure: str | None = None
@@ -107,16 +106,6 @@ class Session(asyncio.Protocol):
         self._run = None
         return Answered(run.latencies, time.perf_counter() - started, time.process_time() - cpu, run.last)
 
-    async def ping(self) -> float:
-        """Seconds until an empty frame is answered: one round trip of the stream and nothing else."""
-        self._require()
-        assert self._transport is not None
-        self._pong = self._loop.create_future()
-        started = time.perf_counter()
-        self._transport.write(PING)
-        await self._pong
-        return time.perf_counter() - started
-
     def close(self) -> None:
         if self._transport is not None:
             self._transport.abort()  # the shutdown of TLS could outlast the event loop
@@ -135,8 +124,6 @@ class Session(asyncio.Protocol):
         answered = 0
         for raw in self._deframer.feed(data):
             if not raw:
-                if self._pong is not None and not self._pong.done():
-                    self._pong.set_result(None)
                 continue
             frame = pb.ServerFrame.FromString(raw)
             if frame.HasField("end"):
@@ -164,7 +151,7 @@ class Session(asyncio.Protocol):
 
     def _fail(self, why: str) -> None:
         self._failure = self._failure or why
-        for future in (self._attached, self._pong, self._run.done if self._run is not None else None):
+        for future in (self._attached, self._run.done if self._run is not None else None):
             if future is not None and not future.done():
                 future.set_exception(BenchError(why))
                 return
