@@ -106,9 +106,10 @@ def _round(
         systems = [_start(stack, name, setup, options.mount_options) for name in options.systems]
         for pattern in patterns:
             for system, mounts in systems:
-                phases = dict(measure(system, pattern, [mount / pattern.name for mount in mounts]))
-                times = ", ".join(f"{phase} {sample.seconds:.2f} s" for phase, sample in phases.items())
-                print(f"{system.name}, {pattern.name}: {times}", file=sys.stderr)
+                phases = {}
+                for phase, sample in measure(system, pattern, [mount / pattern.name for mount in mounts]):
+                    phases[phase] = sample
+                    print(f"{system.name}, {pattern.name}, {phase}: {sample.seconds:.2f} s", file=sys.stderr)
                 yield pattern, system.name, phases
 
 

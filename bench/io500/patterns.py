@@ -42,11 +42,11 @@ class Pattern:
 
 
 PATTERNS: Final = (
-    Pattern("ior-easy", "large files", ("write", *EPOCHS), 256, 2 << 20, is_shared=False),
-    Pattern("ior-hard", "one shared file", ("write", "read"), 1000, 47_008, is_shared=True),
+    Pattern("ior-easy", "large files", ("write", *EPOCHS), 128, 2 << 20, is_shared=False),
+    Pattern("ior-hard", "one shared file", ("write", "read"), 500, 47_008, is_shared=True),
     # These engines of fio only pretend to transfer their byte.
-    Pattern("mdtest-easy", "empty files", ("create", "stat", "delete"), 4000, 1, is_shared=False),
-    Pattern("mdtest-hard", "small files", ("write", "stat", "read", "delete"), 1500, 3901, is_shared=True),
+    Pattern("mdtest-easy", "empty files", ("create", "stat", "delete"), 2000, 1, is_shared=False),
+    Pattern("mdtest-hard", "small files", ("write", "stat", "read", "delete"), 750, 3901, is_shared=True),
 )
 
 
