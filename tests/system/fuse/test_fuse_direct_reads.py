@@ -31,14 +31,31 @@ def path(cluster: Cluster, here: Path, top: Path) -> Path:
     return top / here.relative_to(cluster.mountpoint) / "file"
 
 
+def leaves_pages(path: Path, mode: str, contents: bytes) -> bool:
+    """Whether reading the file puts its first page into the page cache."""
+    with open(path, mode) as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as mapped:
+        assert file.read() == contents
+        state = ctypes.c_ubyte()
+        assert not ctypes.CDLL(None).mincore(ctypes.byref(ctypes.c_char.from_buffer(mapped)), 1, ctypes.byref(state))
+    return bool(state.value & 1)
+
+
 @pytest.mark.parametrize(("size", "mode", "is_cached"), [(8192, "rb", False), (8191, "rb", True), (8192, "r+b", True)])
 def test_only_readers_of_large_files_leave_no_pages(here: Path, path: Path, size: int, mode: str, is_cached: bool) -> None:
     os.truncate(here / "file", size)
-    with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as mapped, open(path, mode) as reader:
-        assert reader.read() == DATA[:size]
-        state = ctypes.c_ubyte()
-        assert not ctypes.CDLL(None).mincore(ctypes.byref(ctypes.c_char.from_buffer(mapped)), 1, ctypes.byref(state))
-    assert state.value & 1 == is_cached
+    assert leaves_pages(path, mode, DATA[:size]) == is_cached
+
+
+@pytest.mark.soak
+def test_a_mount_of_a_snapshot_reads_directly_too(cluster: Cluster, here: Path) -> None:
+    (here / "large").write_bytes(DATA)
+    (here / "small").write_bytes(DATA[1:])
+    cluster.keelfs("snapshot", "create", here, "v1")
+    then = cluster.mount("then", "--direct-reads", "8KiB", url=f"{cluster.url}/{here.relative_to(cluster.mountpoint)}@v1")
+    assert not leaves_pages(then / "large", "rb", DATA)
+    assert leaves_pages(then / "small", "rb", DATA[1:])
+    cluster.unmount("then")
+    cluster.keelfs("snapshot", "delete", here, "v1")
 
 
 def test_a_direct_reader_and_its_mapping_see_every_change(here: Path, path: Path) -> None:

@@ -15,6 +15,7 @@ from keelfs.cli.commands.mount import SETTINGS, SWITCHES
 from keelfs.cli.main import make_app
 from keelfs.cli.mount_helper import read_credentials, run, translate
 from keelfs.client.assembly import open_store
+from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.objects.object_store import ObjectStoreError
 
 
@@ -39,6 +40,13 @@ def test_every_setting_of_the_command_is_an_option() -> None:
 )
 def test_translate(options: str, arguments: list[str]) -> None:
     assert translate(options).arguments == arguments
+
+
+def test_fstab_and_kubernetes_ask_for_direct_reads_alike() -> None:
+    option = "direct_reads=64MiB"
+    assert translate(option).arguments == CsiMountOptions.parse([option]).arguments() == ["--direct-reads=64MiB"]
+    with pytest.raises(ClientError, match="direct_reads needs a size"):
+        CsiMountOptions.parse(["direct_reads"])
 
 
 @pytest.mark.parametrize("option", ["cache_siez=1GiB", "background", "ready_fd=3"])
