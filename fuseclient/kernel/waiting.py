@@ -106,7 +106,8 @@ class CallerWatch:
             if route.opcode == Opcode.FLUSH:
                 is_gone = was_killed(pid) or (is_cut_off and now_s - seen_s[unique] >= EXIT_GRACE_S and is_exiting(pid))
             else:
-                is_gone = bool(request.flags & os.O_DIRECT) and dying(pid)
+                is_direct = request.is_direct if route.opcode == Opcode.READ else bool(request.flags & os.O_DIRECT)
+                is_gone = is_direct and dying(pid)
             if is_gone:
                 self._leave(unique, errno.EINTR)
         if waiting:

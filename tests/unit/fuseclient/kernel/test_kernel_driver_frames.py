@@ -310,6 +310,15 @@ async def test_a_program_that_has_exited_waits_for_its_data_unless_the_service_i
     assert protocol.OUT_HEADER.unpack(await kernel.reply()) == (16, -errno.EINTR if cut_off else 0, unique)
 
 
+async def test_a_killed_direct_reader_is_released_without_o_direct(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel sends no INTERRUPT for an asynchronous read through a handle that the mount has made direct."""
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting._LOOK_FOR_EXITS_S", 0.01)
+    monkeypatch.setattr(kernel.toy, "read", lambda *_: asyncio.get_running_loop().create_future())
+    body = protocol.READ_IN.pack(1, 0, 9, protocol.READ_LOCKOWNER, 1, os.O_RDONLY)
+    assert await kernel.ask(Opcode.READ, 1, body) == (-errno.EINTR, b"")
+
+
 async def test_an_interrupt_for_nothing_is_ignored(kernel: FakeKernel) -> None:
     await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", 4711))
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
