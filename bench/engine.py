@@ -42,7 +42,6 @@ class Load:
     count: int
 
 
-#: One in flight is latency; etcd is driven by as many clients.
 def scaled(count: int, scale: float, least: int) -> int:
     """A number of operations, or fewer of them for a quick check."""
     return max(int(count * scale), least)

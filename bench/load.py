@@ -1,7 +1,7 @@
 """A client that costs little: one session on the framed stream, requests made before the clock starts, no task per request.
 
-What is measured is the server; a load generator that needs as much CPU as the server would measure itself on a small machine
-(h2load, which drives etcd, is written in C and sends one prepared body). Rules:
+What is measured is the server; a load generator that needs as much CPU as the server would measure itself on a small machine.
+Rules:
 - `in_flight` requests wait at any time: as many new ones are sent, in one frame, as a read brought answers.
 - It behaves as a mount does: answered results are acknowledged, created files are released.
 - An errno, and the end of the stream, end the benchmark.
