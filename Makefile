@@ -124,17 +124,18 @@ upgrade-test: setup-dev ## a rolling upgrade under load, forwards and back; test
 posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checkout, NODES=1 or 3
 	tests/posix_suite.sh "$(SUITE)" $(or $(NODES),1)
 
+PEERS = --juicefs "$(JUICEFS)" --origins "$(or $(JUICEFS_ORIGIN),not stated)"
 bench: bench-io500 ## the table and both charts of docs/benchmarks.md; JUICEFS=its program, if it is not in PATH
-	$(BIN)/python -m bench.small_files --record --juicefs "$(JUICEFS)" --juicefs-origin "$(JUICEFS_ORIGIN)"
+	$(BIN)/python -m bench.small_files --record $(PEERS)
 
 bench-io500: setup-dev ## the patterns of IO500 against JuiceFS and a local disk; updates docs/benchmarks.md
-	$(BIN)/python -m bench.io500 --record --juicefs "$(JUICEFS)" --origins "$(or $(JUICEFS_ORIGIN),not stated)"
+	$(BIN)/python -m bench.io500 --record $(PEERS)
 
 bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/internals/measurements.md
-	$(BIN)/python -m bench.data --record --juicefs "$(JUICEFS)" --juicefs-origin "$(JUICEFS_ORIGIN)"
+	$(BIN)/python -m bench.data --record $(PEERS)
 
 bench-models: setup-dev ## model data behind a limited link to MinIO: cache groups, passthrough, small files; updates docs/internals/measurements.md
-	$(BIN)/python -m bench.models --record --juicefs "$(JUICEFS)"
+	$(BIN)/python -m bench.models --record $(PEERS)
 
 bench-snapshots: setup-dev ## creating, reading and deleting snapshots, and what they cost other operations; updates docs/internals/measurements.md
 	$(BIN)/python -m bench.snapshots --record

@@ -21,7 +21,7 @@ from bench.models import jobs
 from bench.models.link import DELAY_COMMAND, META, STORE, Link
 from bench.processes import busy_s, cpu_s
 from bench.programs import BenchError, run, spawn, stop, wait_until
-from jepsen.network import Lab
+from jepsen.network import Lab, why_not
 from keelfs.tls.certificates import make_missing, make_node
 
 VOLUME: Final = "models"
@@ -168,6 +168,12 @@ class Site:
         log = self._logs[mount]
         wait_until(lambda: words in log.read_text(errors="replace"), f"a mount does not log {words!r}", log)
 
+    def conditions(self) -> str:
+        """Describe the machine, the link and the mounts' options."""
+        trip_ms = self.link.round_trip_s(self.hosts[0]) * 1e3
+        link = f"a link of {self.settings.link_mbit:g} Mbit/s, round trip {trip_ms:.0f} ms"
+        return "; ".join([f"{os.cpu_count()} cores", link, *(f"`{option}`" for option in self.settings.mount_options)])
+
     def pids(self, role: str) -> list[int]:
         return [child.pid for child in self._roles[role] if child.poll() is None]
 
@@ -206,6 +212,8 @@ def find_minio(settings: Settings) -> str:
 @contextlib.contextmanager
 def running(settings: Settings) -> Iterator[Site]:
     """Raises BenchError, HarnessError."""
+    if lack := why_not():
+        raise BenchError(lack)
     with contextlib.ExitStack() as stack:
         home = Path(tempfile.mkdtemp(prefix="models-", dir=settings.home))
         stack.callback(shutil.rmtree, home, ignore_errors=True)

@@ -7,19 +7,18 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
-import os
 import shutil
-import signal
 import statistics
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import fsspec
 
+from bench import peers
 from bench.models import jobs
 from bench.models.figures import Figure, mb_per_s, table
 from bench.models.link import STORE
@@ -27,8 +26,6 @@ from bench.models.site import VOLUME, Settings, Site, running
 from bench.programs import BenchError, run
 from bench.recording import record
 from bench.urls import readers
-from jepsen.errors import HarnessError
-from jepsen.network import why_not
 
 _MIB: Final = 192  # of the data set, and of the model
 #: In a virtual machine, memory that was free for some seconds is slow to use again. That slows the first warm reader.
@@ -118,46 +115,27 @@ class Experiment:
                 yield Figure(what, "MB/s", rate(name, case, _URL), rate(name, its_case, way), way, goal)
 
 
-def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m bench.urls", description=__doc__)
+def parsed() -> argparse.Namespace:
+    parser = peers.parser_for("urls", __doc__)
     add = parser.add_argument
     add("--turns", type=int, default=3, help="the median counts")
     add("--link-mbit", type=float, default=1000, help="rate of the link to the store, in each direction")
-    add("--scale", type=float, default=1.0, help="of the sizes of the files")
-    add("--minio", default="", help="its program; default: the one in PATH, or one that micromamba installs")
-    add("--home", type=Path, default=Path(__file__).parent.parent / "peers-state", help="for caches, on the disk to measure")
-    add("--record", action="store_true", help="write the figures into docs/internals/measurements.md")
-    options = parser.parse_args(argv)
-    if lack := "needs root" if os.geteuid() else why_not():
-        parser.error(lack)
+    options = parser.parse_args()
     if importlib.util.find_spec("s3fs") is None:
         parser.error("needs s3fs; run `make bench-urls`")
     return options
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    options = options_from(argv)
-    options.home.mkdir(parents=True, exist_ok=True)
-    settings = Settings(options.home.resolve(), 1, options.link_mbit, options.scale, options.minio)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # mounts and namespaces are removed then, too
-    try:
-        with running(settings) as site:
-            trip_ms = site.link.round_trip_s(site.hosts[0]) * 1e3
-            experiment = Experiment(site)
-            for case in (_FAR, _NEAR) * options.turns:
-                experiment.turn(case)
-    except (BenchError, HarnessError) as error:
-        print(f"bench: {error}", file=sys.stderr)
-        return 1
-    except KeyboardInterrupt:
-        return 130
-    link = f"a link of {settings.link_mbit:g} Mbit/s, round trip {trip_ms:.0f} ms"
-    text = f"{table(experiment.figures())}\n\n{os.cpu_count()} cores; {link}; medians of {options.turns} turns."
+def compare(options: argparse.Namespace) -> None:
+    with running(Settings(options.home, 1, options.link_mbit, options.scale, options.minio)) as site:
+        conditions, experiment = site.conditions(), Experiment(site)
+        for case in (_FAR, _NEAR) * options.turns:
+            experiment.turn(case)
+    text = f"{table(experiment.figures())}\n\n{conditions}; medians of {options.turns} turns."
     print(text)
     if options.record:
         record("urls", text)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(peers.exit_code(compare, parsed()))

@@ -75,7 +75,7 @@ def test_the_projection_takes_the_lowest_limit_and_the_disk_cache_needs_no_link(
 
 
 def test_the_conditions_say_who_built_the_peer():
-    options = Namespace(rounds=3, scale=1, mount_options=[], juicefs_origin="a third party's build")
+    options = Namespace(rounds=3, scale=1, mount_options=[], origins="a third party's build")
     assert conditions(options, "JuiceFS 1.4.2").endswith("3 rounds. Origin of JuiceFS 1.4.2: a third party's build.")
     assert conditions(options, "").endswith("3 rounds.")
 
