@@ -15,9 +15,8 @@ from typing import Any, NamedTuple
 
 import uvloop
 
-from bench.engine import made, scaled
 from bench.latencies import percentiles
-from bench.load import Session, create, lookup
+from bench.load import Session, create, lookup, mkdir
 from bench.nodes import ThreeNodes, make_volume
 from bench.programs import BenchError
 from keelfs.client.session.tls import ClientTlsFiles
@@ -54,6 +53,12 @@ def measure(nodes: ThreeNodes, home: Path, scale: float = 1.0) -> Iterator[dict[
     yield from uvloop.run(_rows(nodes, scale))
 
 
+async def _made(session: Session, name: str) -> int:
+    """Make a directory below the root. Returns its inode."""
+    response = await session.ask(mkdir(session.root, name.encode()), change=True)
+    return int.from_bytes(response.attr[:8], "little")
+
+
 async def _rows(nodes: ThreeNodes, scale: float) -> list[dict[str, Any]]:
     assert nodes.tls is not None
     certs, address = nodes.tls.ca.parent, nodes.address()
@@ -61,10 +66,10 @@ async def _rows(nodes: ThreeNodes, scale: float) -> list[dict[str, Any]]:
     tls = ClientTlsFiles(nodes.tls.ca, certs / f"{FLOODER}.crt", certs / f"{FLOODER}.key")
     rows = []
     with contextlib.closing(await Session.attach(address, VOLUME, nodes.tls.context().current())) as victim:
-        big = await made(victim, "big")
-        await victim.run([create(big, at) for at in range(scaled(FILES, scale, 8))], change=True, in_flight=64, holds=True)
+        big = await _made(victim, "big")
+        await victim.run([create(big, at) for at in range(max(int(FILES * scale), 8))], change=True, in_flight=64, holds=True)
         for kind in FLOODS:
-            own = await made(victim, kind)
+            own = await _made(victim, kind)
             with _flooding(Flood(kind, address, tls, big)) if kind != "none" else contextlib.nullcontext():
                 times = await _latencies(victim, own, SECONDS * scale)
             rows += [{"part": "fairness", "flood": kind, "op": op, "count": len(one), **percentiles(one)} for op, one in times]

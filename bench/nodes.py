@@ -1,10 +1,8 @@
-"""Metadata nodes without a mount, for the engine's benchmarks: one alone, or several that replicate over mutual TLS."""
+"""Metadata nodes without a mount: a cluster with mutual TLS, or one node with several Raft groups."""
 
 from __future__ import annotations
 
-import os
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -29,7 +27,7 @@ from keelfs.metaserver.groups.addresses import shifted
 LEADER = "leader"
 
 
-def make_volume(nodes: Nodes, name: str, store: Path) -> None:
+def make_volume(nodes: ClusterNodes, name: str, store: Path) -> None:
     """A volume for a load. Raises BenchError."""
     try:
         with closing(nodes.admin()) as client:
@@ -75,64 +73,6 @@ def raft_groups(
             groups.await_nodes(client, JOIN_S, partial(print, file=sys.stderr))
         pids = [*local_plan.running(plan).values(), *local_plan.group_servers(plan.data(plan.nodes[0])).values()]
         yield RaftGroups(supervisor, pids, f"file://{home}/objects")
-
-
-class OneNode:
-    """A server on a fresh directory, on loopback without TLS."""
-
-    name = "keelfs1"
-    tls: ClientTlsFiles | None = None
-
-    def __init__(self, home: Path, profile: Path | None = None, *, changelog: bool = True) -> None:
-        """`profile`: where a cProfile of the server is written at its end. `changelog`: it keeps one."""
-        self._changelog = changelog
-        self._home = home / "keelfs1"
-        self._profile = profile
-        self._process: subprocess.Popen[bytes] | None = None
-        self._listen = self._admin = ""
-
-    def start(self) -> None:
-        self._home.mkdir(parents=True)
-        read_fd, write_fd = os.pipe()
-        runner = ["-m", "cProfile", "-o", str(self._profile)] if self._profile else []
-        command = [sys.executable, *runner, "-m", "keelfs.metaserver", "--data", str(self._home / "meta")]
-        command += ["--ready-fd", str(write_fd), "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]
-        command += [] if self._changelog else ["--changelog-size", "0"]
-        with open(self._home / "server.log", "ab") as log:
-            self._process = subprocess.Popen(command, pass_fds=(write_fd,), stderr=log, stdin=subprocess.DEVNULL)
-        os.close(write_fd)
-        with open(read_fd, encoding="ascii") as ready:
-            words = ready.readline().split()
-        if not words:
-            raise BenchError(f"the server did not start: {(self._home / 'server.log').read_text()[-500:]}")
-        self._listen, self._admin = words[1], words[2]
-
-    def stop(self) -> None:
-        process, self._process = self._process, None
-        if process is not None:
-            process.terminate()
-            process.wait(30)
-        shutil.rmtree(self._home, ignore_errors=True)
-
-    def address(self) -> str:
-        """Where the leader serves clients."""
-        return self._listen
-
-    @property
-    def admin_address(self) -> str:
-        return self._admin
-
-    def pids(self) -> dict[str, int]:
-        """Processes by role: "leader", and the others by their names."""
-        assert self._process is not None
-        return {LEADER: self._process.pid}
-
-    def peer_ports(self) -> list[int]:
-        return []
-
-    def admin(self) -> AdminClient:
-        """Of the leader; the caller closes it."""
-        return AdminClient(self._admin)
 
 
 class ClusterNodes:
@@ -183,9 +123,6 @@ class ClusterNodes:
         plan, leader = self.plan, self._leader()
         return {LEADER if name == leader else name: pid for name, pid in local_plan.running(plan).items()}
 
-    def peer_ports(self) -> list[int]:
-        return [parse_address(node.peer).port for node in self.plan.nodes]
-
     def admin(self) -> AdminClient:
         leader = self._leader()
         return AdminClient([node.admin for node in self.plan.nodes if node.name == leader], tls=self.tls)
@@ -209,7 +146,3 @@ class ClusterNodes:
 class ThreeNodes(ClusterNodes):
     def __init__(self, home: Path) -> None:
         super().__init__(home, 3)
-
-
-#: What a load runs on. `start` and `stop` may be called again; everything is gone after `stop`.
-Nodes = OneNode | ClusterNodes
