@@ -3,6 +3,7 @@ PYTHON ?=
 VENV   := .venv
 BIN    := $(VENV)/bin
 LIBRARIES := .venv-ecosystem
+DLIO   := bench/peers-state/dlio
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' keelfs/__init__.py)
 IMAGE  ?= localhost/keelfs:$(VERSION)
 COMPILE := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock' pyproject.toml
@@ -11,7 +12,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -37,6 +38,13 @@ $(VENV)/.dev: requirements-dev.lock requirements.lock pyproject.toml .ci/setup
 $(LIBRARIES)/.ready: tests/system/ecosystem/requirements.txt pyproject.toml | $(VENV)/.dev
 	$(BIN)/python -m venv $(LIBRARIES)
 	$(LIBRARIES)/bin/python -m pip install -q --disable-pip-version-check -r tests/system/ecosystem/requirements.txt -e .
+	touch $@
+
+# PyTorch gets its dependencies, because they differ between its builds.
+$(DLIO)/.ready: bench/dlio/requirements.txt | $(VENV)/.dev
+	$(BIN)/python -m venv $(DLIO)
+	$(DLIO)/bin/python -m pip install -q --disable-pip-version-check -c $< torch==2.13.0
+	$(DLIO)/bin/python -m pip install -q --disable-pip-version-check --no-deps -r $<
 	touch $@
 
 demo: setup      ## start, format, mount, use, remount and compare, on this machine
@@ -131,6 +139,9 @@ bench: bench-io500 ## the table and both charts of docs/benchmarks.md; JUICEFS=i
 bench-io500: setup-dev ## the patterns of IO500 against JuiceFS and a local disk; updates docs/benchmarks.md
 	$(BIN)/python -m bench.io500 --record $(PEERS)
 
+bench-dlio: setup-dev $(DLIO)/.ready ## the workloads of MLPerf Storage against JuiceFS; needs Open MPI; updates docs/benchmarks.md
+	$(BIN)/python -m bench.dlio --record $(PEERS)
+
 bench-data: setup-dev ## large files on MinIO against JuiceFS, the interpreter lock, read-ahead and memory; updates docs/internals/measurements.md
 	$(BIN)/python -m bench.data --record $(PEERS)
 
@@ -167,4 +178,4 @@ lock: setup-dev  ## pin the dependencies anew
 	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements-dev.lock -o requirements-image.lock
 
 clean:           ## remove what setup and tests made
-	rm -rf $(VENV) $(LIBRARIES) .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(LIBRARIES) $(DLIO) .mypy_cache .ruff_cache .pytest_cache .hypothesis
