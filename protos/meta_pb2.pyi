@@ -1345,12 +1345,30 @@ class AcquireLease(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Rotation:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _RotationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[AcquireLease._Rotation.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        NONE: AcquireLease._Rotation.ValueType  # 0
+        ENQUEUE: AcquireLease._Rotation.ValueType  # 1
+        """go to the end of the directory's queue -> count: its members, when the session is the first"""
+        LEAVE: AcquireLease._Rotation.ValueType  # 2
+
+    class Rotation(_Rotation, metaclass=_RotationEnumTypeWrapper): ...
+    NONE: AcquireLease.Rotation.ValueType  # 0
+    ENQUEUE: AcquireLease.Rotation.ValueType  # 1
+    """go to the end of the directory's queue -> count: its members, when the session is the first"""
+    LEAVE: AcquireLease.Rotation.ValueType  # 2
+
     INO_FIELD_NUMBER: _builtins.int
     ENTRIES_MAX_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
     PARTIAL_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     LIST_AFTER_FIELD_NUMBER: _builtins.int
+    ROTATION_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     entries_max: _builtins.int
     partial: _builtins.bool
@@ -1359,6 +1377,8 @@ class AcquireLease(_message.Message):
     """instead of a lease: this entry of a leased directory, and up to `entries_max` that follow it"""
     list_after: _builtins.int
     """with `name`: also a page of the names after this cookie"""
+    rotation: Global___AcquireLease.Rotation.ValueType
+    """instead of a lease"""
     @_builtins.property
     def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """instead of a lease: headroom for up to 4 users (uid) and groups (2^32 + gid), until the last lease ends"""
@@ -1372,10 +1392,11 @@ class AcquireLease(_message.Message):
         partial: _builtins.bool = ...,
         name: _builtins.bytes | None = ...,
         list_after: _builtins.int | None = ...,
+        rotation: Global___AcquireLease.Rotation.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "_name", b"_name", "list_after", b"list_after", "name", b"name"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "_name", b"_name", "entries_max", b"entries_max", "ino", b"ino", "list_after", b"list_after", "name", b"name", "owners", b"owners", "partial", b"partial"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "_name", b"_name", "entries_max", b"entries_max", "ino", b"ino", "list_after", b"list_after", "name", b"name", "owners", b"owners", "partial", b"partial", "rotation", b"rotation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
     _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015

@@ -155,9 +155,13 @@ class Dentries:
         self._until_s = {directory: until_s for directory, until_s in self._until_s.items() if until_s > now_s}
         return list(self._until_s)
 
+    def has_cached(self, directory: int) -> bool:
+        """Whether a name in the directory may not have expired."""
+        return self._until_s.get(directory, 0.0) > self._clock()
+
     def cached_names(self, directory: int) -> Iterator[bytes] | None:
         """The names of a directory that have not expired, as an iterator that another thread may use. None: it has none."""
-        if self._until_s.get(directory, 0.0) <= self._clock():
+        if not self.has_cached(directory):
             return None
         copy = self._names.get(directory, {}).copy()
         return (name for name, (_, until_s, _) in copy.items() if until_s > self._clock())

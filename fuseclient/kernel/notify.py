@@ -293,6 +293,9 @@ class KernelNotifier:
         if self._directory_changes(ino):
             self._expire_names(ino)
 
+    def caches_names(self, ino: int) -> bool:
+        return self._dentries is None or self._dentries.has_cached(ino)
+
     def expire_names(self) -> None:
         self.invalidated.mark_all()
         self.old_acls = set(self._nodes)

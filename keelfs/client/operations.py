@@ -139,6 +139,9 @@ class KernelCache(Protocol):
     def expire_directory(self, ino: int) -> None:
         """Look the names of a directory up again when they are used next, and drop its listing. Mounts on them stay."""
 
+    def caches_names(self, ino: int) -> bool:
+        """Whether the kernel may use a name in this directory without a lookup."""
+
     def expire_names(self) -> None:
         """Look every name up again when it is used next, which also renews the attributes. Mounts stay as above."""
 

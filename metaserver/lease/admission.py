@@ -1,6 +1,7 @@
 """Decides when the leader may execute a request, given the leases that mounts hold.
 
 - A request waits until other sessions have returned the directories in its footprint (invariant L1).
+- A member of a rotation first waits for its quantum (rotations.py).
 - A change also waits for the leaseholders whose headroom below a quota it may need (headroom.py).
 - A request whose answer sums up many directories waits for reports. The leaseholders keep their leases.
 - A change from a leaseholder's journal never waits, because that would reorder the journal. If it would overwrite what another
@@ -104,6 +105,8 @@ class Admission:
         table = self._table
         if table.others_hold(stream.session) or table.grace(stream.volume, stream.session):
             return True
+        if stream.session in table.rotations.directories:
+            return True
         return stream.volume not in self._unlimited and bool(table.count(stream.session))
 
     def defers(
@@ -115,6 +118,10 @@ class Admission:
         sums_up = _sums_up(stream, kind, message)
         if not (kind in footprint.FIELDS or kind in ("resolve", "await_acknowledged") or sums_up):
             return False
+        if self._needs_quantum(stream.session, kind, message) and table.rotations.holds_back(
+            stream.session, partial(again, reported)
+        ):
+            return True
         # Renewals go first, or new reservations would take the quota of data that a mount has accepted.
         grace = [] if kind == "reserve_quota" and message.renews else table.grace(stream.volume, stream.session)
         # One kind of obstacle at a time: the request asks again after each wait, because the leases change meanwhile. Reports
@@ -127,6 +134,18 @@ class Admission:
             table.wait(wanted, partial(again, reported))
             return True
         return kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported))
+
+    def _needs_quantum(self, session: int, kind: str, message: Any) -> bool:
+        """Whether a member of a rotation uses its directory, or changes a file there, without the lease. Reads of files never
+        wait for a quantum: a late open must arrive while the leader still keeps the file."""
+        rotated = self._table.rotations.directories.get(session)
+        if rotated is None or kind not in footprint.FIELDS or self._table.holds(session, rotated):
+            return False
+        reached = footprint.parents(kind, message) + footprint.inodes(kind, message)
+        if kind in wire.CHANGES:
+            with contextlib.suppress(CorruptState):  # applying the request will report the corruption
+                reached += [one.parent for one in self._inodes(kind, message)]
+        return rotated in reached
 
     def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
         return self._table.hidden_among(stream.session, inodes)

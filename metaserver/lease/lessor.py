@@ -73,9 +73,12 @@ class Lessor:
     # --- existing directories ---
 
     def acquire(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
-        """Answer AcquireLease, now or when the other mounts have acknowledged. It asks for one of three things: headroom for
-        `owners`, more entries of a leased directory (a load), or a lease. Raises FsError(EAGAIN)."""
+        """Answer AcquireLease, now or when the other mounts have acknowledged. It asks for one of four things: a place in a
+        rotation, headroom for `owners`, more entries of a leased directory (a load), or a lease. Raises FsError(EAGAIN)."""
         asked = request.acquire_lease
+        if asked.rotation:
+            self._rotate(stream, request.id, directory, leaves=asked.rotation == asked.LEAVE)
+            return
         if asked.owners:
             self._reserve(stream, asked.owners)
             stream.frame.responses.add(id=request.id)
@@ -104,6 +107,31 @@ class Lessor:
 
         stream.lane.suspend()
         self.interest.evict(stream.session, directory, files, answer)
+
+    def _rotate(self, stream: Stream, request_id: int, directory: Inode, *, leaves: bool) -> None:
+        """Put a session at the end of a directory's queue, and answer when it has the quantum. A directory with subdirectories
+        has no queue, because every path through it would wait."""
+        rotations, session = self.table.rotations, stream.session
+
+        def answer() -> None:
+            stream.lane.release()
+            stream.frame.responses.add(id=request_id, count=rotations.size(session))
+            stream.wake()
+
+        if leaves or directory.nlink != 2 or not self._is_eligible(stream, directory):
+            rotations.leave(session, self.clock())
+            stream.frame.responses.add(id=request_id)
+            return
+        rotations.enqueue(session, directory.ino, self.clock())
+        stream.lane.suspend()
+        if not rotations.holds_back(session, answer):
+            answer()
+
+    def _is_eligible(self, stream: Stream, directory: Inode) -> bool:
+        """Whether the stream may have a lease on the directory at all, whoever else uses it now."""
+        if not stream.leases or stream.is_uncached or not directory.is_dir or not _grant_allows(stream, directory):
+            return False
+        return self.table.count(stream.session) < HELD_MAX and self.may_grant(stream.volume, stream.session)
 
     def _reserve(self, stream: Stream, owners: Sequence[int]) -> None:
         """Let a leaseholder charge these users and groups. Raises FsError."""
@@ -150,15 +178,7 @@ class Lessor:
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
         """A lease on the directory, if the session may have one."""
         session, volume, table = stream.session, stream.volume, self.table
-        if (
-            not stream.leases
-            or stream.is_uncached
-            or not directory.is_dir
-            or not _grant_allows(stream, directory)
-            or table.count(session) >= HELD_MAX
-        ):
-            return None
-        if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume, session):
+        if not self._is_eligible(stream, directory) or not table.is_available(session, volume, directory.ino):
             return None
         if self.admission.is_changing(directory.ino, directory.parent) or self.txn.get(keys.tree(directory.ino)) is None:
             return None

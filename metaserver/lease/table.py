@@ -30,6 +30,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease.headroom import HeadroomKeeper, Scope, adjust
 from keelfs.metaserver.lease.region import Region
+from keelfs.metaserver.lease.rotations import Rotations
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import Sessions
 from keelfs.protos import meta_pb2
@@ -101,6 +102,7 @@ class LeaseTable:
         self._revoked: dict[int, set[int]] = {}  # by late session: the directories that this leader has taken from it
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.headroom = HeadroomKeeper(txn)
+        self.rotations = Rotations()
         self.get = self._leases.get
         self.recalled = 0
         self.slowest = SlowRecall(0.0, "")
@@ -123,7 +125,7 @@ class LeaseTable:
 
     def end(self) -> None:
         """Drop all leases and recalls at the end of the leadership, so that nobody waits any more."""
-        for session in {*self._held, *(session for session, _ in self._recalls)}:
+        for session in {*self._held, *self.rotations.directories, *(session for session, _ in self._recalls)}:
             self.drop_session(session)
 
     # --- who holds what ---
@@ -345,10 +347,12 @@ class LeaseTable:
         self._late.discard(session)
         self._revoked.pop(session, None)
         self._drop_all(session)
+        self.rotations.leave(session, self._clock())
 
     def revoke_overdue(self) -> None:
         """Revoke what leaseholders have not returned in time. Call this many times per lease period."""
         now_s = self._clock()
+        self.rotations.remove_overdue(now_s)
         for key, recall in list(self._recalls.items()):
             session = self._sessions.get(key[0])
             horizon_s = now_s - LEASE_S

@@ -329,7 +329,7 @@ class Listings:
 
     def missed(self, directory: CachedDirectory, name: bytes) -> None:
         """Count a lookup that missed the cache. After several misses, start to prefetch the directory."""
-        if directory.filling or directory.huge:
+        if directory.filling or directory.huge or any(self._meta.events.is_rotating.ask(directory.ino)):
             return
         needed = max(MISSES, len(directory.names) // 10 if directory.complete else 0)
         if directory.complete and name not in directory.names:

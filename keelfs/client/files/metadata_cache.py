@@ -63,6 +63,7 @@ class MetadataCache:
         meta.events.notification.subscribe(self.notified)
         meta.events.in_effect.subscribe(self.in_effect)
         meta.events.holds_follow.subscribe(self.holds_follow)
+        meta.events.caches_names.subscribe(lambda ino: self.kernel is not None and self.kernel.caches_names(ino))
         self.data = data
         self.root = meta.root
         self.kernel: KernelCache | None = None

@@ -22,6 +22,7 @@ from keelfs.client.lease.journal import Journal
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.local_state import LocalState
 from keelfs.client.lease.partial_directories import RESOLVED_MAX
+from keelfs.client.lease.rotation import Rotation
 from keelfs.core import footprint
 from keelfs.core.cluster import formats
 from keelfs.core.declaration import Does
@@ -31,6 +32,8 @@ from keelfs.protos import meta_pb2 as pb
 
 _Answer = asyncio.Future[pb.Response]
 _LISTED_TRASH_MAX: Final = 1024
+#: The least entries of a load in a rotation. Beginning with one would take most of each quantum.
+_ROTATED_LOAD: Final = 48
 
 _MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
 
@@ -44,6 +47,7 @@ class HeldDirectories:
         self.state = LocalState()
         self.journal = Journal(link, self._applied, self.return_all)
         self.demand = Demand(lambda: clock_ns() / 1e9)
+        self.rotation = Rotation(link)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0  # the last change of the journal that may concern an inode which has left the state
         self.live_gate = 0  # the same, without the inodes that have left because they were removed
@@ -58,18 +62,24 @@ class HeldDirectories:
 
     # --- taking ---
 
-    def acquire(self, ino: int, entries_max: int) -> None:
-        """Ask for an existing directory. It is in `acquiring` until the service has answered."""
-        self._touched[ino] = set()
-        self.acquiring[ino] = asyncio.ensure_future(self._acquire(ino, entries_max))
+    def want(self, ino: int, *, saves_lease: bool, is_removal: bool) -> None:
+        """Count a change in a directory that is not here, as Demand.count does, and ask for the directory if it is worth that.
+        It is in `acquiring` then, until the service has answered."""
+        if ino == self.rotation.directory:  # a quantum is too short to load entries that no change needs
+            entries_max, is_partial = 0, self.rotation.has_quantum
+        else:
+            entries_max = self.demand.count(ino, saves_lease=saves_lease, is_removal=is_removal)
+            is_partial = entries_max > footprint.WHOLE_ENTRIES_MAX
+        if entries_max or is_partial:
+            self._touched[ino] = set()
+            self.acquiring[ino] = asyncio.ensure_future(self._acquire(ino, entries_max, is_partial))
 
-    async def _acquire(self, ino: int, entries_max: int) -> None:
+    async def _acquire(self, ino: int, entries_max: int, is_partial: bool) -> None:
         try:
             reached = self.journal.reached(self.live_gate)  # the service refuses a directory that this mount has removed
             if reached is not None:
                 await reached
-            asked = pb.AcquireLease(ino=ino, entries_max=entries_max, partial=entries_max > footprint.WHOLE_ENTRIES_MAX)
-            request = pb.Request(acquire_lease=asked)
+            request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max, partial=is_partial))
             self._take((await self._link.sender.send(request, change=False)).lease, self._touched[ino])
         except FsError as error:
             _log.debug("no lease", directory=ino, why=str(error))
@@ -93,7 +103,8 @@ class HeldDirectories:
         next entries too: more of them while changes use them."""
         known = self.state.partial
         rest, resolved, key = known.rests[ino], known.resolved, object()
-        asked = pb.AcquireLease(ino=ino, name=name, entries_max=max(2 * rest.used - 1, 0), list_after=rest.list_after)
+        following = max(2 * rest.used - 1, _ROTATED_LOAD if ino == self.rotation.directory else 0)
+        asked = pb.AcquireLease(ino=ino, name=name, entries_max=following, list_after=rest.list_after)
         rest.used, touched = 0, self._touched.setdefault(key, set())
         try:
             send = partial(self._link.sender.send, pb.Request(acquire_lease=asked), change=False)
@@ -121,12 +132,14 @@ class HeldDirectories:
     def follow(self, answer: _Answer, kind: str, named: list[int]) -> None:
         """Follow a change that the service decides. Its answer may bring a lease, or make one outdated."""
         self._remote[answer] = named
-        answer.add_done_callback(partial(self._decided, kind))
+        answer.add_done_callback(partial(self._decided, kind, answer.get_loop().time()))
 
-    def _decided(self, kind: str, answer: _Answer) -> None:
+    def _decided(self, kind: str, sent_s: float, answer: _Answer) -> None:
         named = self._remote.pop(answer)
         if not answer.cancelled() and answer.exception() is None:
             response = answer.result()
+            if response.parent_attr:
+                self.rotation.decided(named[0], sent_s)
             if kind == "mkdir" and response.HasField("lease"):
                 self._take(response.lease, set())
             elif kind in _MOVING:  # without the parent's lease, only the answer tells which inodes these were
@@ -158,6 +171,9 @@ class HeldDirectories:
         """Call this after delivering the answers of the same frame."""
         if notification.HasField("inval_entry"):
             self.demand.changed_elsewhere(notification.inval_entry.parent)
+            self.rotation.changed_elsewhere(notification.inval_entry.parent)
+        elif notification.HasField("inval_directory"):
+            self.rotation.changed_elsewhere(notification.inval_directory.ino)
         elif notification.HasField("recall"):  # after the answers' callbacks, which may take the lease
             asyncio.get_running_loop().call_soon(self.recall, notification.recall.ino)
 
@@ -168,7 +184,8 @@ class HeldDirectories:
         if what in (pb.Recall.REPORT, pb.Recall.EVERYTHING):
             self._give_back(what)
         else:
-            self.demand.recalled(what)
+            if what != self.rotation.directory:
+                self.demand.recalled(what)
             self.hand_over((what,))
         self.journal.hurry()
 
@@ -226,6 +243,7 @@ class HeldDirectories:
     def reset(self, *, connected: bool) -> None:
         """Drop all leases when a stream ends or begins. The service recalls everything on the new one."""
         self._stream = object() if connected else None
+        self.rotation.stop()
         self.journal.late.leases_ended(self.journal.last)
         self.state.clear()
         self.gate = self.live_gate = self.journal.last

@@ -226,9 +226,7 @@ class Router:
         held = self.held
         missing = set(directories) - self.state.inodes
         for ino in missing - held.acquiring.keys():
-            entries_max = held.demand.count(ino, saves_lease=not missing.issuperset(directories), is_removal=kind in REMOVALS)
-            if entries_max:
-                held.acquire(ino, entries_max)
+            held.want(ino, saves_lease=not missing.issuperset(directories), is_removal=kind in REMOVALS)
         return [held.acquiring[ino] for ino in named if ino in held.acquiring]
 
     async def _after_acquiring(self, waiting: list[asyncio.Task[None]], request: pb.Request) -> pb.Response:
@@ -342,6 +340,8 @@ class Router:
         parent = result.parent
         acl_bytes = parent.attribute_bytes if parent is not None and (parent.acl or parent.default_acl) else 0
         self.journal.add(Made(request, response.attr, name), kind, state.version, cost_bytes, pack, acl_bytes)
+        if named[0] == self.held.rotation.directory:
+            self.held.rotation.changes += 1
         self.held.trim()
         return response
 

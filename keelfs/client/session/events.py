@@ -78,3 +78,7 @@ class SessionEvents:
         self.in_effect: Event[[Sequence[pb.Notification]], Awaitable[None] | None] = Event()
         #: Asked then, too: whether they concern an open file whose Open the service may not have yet.
         self.holds_follow: Event[[Sequence[pb.Notification]], bool] = Event()
+        #: Asked before changes wait for a quantum: whether the kernel uses names of this directory without a lookup.
+        self.caches_names: Event[[int], bool] = Event()
+        #: Asked before a directory is prefetched: whether its lease rotates, so that the entries would soon be dropped.
+        self.is_rotating: Event[[int], bool] = Event()

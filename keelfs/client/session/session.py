@@ -76,7 +76,7 @@ class Session:
         self.on_cancelled: Callable[[asyncio.Future[pb.Response]], bool] = lambda future: False
         self.round_trips: Durations | None = None
         self.unpack: Callable[[pb.Response], None] = packed_entries.unpack
-        self._last_id = 0
+        self.last_id = 0
         self._pending: dict[int, _Pending] = {}  # unanswered, by id, so in the order of submission
         self.id = 0
         self.secret = b""
@@ -131,7 +131,7 @@ class Session:
         """Queue `request`. Sets its id, and its seq if it is a change. `answer`: the future to complete, instead of a new
         one. `asked_s`: the time, if the round trip is to be timed."""
         future: asyncio.Future[pb.Response] = answer or self._loop.create_future()
-        self._last_id = request.id = id = self._last_id + 1
+        self.last_id = request.id = id = self.last_id + 1
         seq = self._last_seq + 1 if change else 0
         request.seq = seq
         if self._conditions:

@@ -71,6 +71,9 @@ class Kernel:
     def expire_directory(self, ino: int) -> None:
         self.directories.append(ino)
 
+    def caches_names(self, ino: int) -> bool:
+        return True
+
     def expire_names(self) -> None:
         self.expiries += 1
 

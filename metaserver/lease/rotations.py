@@ -1,0 +1,81 @@
+"""The queues of mounts that pass the lease on one directory among them (docs/concepts/leases.md, "Rotation").
+
+The first session of a queue has the *quantum*. The leader holds back what the others ask of the directory, so that they do not
+recall the lease. That is all: the lease is granted and recalled as always, so coherence does not depend on these queues. They
+delay only sessions that have asked to be in them.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from keelfs.core.errors import FsError
+
+#: Together, these bound how long a request is held back. Mounts end their quantum much sooner by themselves.
+MEMBERS_MAX: Final = 8
+QUANTUM_MAX_S: Final = 1.0
+
+
+@dataclass(slots=True)
+class _Queue:
+    """`members`: the sessions in order, each with what waits for its quantum. `began_s`: the quantum of the first."""
+
+    began_s: float
+    members: dict[int, list[Callable[[], None]]] = field(default_factory=dict)
+
+
+class Rotations:
+    """The queues of one leadership. A session is in at most one. `now_s` is monotonic."""
+
+    def __init__(self) -> None:
+        self._queues: dict[int, _Queue] = {}  # by directory; none is empty
+        self.directories: dict[int, int] = {}  # by member
+
+    def enqueue(self, session: int, ino: int, now_s: float) -> None:
+        """Move a session to the end of a directory's queue. Raises FsError(EAGAIN) if that is full."""
+        if ino in self._queues and len(self._queues[ino].members.keys() - {session}) >= MEMBERS_MAX:
+            raise FsError(errno.EAGAIN, "too many mounts wait for the directory")
+        released = self._remove(session, now_s)
+        self._queues.setdefault(ino, _Queue(now_s)).members[session], self.directories[session] = [], ino
+        for then in released:
+            then()
+
+    def size(self, session: int) -> int:
+        """How many members the session's queue has; 0 if it is in none."""
+        return len(self._queues[self.directories[session]].members) if session in self.directories else 0
+
+    def holds_back(self, session: int, then: Callable[[], None]) -> bool:
+        """Whether a member has to wait. If so, `then` is called when it gets the quantum, or leaves."""
+        if session not in self.directories:
+            return False
+        members = self._queues[self.directories[session]].members
+        if waits := next(iter(members)) != session:
+            members[session].append(then)
+        return waits
+
+    def leave(self, session: int, now_s: float) -> None:
+        """Remove a session from its queue, if it is in one, and pass its quantum on."""
+        for then in self._remove(session, now_s):
+            then()
+
+    def _remove(self, session: int, now_s: float) -> list[Callable[[], None]]:
+        """Returns what need not wait any more."""
+        if (ino := self.directories.pop(session, None)) is None:
+            return []
+        queue = self._queues[ino]
+        had_quantum = next(iter(queue.members)) == session
+        released = queue.members.pop(session)
+        if not queue.members:
+            del self._queues[ino]
+        elif had_quantum:
+            successor, queue.began_s = next(iter(queue.members)), now_s
+            released, queue.members[successor] = queue.members[successor], []
+        return released
+
+    def remove_overdue(self, now_s: float) -> None:
+        """Remove the sessions that have kept the quantum for too long."""
+        for session in [next(iter(one.members)) for one in self._queues.values() if now_s > one.began_s + QUANTUM_MAX_S]:
+            self.leave(session, now_s)
