@@ -63,14 +63,15 @@ class Experiment:
         """Yield the workload's row."""
         training = replace(training, files=max(1, round(training.files * self._site.settings.scale)))
         self._dlio.generate(training, local := self._site.fresh(training.name))
-        _evict(local / "train")
-        ceiling = self._dlio.train(training, local, math.inf).bytes_per_s
-        counts, cells = [], []
-        for system, mount in self._mounts.items():
+        for mount in self._mounts.values():
             with self._site.scope():
                 (root,) = mount([STORE])
                 shutil.copytree(local, root / local.name, copy_function=shutil.copyfile)
                 run(["sync", str(root)])
+        _evict(local / "train")
+        ceiling = self._dlio.train(training, local, math.inf).bytes_per_s
+        counts, cells = [], []
+        for system in self._mounts:
             count, epoch = most_accelerators(partial(self._epoch, system, training, local), training.h100_bytes_per_s)
             counts.append(count)
             cells.append(f"{count:#.2g} H100 at {epoch.utilization:.0%}, {_rate(epoch.bytes_per_s)}")
