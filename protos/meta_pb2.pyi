@@ -1353,14 +1353,18 @@ class AcquireLease(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         NONE: AcquireLease._Rotation.ValueType  # 0
         ENQUEUE: AcquireLease._Rotation.ValueType  # 1
-        """go to the end of the directory's queue -> count: its members, when the session is the first"""
+        """go to the end of the directory's queue -> count: its members, when the session is the first; 0: none"""
         LEAVE: AcquireLease._Rotation.ValueType  # 2
+        GIVE_UP: AcquireLease._Rotation.ValueType  # 3
+        """it does not pay: all members leave"""
 
     class Rotation(_Rotation, metaclass=_RotationEnumTypeWrapper): ...
     NONE: AcquireLease.Rotation.ValueType  # 0
     ENQUEUE: AcquireLease.Rotation.ValueType  # 1
-    """go to the end of the directory's queue -> count: its members, when the session is the first"""
+    """go to the end of the directory's queue -> count: its members, when the session is the first; 0: none"""
     LEAVE: AcquireLease.Rotation.ValueType  # 2
+    GIVE_UP: AcquireLease.Rotation.ValueType  # 3
+    """it does not pay: all members leave"""
 
     INO_FIELD_NUMBER: _builtins.int
     ENTRIES_MAX_FIELD_NUMBER: _builtins.int

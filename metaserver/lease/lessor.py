@@ -77,7 +77,7 @@ class Lessor:
         rotation, headroom for `owners`, more entries of a leased directory (a load), or a lease. Raises FsError(EAGAIN)."""
         asked = request.acquire_lease
         if asked.rotation:
-            self._rotate(stream, request.id, directory, leaves=asked.rotation == asked.LEAVE)
+            self._rotate(stream, request.id, directory, asked.rotation)
             return
         if asked.owners:
             self._reserve(stream, asked.owners)
@@ -108,9 +108,9 @@ class Lessor:
         stream.lane.suspend()
         self.interest.evict(stream.session, directory, files, answer)
 
-    def _rotate(self, stream: Stream, request_id: int, directory: Inode, *, leaves: bool) -> None:
-        """Put a session at the end of a directory's queue, and answer when it has the quantum. A directory with subdirectories
-        has no queue, because every path through it would wait."""
+    def _rotate(self, stream: Stream, request_id: int, directory: Inode, step: int) -> None:
+        """Change a session's place in a directory's queue, and answer when it has the quantum or has left. A directory with
+        subdirectories has no queue, because every path through it would wait."""
         rotations, session = self.table.rotations, stream.session
 
         def answer() -> None:
@@ -118,11 +118,12 @@ class Lessor:
             stream.frame.responses.add(id=request_id, count=rotations.size(session))
             stream.wake()
 
-        if leaves or directory.nlink != 2 or not self._is_eligible(stream, directory):
+        if step == meta_pb2.AcquireLease.ENQUEUE and directory.nlink == 2 and self._is_eligible(stream, directory):
+            rotations.enqueue(session, directory.ino, self.clock())
+        elif step == meta_pb2.AcquireLease.GIVE_UP and session in rotations.directories:
+            rotations.pause(rotations.directories[session], self.clock())
+        else:
             rotations.leave(session, self.clock())
-            stream.frame.responses.add(id=request_id)
-            return
-        rotations.enqueue(session, directory.ino, self.clock())
         stream.lane.suspend()
         if not rotations.holds_back(session, answer):
             answer()

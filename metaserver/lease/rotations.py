@@ -3,20 +3,25 @@
 The first session of a queue has the *quantum*. The leader holds back what the others ask of the directory, so that they do not
 recall the lease. That is all: the lease is granted and recalled as always, so coherence does not depend on these queues. They
 delay only sessions that have asked to be in them.
+
+A rotation pays only if all busy mounts take part. So when one gives up, all pause for the same time, and try again together.
 """
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from keelfs.core.errors import FsError
+from keelfs.base.bounded import Recent
 
 #: Together, these bound how long a request is held back. Mounts end their quantum much sooner by themselves.
 MEMBERS_MAX: Final = 8
 QUANTUM_MAX_S: Final = 1.0
+#: Each pause is twice as long as the one before, unless that ended more than PAUSE_MAX_S ago.
+PAUSE_S: Final = 0.5
+PAUSE_MAX_S: Final = 120.0
+_PAUSES_MAX: Final = 4096
 
 
 @dataclass(slots=True)
@@ -33,15 +38,32 @@ class Rotations:
     def __init__(self) -> None:
         self._queues: dict[int, _Queue] = {}  # by directory; none is empty
         self.directories: dict[int, int] = {}  # by member
+        self._pauses: Recent[int, tuple[float, float]] = Recent(_PAUSES_MAX)  # by directory: its end and its length
 
     def enqueue(self, session: int, ino: int, now_s: float) -> None:
-        """Move a session to the end of a directory's queue. Raises FsError(EAGAIN) if that is full."""
+        """Move a session to the end of a directory's queue. If that is full or pauses, the session is in none afterwards."""
         if ino in self._queues and len(self._queues[ino].members.keys() - {session}) >= MEMBERS_MAX:
-            raise FsError(errno.EAGAIN, "too many mounts wait for the directory")
+            self.pause(ino, now_s)
+        if (pause := self._pauses.get(ino)) is not None and now_s < pause[0]:
+            self.leave(session, now_s)
+            return
         released = self._remove(session, now_s)
         self._queues.setdefault(ino, _Queue(now_s)).members[session], self.directories[session] = [], ino
         for then in released:
             then()
+
+    def pause(self, ino: int, now_s: float) -> None:
+        """Dissolve a directory's queue, if it has one, and allow no other for a while."""
+        if (queue := self._queues.pop(ino, None)) is None:
+            return
+        ended_s, length_s = self._pauses.get(ino) or (now_s, 0.0)
+        length_s = min(2 * length_s, PAUSE_MAX_S) if length_s and now_s < ended_s + PAUSE_MAX_S else PAUSE_S
+        self._pauses.put(ino, (now_s + length_s, length_s))
+        for session in queue.members:
+            del self.directories[session]
+        for waiting in queue.members.values():
+            for then in waiting:
+                then()
 
     def size(self, session: int) -> int:
         """How many members the session's queue has; 0 if it is in none."""
@@ -75,7 +97,7 @@ class Rotations:
             released, queue.members[successor] = queue.members[successor], []
         return released
 
-    def remove_overdue(self, now_s: float) -> None:
-        """Remove the sessions that have kept the quantum for too long."""
-        for session in [next(iter(one.members)) for one in self._queues.values() if now_s > one.began_s + QUANTUM_MAX_S]:
-            self.leave(session, now_s)
+    def pause_overdue(self, now_s: float) -> None:
+        """End the rotations in which a session has kept the quantum for too long."""
+        for ino in [ino for ino, queue in self._queues.items() if now_s > queue.began_s + QUANTUM_MAX_S]:
+            self.pause(ino, now_s)

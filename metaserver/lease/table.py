@@ -352,7 +352,7 @@ class LeaseTable:
     def revoke_overdue(self) -> None:
         """Revoke what leaseholders have not returned in time. Call this many times per lease period."""
         now_s = self._clock()
-        self.rotations.remove_overdue(now_s)
+        self.rotations.pause_overdue(now_s)
         for key, recall in list(self._recalls.items()):
             session = self._sessions.get(key[0])
             horizon_s = now_s - LEASE_S

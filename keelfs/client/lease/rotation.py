@@ -18,7 +18,7 @@ from typing import Final
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.lease.demand import QUIET_MAX_S, QUIET_S
+from keelfs.client.lease.demand import QUIET_S
 from keelfs.client.lease.link import SessionLink
 from keelfs.protos import meta_pb2 as pb
 
@@ -32,20 +32,18 @@ _KNOWN_MAX: Final = 1024
 
 
 @dataclass(slots=True)
-class _History:
-    """The current sample of a directory, and the back-off after rounds that did not pay."""
+class _Sample:
+    """The last changes in a directory that the service has decided."""
 
     changes: int = 0
     began_s: float = 0.0
     waited_s: float = 0.0
     contended_until_s: float = -math.inf
-    paused_until_s: float = -math.inf
-    pause_s: float = QUIET_S
 
 
 class Rotation:
-    """A mount's part in at most one rotation. `directory`: 0 if it is in none. `changes`: the router counts the local ones in
-    that directory here. Times are those of the event loop."""
+    """A mount's part in at most one rotation. `directory`: 0 if it is in none. `changes`: in that directory during this
+    round; the router adds the local ones. Times are those of the event loop."""
 
     def __init__(self, link: SessionLink) -> None:
         self.directory = 0
@@ -53,32 +51,33 @@ class Rotation:
         self.changes = 0
         self._link = link
         self._clock = asyncio.get_running_loop().time
-        self._known: Recent[int, _History] = Recent(_KNOWN_MAX)
+        self._known: Recent[int, _Sample] = Recent(_KNOWN_MAX)
         self._tasks = BackgroundTasks()
         link.events.is_rotating.subscribe(lambda ino: ino == self.directory)
 
     def changed_elsewhere(self, ino: int) -> None:
         """Note that another mount changes the directory."""
-        if (history := self._known.get(ino)) is not None:
-            history.contended_until_s = self._clock() + QUIET_S
+        if (sample := self._known.get(ino)) is not None:
+            sample.contended_until_s = self._clock() + QUIET_S
 
     def decided(self, ino: int, sent_s: float) -> None:
         """Count a change of names that the service has decided, and join the directory's rotation if that may pay."""
         if self.directory:
+            self.changes += ino == self.directory
             return
-        now_s, history = self._clock(), self._known.get(ino)
-        if history is None:
-            self._known.put(ino, history := _History())
-        if not history.changes:
-            history.began_s, history.waited_s = sent_s, 0.0
-        history.changes = (history.changes + 1) % SAMPLE_CHANGES
-        history.waited_s += now_s - sent_s
-        if history.changes or not history.paused_until_s <= now_s < history.contended_until_s:
+        now_s, sample = self._clock(), self._known.get(ino)
+        if sample is None:
+            self._known.put(ino, sample := _Sample())
+        if not sample.changes:
+            sample.began_s, sample.waited_s = sent_s, 0.0
+        sample.changes = (sample.changes + 1) % SAMPLE_CHANGES
+        sample.waited_s += now_s - sent_s
+        if sample.changes or now_s >= sample.contended_until_s:
             return
-        sample_s = now_s - history.began_s
-        if history.waited_s > _WAITING_SHARE * sample_s and self._may_wait(ino):
+        elapsed_s = now_s - sample.began_s
+        if sample.waited_s > _WAITING_SHARE * elapsed_s and self._may_wait(ino):
             self.directory = ino
-            self._tasks.start(self._take_part(history, sample_s / SAMPLE_CHANGES))
+            self._tasks.start(self._take_part(elapsed_s / SAMPLE_CHANGES))
 
     def stop(self) -> None:
         """Leave without a request, because the stream has ended."""
@@ -90,31 +89,31 @@ class Rotation:
         would delay all acknowledgements of this mount. The names of a contended directory expire soon."""
         return not any(self._link.events.caches_names.ask(ino))
 
-    async def _take_part(self, history: _History, shared_s: float) -> None:
-        """Go through the rounds, and leave. `shared_s`: the time for each change without a lease."""
-        with contextlib.suppress(FsError):  # the leader has no rotation for this directory or mount
-            members_min = 1  # the others may not have joined yet
-            while await self._round(members_min, shared_s, history):
-                members_min = 2
-            await self._ask(pb.AcquireLease.LEAVE)
-        history.paused_until_s = self._clock() + history.pause_s
-        history.pause_s = min(max(2 * history.pause_s, QUIET_S), QUIET_MAX_S)
+    async def _take_part(self, shared_s: float) -> None:
+        """Go through rounds while they pay. `shared_s`: the time for each change without a lease."""
+        with contextlib.suppress(FsError):  # the leader ends an overdue quantum by itself
+            has_paid, goes_on = False, True
+            while goes_on:
+                began_s, self.changes = self._clock(), 0
+                members = (await self._ask(pb.AcquireLease.ENQUEUE)).count
+                if members < (2 if has_paid else 1):  # in the first round, the others may not have joined yet
+                    break
+                is_busy = await self._use_quantum()
+                pays = self.changes * shared_s > self._clock() - began_s
+                has_paid, goes_on = has_paid or pays, pays and is_busy and self._may_wait(self.directory)
+            if members:
+                await self._ask(pb.AcquireLease.LEAVE if has_paid else pb.AcquireLease.GIVE_UP)
         self.directory = 0
 
-    async def _round(self, members_min: int, shared_s: float, history: _History) -> bool:
-        """Wait for the quantum, and use it. Returns whether to stay for another round."""
-        began_s, self.changes = self._clock(), 0
-        if (await self._ask(pb.AcquireLease.ENQUEUE)).count < members_min:
-            return False
+    async def _use_quantum(self) -> bool:
+        """Let changes ask for the lease during one quantum. False: they have stopped before its end."""
         self.has_quantum, is_busy, ends_s = True, True, self._clock() + QUANTUM_S
         while is_busy and self._clock() < ends_s:
             before = self._activity()
             await asyncio.sleep(_IDLE_S)
             is_busy = self._activity() != before or self._link.session.unanswered > 0
         self.has_quantum = False
-        if has_paid := self.changes * shared_s > self._clock() - began_s:
-            history.pause_s = 0.0
-        return has_paid and is_busy and self._may_wait(self.directory)
+        return is_busy
 
     def _activity(self) -> tuple[int, int]:
         return self.changes, self._link.session.last_id

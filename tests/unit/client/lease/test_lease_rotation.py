@@ -1,0 +1,84 @@
+"""Two mounts that change one directory pass its lease between them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from keelfs.client.lease import demand, rotation
+from keelfs.metaserver.lease import rotations
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import Mount, Scene, scene
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    """`d` is shared, and only a rotation can bring its lease. No quantum is ever overdue."""
+    monkeypatch.setattr(rotations, "QUANTUM_MAX_S", math.inf)
+    monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 0)
+    async with scene(tmp_path) as made:
+        await made.one.mkdir("d")
+        await made.two.write("d/old", b"old")
+        yield made
+
+
+async def ask(mount: Mount, ino: int, step: int = pb.AcquireLease.ENQUEUE) -> int:
+    return (await mount.meta.read(pb.Request(acquire_lease={"ino": ino, "rotation": step}))).count
+
+
+async def test_busy_mounts_both_get_the_lease_and_see_all_files(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rotation, "QUANTUM_S", 0.05)
+    monkeypatch.setattr(rotations, "PAUSE_S", 0.0)
+    ino, holders, written = await both.one.ino("d"), [""], list[tuple[Mount, str]]()
+
+    async def flood(mount: Mount, other: Mount, stem: str) -> None:
+        while len(holders) < 5:
+            await mount.write(path := f"d/{stem}{len(written)}", path.encode())
+            written.append((other, path))
+            if mount.meta.is_leased(ino) and holders[-1] != stem:
+                holders.append(stem)
+            await asyncio.sleep(0)
+
+    async with asyncio.timeout(60):
+        await asyncio.gather(flood(both.one, both.two, "a"), flood(both.two, both.one, "b"))
+    for reader, path in written:
+        assert await reader.read(path) == path.encode()
+    await until(lambda: not both.harness.server.leader_state.tables.leases.rotations.directories)
+
+
+@pytest.mark.parametrize(("step", "members"), [(pb.AcquireLease.LEAVE, 1), (pb.AcquireLease.GIVE_UP, 0)])
+async def test_only_a_member_waits_and_only_for_the_directory(both: Scene, step: int, members: int) -> None:
+    ino, file = await both.two.ino("d"), await both.two.ino("d/old")
+    assert await ask(both.one, ino) == 1
+    await both.two.write("d/outsider")
+    queued = asyncio.ensure_future(ask(both.two, ino))
+    await until(lambda: both.harness.server.leader_state.tables.leases.rotations.size(both.two.meta.session_id))
+    held_back = both.two.meta.change(pb.Request(unlink={"parent": ino, "name": b"outsider"}))
+    await both.two.meta.read(pb.Request(getattr={"ino": file}))
+    await both.two.write("elsewhere")
+    assert b"outsider" in both.at_server("d")
+    await ask(both.one, ino, step)
+    await held_back
+    assert await queued == members
+
+
+async def test_a_directory_with_subdirectories_has_no_rotation(both: Scene) -> None:
+    assert await ask(both.one, both.one.fs.root) == 0
+
+
+@pytest.mark.parametrize(("is_contended", "caches_names"), [(True, False), (True, True), (False, False)])
+async def test_a_mount_joins_only_a_contended_directory_without_cached_names(
+    both: Scene, is_contended: bool, caches_names: bool
+) -> None:
+    ino, own = await both.one.ino("d"), both.one.meta.router.held.rotation
+    both.one.meta.events.caches_names.subscribe(lambda _: caches_names)
+    for _ in range(rotation.SAMPLE_CHANGES):
+        own.decided(ino, asyncio.get_running_loop().time() - 1)
+        if is_contended:
+            own.changed_elsewhere(ino)
+    assert bool(own.directory) == (is_contended and not caches_names)
