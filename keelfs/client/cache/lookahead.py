@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.base.bounded import Recent
-from keelfs.client.attr import Attr
+from keelfs.client.attr import Attr, parent_of
 from keelfs.client.cache.directory import END
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import meta_pb2 as pb
@@ -36,6 +36,14 @@ class ListingProgress:
 
     cursor: int = 0
     subdirectories: list[int] = field(default_factory=list)  # those that nobody has looked into yet
+    last_cookie: int = 0
+    misses: int = 0  # first reads that found nothing, although the listing had ended
+
+    def count_miss(self) -> None:
+        """Go on after the last entry if misses recur, because the directory may have grown."""
+        self.misses += self.cursor == END
+        if self.misses >= _DIRECTORY_FILES:
+            self.cursor, self.misses = self.last_cookie, 0
 
 
 class Lookahead:
@@ -69,7 +77,8 @@ class Lookahead:
         """Keep the directory's next page, except for files that are known already."""
         progress, files = self.progress(directory), self._files
         entries: Sequence[pb.DirEntry] = page.entries
-        progress.cursor = END if page.eof or not entries else entries[-1].cookie
+        progress.last_cookie = entries[-1].cookie if entries else progress.last_cookie
+        progress.cursor = END if page.eof or not entries else progress.last_cookie
         self._credit -= len(entries) + _DIRECTORY_FILES
         for entry in entries:
             if chunk := entry.first_chunk:
@@ -94,6 +103,8 @@ class Lookahead:
             self._bytes -= len(found[1]) + _FILE_BYTES
         elif now_s - self._read_s > PAUSE_S:
             self.clear()
+        elif (progress := self._directories.get(parent_of(attr))) is not None:
+            progress.count_miss()
         self._read_s = now_s
         self._credit += FILES_PER_READ
         return found[1] if found is not None and found[0] == attr.raw else None

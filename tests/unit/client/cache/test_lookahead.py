@@ -204,3 +204,16 @@ async def test_listings_bring_a_mounts_own_files_that_the_kernel_lacks(both: Sce
     counts = count_requests(two, monkeypatch)
     assert [await two.read(f"d/{number}") for number in (7, 8)] == [contents(7), contents(8)]
     assert not counts
+
+
+async def test_the_lookahead_goes_on_in_a_directory_that_has_grown(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(both.one.fs.listings._ahead, "_clock", lambda: 0.0)
+    await begin_reading(both.one)
+    paths = [f"d/new{number}" for number in range(30)]
+    for path in paths:
+        await both.two.write(path, b"new")
+    counts = count_requests(both.one, monkeypatch)
+    for path in paths:
+        assert await both.one.read(path) == b"new"
+        await until(lambda: not both.one.fs.listings._walks)
+    assert counts["open"] <= lookahead._DIRECTORY_FILES
