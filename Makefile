@@ -3,7 +3,7 @@ PYTHON ?=
 VENV   := .venv
 BIN    := $(VENV)/bin
 LIBRARIES := .venv-ecosystem
-DLIO   := bench/peers-state/dlio
+DLIO   := .venv-dlio
 VERSION = $(shell sed -n 's/^__version__ = "\(.*\)"/\1/p' keelfs/__init__.py)
 IMAGE  ?= localhost/keelfs:$(VERSION)
 COMPILE := $(BIN)/uv pip compile -q --generate-hashes --custom-compile-command 'make lock' pyproject.toml

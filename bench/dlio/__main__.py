@@ -138,7 +138,7 @@ def table(rows: Sequence[str], conditions: str, earlier: str = "") -> str:
 def parsed() -> argparse.Namespace:
     parser = peers.parser_for("dlio", __doc__, [*(one.name for one in TRAININGS), _LLAMA])
     peers.add_juicefs(parser)
-    add, python = parser.add_argument, f"{parser.get_default('home')}/dlio/bin/python"
+    add, python = parser.add_argument, f"{Path(__file__).resolve().parents[2]}/.venv-dlio/bin/python"
     add("--link-mbit", type=float, default=1000, help="rate of the link to the store, in each direction")
     add("--python", type=os.path.abspath, default=python, help="of the environment that has DLIO; default: %(default)s")
     parser.set_defaults(mounts=1)

@@ -29,6 +29,7 @@ from keelfs.base.terminal import out
 _SKIP: Final = {
     ".git",
     ".venv",
+    ".venv-dlio",
     ".venv-ecosystem",
     "__pycache__",
     ".mypy_cache",
