@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from contextlib import closing
-from itertools import combinations
 from typing import Annotated, Any, Final
 
 import typer
@@ -164,10 +163,6 @@ def policy_text(words: list[str]) -> str:
         policy = rules.parse(re.sub(r"(?<=\s)(user|group)=([^\s;]+)", numbered, text))
     except FsError as error:
         raise ClientError(error.detail, exit_code=ExitCode.USAGE) from error
-    for first, later in combinations((rule for rule in policy.rules if not rule.removes and not rule.keep), 2):
-        if later.selection.includes(first.selection):
-            why = f"{first.text!r} would never apply, because the last move that is due wins; put it after {later.text!r}"
-            raise ClientError(why, exit_code=ExitCode.USAGE)
     return policy.text
 
 

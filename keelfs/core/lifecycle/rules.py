@@ -8,6 +8,8 @@ from __future__ import annotations
 import errno
 import re
 from dataclasses import dataclass
+from functools import lru_cache
+from itertools import combinations
 from typing import Final
 
 from keelfs.base.quantity import parse_age, parse_size
@@ -19,8 +21,6 @@ from keelfs.core.model import Inode
 from keelfs.core.settings import CLASS_NAME
 from keelfs.core.txn import ReadTxn
 
-#: A directory keeps its policy in this extended attribute, which no request can set or list.
-ATTRIBUTE: Final = xattrs.POLICY
 #: The text of a policy without rules. It exempts a directory from the policy above it.
 EXEMPT: Final = "exempt"
 TEXT_MAX: Final = 1024
@@ -62,13 +62,14 @@ class DirectoryPolicy:
 
 def of(txn: ReadTxn, directory: Inode) -> DirectoryPolicy | None:
     """The directory's own policy, if it has one. Raises CorruptState."""
-    value = txn.get(keys.xattr(directory.ino, ATTRIBUTE))
+    value = txn.get(keys.xattr(directory.ino, xattrs.POLICY))
     try:
         return None if value is None else parse(value.decode())
     except (FsError, UnicodeDecodeError) as error:
         raise CorruptState(f"the policy of directory {directory.ino} cannot be read: {error}") from error
 
 
+@lru_cache(64)  # a pass checks the policy again for each file
 def parse(text: str) -> DirectoryPolicy:
     """Parse a policy. Users and groups must be numbers. Raises FsError (EINVAL), whose text says what to write."""
     clauses = [clause.split() for clause in text.split(";") if clause.strip()]
@@ -83,6 +84,10 @@ def parse(text: str) -> DirectoryPolicy:
     rules = tuple(_rule(words) for words in clauses if words != written)
     if sum(rule.keep for rule in rules) > KEEP_MAX:
         raise _invalid(f"the values of keep= in a policy may add up to {KEEP_MAX}; choose lower ones")
+    for first, later in combinations((rule for rule in rules if not rule.removes and not rule.keep), 2):
+        if later.selection.includes(first.selection):
+            why = f"{first.text!r} would never apply, because the last move that is due wins"
+            raise _invalid(f"{why}; put it after {later.text!r}")
     return DirectoryPolicy(rules, _class(written[0]) if written else "")
 
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys
 from keelfs.core.errors import FsError
+from keelfs.core.inode import xattrs
 from keelfs.core.lifecycle import clock, rules
 from keelfs.core.lifecycle.uses import DAY_NS
 from tests.kit.core.aging_world import AgingWorld
@@ -27,7 +28,7 @@ def world() -> AgingWorld:
 
 def test_old_files_are_due_but_not_their_directories_or_those_of_a_nearer_policy(world: AgingWorld) -> None:
     world.make("a/", "a/old", "empty/", "own/", "own/old")
-    world.txn.put(keys.xattr(world.resolve("own"), rules.ATTRIBUTE), b"exempt")
+    world.txn.put(keys.xattr(world.resolve("own"), xattrs.POLICY), b"exempt")
     world.wait(2)
     world.make("a/new")
     world.wait(29)
@@ -208,6 +209,7 @@ def test_a_damaged_record_of_the_clock_delays_expiry_by_one_period(world: AgingW
         "remove keep=1 name=[!]",
         "remove keep=600; move=A keep=600",
         "move= keep=1",
+        "move=COLD unused=20d; move=WARM unused=10d",
         "write=A keep=1",
         "write=A; write=A",
         "exempt; remove keep=1",
