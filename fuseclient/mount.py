@@ -39,6 +39,7 @@ from keelfs.client.assembly import (
     enable_set_aside,
     follow_settings,
     keep_session,
+    log_archived_paths,
     start_background,
     start_data_path,
 )
@@ -245,6 +246,7 @@ async def _serve_parts(
     await stack.enter_async_context(status.serving(config.status_socket))
     set_aside = SetAsideList(str(config.mountpoint.absolute()), config.status_socket and listing_of(config.status_socket))
     enable_set_aside(meta, data, files, set_aside)
+    log_archived_paths(meta, data, files, set_aside.top)
     meter = await _start_statistics(config, meta, store, data, files, set_aside, stack)  # they outlast `close`, which may hang
     stack.push_async_callback(files.close)
     follow_settings(meta, parts, files, sync=options.sync)

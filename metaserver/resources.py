@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from keelfs.core.lifecycle.clock import Cutoffs, cutoffs
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.activity.totals import NodeTotals
 from keelfs.metaserver.changelog.log import Changelog
@@ -58,6 +59,10 @@ class ServerResources:
     def position(self) -> int:
         """The index of the changelog's newest record. Readers get the record at once, because a mirror waits for it."""
         return self.changelog.hurry() if self.changelog is not None else 0
+
+    def cutoffs(self, volume: int) -> Cutoffs:
+        """The present clock of a volume, by which policies judge the ages of files."""
+        return cutoffs(self.store, volume, self.time.steady_ns(), self.time.wall_ns())
 
     def own_admin(self) -> str:
         """The admin address of this node."""

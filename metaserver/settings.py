@@ -251,11 +251,6 @@ def store_since(settings_json: str) -> int:
     return int(json.loads(settings_json).get("store_since", 0))
 
 
-def block_bytes(settings_json: str) -> int:
-    """The size of a block of a stored volume."""
-    return int(json.loads(settings_json).get("block_bytes", _FIELDS["block_bytes"][0]))
-
-
 @functools.lru_cache(maxsize=64)  # the leader asks before every lease
 def is_synchronous(settings_json: str) -> bool:
     """Whether a stored volume imposes `dirsync` or `sync` on its mounts."""

@@ -23,6 +23,7 @@ from keelfs.client.assembly import (
     enable_set_aside,
     follow_settings,
     keep_session,
+    log_archived_paths,
     start_background,
     start_data_path,
 )
@@ -67,6 +68,7 @@ class Client:
         stack.push_async_callback(top.close)
         set_aside = SetAsideList(str(config.url))
         enable_set_aside(meta, parts.data, top, set_aside)
+        log_archived_paths(meta, parts.data, top, set_aside.top)
         self.files = cross_junctions(
             config, VolumeClient(meta, top, top), parts, set_aside, stack, read_only=self.is_read_only, refusal=refusal
         )

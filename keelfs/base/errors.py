@@ -10,6 +10,8 @@ from typing import Final
 
 from keelfs.base.exit_codes import ExitCode
 
+#: Storage classes whose objects must be restored before they can be read. Azure alone writes "Archive" like this.
+ARCHIVE_CLASSES: Final = frozenset({"GLACIER", "DEEP_ARCHIVE", "Archive"})
 #: The errno of a read whose data is in an archive class: "No medium found". Nothing else may use it.
 ARCHIVED_ERRNO: Final = _errno.ENOMEDIUM
 ARCHIVED_ADVICE: Final = "its data is archived; bring it back with `keelfs file recall`"

@@ -153,14 +153,17 @@ async def start_data_path(
 def enable_set_aside(
     meta: MetaClient, data: StoreDataPath, files: FileSystem, listed: SetAsideList, top: str = ""
 ) -> SetAsideFiles:
-    """Start setting files aside if the volume refuses their changes, and logging the paths of archived files.
-    `top`: the URL of an attached volume."""
+    """Start setting files aside if the volume refuses their changes. `top`: the URL of an attached volume."""
     aside_files = SetAsideFiles(meta, data, files.reopening, files.cache.dirs, listed, top or listed.top)
     files.reopening.aside_files = aside_files
-    data.transfers.archived_reads.paths = InodePaths(top or listed.top, meta.root, files.cache.dirs)
     if isinstance(meta.router, Router):
         meta.router.journal.set_aside_in(aside_files)
     return aside_files
+
+
+def log_archived_paths(meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str) -> None:
+    """Make the log name archived files by their paths. `top`: the volume's mountpoint or URL."""
+    data.transfers.archived_reads.paths = InodePaths(top, meta.root, files.cache.dirs)
 
 
 def follow_settings(meta: MetaClient, parts: DataParts, files: FileSystem, *, sync: bool) -> None:
@@ -245,6 +248,7 @@ def cross_junctions(
             own_stack.push_async_callback(files.close)
             files.cache.handles.count_with(top.files.cache.handles)
             enable_set_aside(meta, own_parts.data, files, set_aside, str(meta.url))
+            log_archived_paths(meta, own_parts.data, files, str(meta.url))
             follow_settings(meta, own_parts, files, sync=sync)
             operations = files if wrap is None else wrap(files)
             await start_background(own, meta, own_parts, files, own_stack, read_only=only_reads, wrapper=operations)

@@ -13,7 +13,7 @@ import re
 from typing import Final
 
 from keelfs.core.errors import FsError
-from keelfs.core.model import DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX, StateSettings
+from keelfs.core.model import BLOCK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX, StateSettings
 
 SETTINGS_MAX: Final = 64 << 10
 _BRACKETS_MAX: Final = 256
@@ -53,6 +53,12 @@ def parse_settings(text: str) -> StateSettings:
 def user_snapshots(text: str) -> int:
     """How many snapshots these settings allow each user other than root."""
     return _field(parse_object(text), "user_snapshots", *USER_SNAPSHOTS)
+
+
+def block_bytes_of(text: str) -> int:
+    """The size of a block under these settings."""
+    found = parse_object(text).get("block_bytes")
+    return found if isinstance(found, int) and found > 0 else BLOCK_BYTES
 
 
 def prices_in(fields: dict[str, object]) -> dict[str, float]:

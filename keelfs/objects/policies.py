@@ -19,8 +19,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.console import counted
-from keelfs.base.errors import ClientError
-from keelfs.objects.cloud.bucket import OFFLINE, BucketUrl
+from keelfs.base.errors import ARCHIVE_CLASSES, ClientError
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.object_store import Keys, ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import is_local
 
@@ -152,7 +152,7 @@ class _Survey:
         for rule in rules:
             expiry = rule.get("Expiration", {})
             moves = [one for one in rule.get("Transitions", ()) if one.get("StorageClass") not in _ONLINE]
-            archives = [one for one in moves if one.get("StorageClass") in OFFLINE]
+            archives = [one for one in moves if one.get("StorageClass") in ARCHIVE_CLASSES]
             if not (_when(expiry) or moves) or not self._matches(rule):
                 continue
             subject = f"the lifecycle rule {str(rule.get('ID', ''))[:80]!r} of {self._name}"

@@ -6,8 +6,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from keelfs.base.errors import ARCHIVE_CLASSES
 from keelfs.objects.block import BlockId
-from keelfs.objects.cloud.bucket import OFFLINE
 from keelfs.objects.foreign import reference
 from keelfs.objects.foreign.bucket import ObjectChanged
 from keelfs.objects.foreign.reference import Reference
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 #: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.
 BYTES_MIN: Final = 1 << 20
 _ANOTHER: Final = "the volume's source has another object"
-_ARCHIVES: Final = OFFLINE | {"GLACIER_IR", "ARCHIVE"}
+_ARCHIVES: Final = ARCHIVE_CLASSES | {"GLACIER_IR", "ARCHIVE"}
 _LONGEST_BLOCK: Final = BlockId("u" * 64, 1 << 48, 1024, CHUNK_BYTES)
 
 

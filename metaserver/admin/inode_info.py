@@ -16,11 +16,12 @@ from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent, Inode, Volume
 from keelfs.core.paging import Paged
+from keelfs.core.settings import block_bytes_of
 from keelfs.core.tree import inode_paths
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.leader.elected_state import ElectedState
-from keelfs.metaserver.settings import block_bytes, has_sources
+from keelfs.metaserver.settings import has_sources
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2
 
@@ -74,7 +75,7 @@ async def _paths(txn: ReadTxn, ino: int, scope: GrantScope | None) -> list[bytes
 
 async def _add_chunks(txn: ReadTxn, reply: admin_pb2.InodeInfoReply, inode: Inode, volume: Volume) -> None:
     """Add the chunks that have extents, up to a readable number. The file may change between two of them."""
-    size = block_bytes(volume.settings_json)
+    size = block_bytes_of(volume.settings_json)
     spanned = -(-inode.size // CHUNK_BYTES)
     shown = extents = first = 0
     while first < spanned:

@@ -13,7 +13,7 @@ from keelfs.core import footprint, keys, reads
 from keelfs.core.access.grant import Mode, components
 from keelfs.core.errors import FsError
 from keelfs.core.inode import xattrs
-from keelfs.core.lifecycle import clock, policy_index, rules
+from keelfs.core.lifecycle import policy_index, rules
 from keelfs.core.lifecycle.rules import DirectoryPolicy
 from keelfs.core.model import Inode
 from keelfs.core.ops import set_policy
@@ -105,7 +105,7 @@ class PolicyAdmin(AdminPortService):
         found = _nearest(txn, target)
         inside = await self._inside(inode, policy_index.of_volume(self._txn, inode.volume))
         nearer = await self._visible([ino for ino in inside if ino != inode.ino], target.scope)
-        preview = PolicyPreview(txn, request, self._cutoffs(inode.volume), target.scope, self._walk_turns)
+        preview = PolicyPreview(txn, request, self._resources.cutoffs(inode.volume), target.scope, self._walk_turns)
         for one in found if is_change else found + nearer:
             if policy_index.live_above(txn, inode.volume, one.top.ino):  # it may have been removed meanwhile
                 async for page in preview.pages(*one):
@@ -184,11 +184,8 @@ class PolicyAdmin(AdminPortService):
                 found.append(_Found(top, path or b"(inode %d)" % ino, policy))
         return found
 
-    def _cutoffs(self, volume: int) -> clock.Cutoffs:
-        return clock.cutoffs(self._txn, volume, self._resources.time.steady_ns(), self._resources.time.wall_ns())
-
     def _info(self, found: _Found, scope: GrantScope | None) -> policy_pb2.PolicyInfo:
-        top, cutoffs = found.top, self._cutoffs(found.top.volume)
+        top, cutoffs = found.top, self._resources.cutoffs(found.top.volume)
         ages = [age for one in found.policy.rules for age in (one.selection.unmodified_ns, one.selection.unused_ns) if age]
         delay_ns = max([min(cutoffs.wall_ns - age - cutoffs.before(age), age) for age in ages], default=0)
         info = policy_pb2.PolicyInfo(path=found.path, policy=found.policy.text, delay_s=delay_ns // 10**9)

@@ -28,6 +28,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lifecycle import new_data
 from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Volume
 from keelfs.core.ops import compact_chunk
+from keelfs.core.settings import block_bytes_of
 from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import buckets, settings
@@ -200,7 +201,7 @@ class ObjectRequests:
         return True
 
     def _block_bytes(self, stream: Stream) -> int:
-        return settings.block_bytes(reads.volume(self._txn, stream.volume).settings_json)
+        return block_bytes_of(reads.volume(self._txn, stream.volume).settings_json)
 
     def _extent(self, stream: Stream, m: pb.FileUrls | pb.ReadBlock) -> tuple[bytes, Extent]:
         """The chunk and the extent at the request's offset. Raises FsError unless the extent is of the request's slice."""

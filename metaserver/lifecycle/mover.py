@@ -24,18 +24,18 @@ from keelfs.base.events import News, wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks, run_together
-from keelfs.core import keys, reads
+from keelfs.core import keys, quarantine, reads
 from keelfs.core.cluster import catalog, moves, succession
 from keelfs.core.context import load_volume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.lifecycle.classes import PricedClass
-from keelfs.core.lifecycle.clock import Cutoffs, cutoffs
 from keelfs.core.lifecycle.move_plan import MovePlan, NotMoved, PlannedMove
 from keelfs.core.lifecycle.slice_classes import ClassChange
 from keelfs.core.lifecycle_entry import ChangeClasses
 from keelfs.core.model import Volume
 from keelfs.core.settings import parse_object
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lifecycle.move_checks import FileUsers, MoveChecks, may_lack_data
 from keelfs.metaserver.lifecycle.report import note_damage
 from keelfs.metaserver.lifecycle.slice_objects import SliceObjects
@@ -86,14 +86,11 @@ class Mover:
             self._volumes[volume] = VolumeMover(self, volume)
         return self._volumes[volume]
 
-    def now(self, volume: int) -> Cutoffs:
-        return cutoffs(self.resources.store, volume, self.resources.time.steady_ns(), self.resources.time.wall_ns())
-
     def plan(self, volume: int) -> MovePlan:
         """Start the plan of a pass, with half of the memory that other volumes leave. Raises FsError."""
         txn = self.resources.store
         taken = sum(one.planned_chunks for number, one in self._volumes.items() if number != volume)
-        now, chunks_max = self.now(volume), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
+        now, chunks_max = self.resources.cutoffs(volume), max((CHUNKS_MAX - taken) // 2, _CHUNKS_MIN)
         return MovePlan(txn, load_volume(txn, volume), now, chunks_max, CHANCE.getrandbits(48))
 
     async def run(self) -> None:
@@ -172,11 +169,9 @@ class VolumeMover:
 
     def _owned(self) -> Volume:
         """The volume. Raises FsError unless this leader may change its objects."""
-        txn, volume = self._txn, load_volume(self._txn, self.volume)
-        if succession.fence(txn) is not None or not moves.may_delete(txn, volume.id) or catalog.is_outdated(txn, volume.id):
-            raise FsError(errno.EAGAIN, "another cluster or Raft group is taking the volume over")
-        if txn.get(keys.quarantine(volume.id)) is not None:
-            raise FsError(errno.EIO, "the volume's metadata is damaged; run `keelfs fsck`")
+        txn, volume = self._txn, require_writable(self._txn, self.volume)
+        if not moves.may_delete(txn, volume.id) or catalog.is_outdated(txn, volume.id):
+            raise FsError(errno.EAGAIN, "another Raft group is taking the volume over")
         return volume
 
     async def _record(self, name: str, outcome: _Outcome) -> None:
@@ -291,7 +286,7 @@ class VolumeMover:
         unshared = await objects.store.unshared([move.slice for move in possible]) if possible else set()
         await self._mover.users.await_reports(self.volume, [move for move in possible if move.slice in unshared])
         checks, chosen = await MoveChecks.of(self._txn, self._mover.users, self.volume), []
-        now = self._mover.now(self.volume)
+        now = self._mover.resources.cutoffs(self.volume)
         async for move in paced(batch):
             if (why := await checks.objection(move, now) or plan.objection(move)) or move.slice not in unshared:
                 plan.settle(move, why or NotMoved.BORROWED)
@@ -316,6 +311,17 @@ class VolumeMover:
             found = change.name
         outcome.ended[move.slice] = "" if found == objects.default_class else found
         return why
+
+
+def require_writable(txn: ReadTxn, volume: int) -> Volume:
+    """Return the volume. Raises FsError unless policies may change its metadata now."""
+    if (fence := succession.fence(txn)) is not None:
+        raise FsError(errno.EAGAIN, succession.text(fence))
+    if moves.is_frozen(txn, volume) or not (found := reads.volume(txn, volume)).is_live:
+        raise FsError(errno.EAGAIN, "the volume is being moved, loaded or destroyed")
+    if quarantine.find(txn, volume) is not None:
+        raise FsError(errno.EROFS, "the volume is damaged and read-only; run `keelfs fsck --repair`")
+    return found
 
 
 def _as_failure(error: Exception) -> FsError:

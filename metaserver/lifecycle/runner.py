@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
@@ -19,16 +18,15 @@ from typing import Final, NamedTuple
 from keelfs.base.chance import CHANCE
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import SharedTasks, cancel_all
-from keelfs.core import footprint, keys, quarantine, reads
-from keelfs.core.cluster import moves, succession
+from keelfs.core import footprint, keys, reads
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import xattrs
-from keelfs.core.lifecycle import clock, due, policy_index, rules
+from keelfs.core.lifecycle import due, policy_index, rules
 from keelfs.core.lifecycle.due import DueEntry
 from keelfs.core.lifecycle.move_plan import MovePlan
 from keelfs.metaserver.lifecycle.expiry import BATCH_WORK, Expirer, work_of
 from keelfs.metaserver.lifecycle.loop_share import LoopShare
-from keelfs.metaserver.lifecycle.mover import Mover
+from keelfs.metaserver.lifecycle.mover import Mover, require_writable
 from keelfs.metaserver.lifecycle.report import PassReport, note_damage
 from keelfs.metaserver.resources import ServerResources
 from keelfs.raft.errors import NotLeader, ReplicationError
@@ -144,7 +142,7 @@ class PolicyRunner:
                 with _noting_errors(report):
                     await self._pass(job.volume, ino, report, moving)
             if moving is not None:
-                self._require_writable(job.volume)
+                require_writable(self._txn, job.volume)
                 await self._mover.of(job.volume).carry_out(moving)
         self.running.difference_update(reports)
         for ino, report in reports.items():
@@ -156,12 +154,11 @@ class PolicyRunner:
 
     async def _pass(self, volume: int, ino: int, report: PassReport, moving: MovePlan | None) -> None:
         txn, report.policy = self._txn, self._text(ino)
-        self._require_writable(volume)
+        require_writable(self._txn, volume)
         top = footprint.find(txn, ino)
         if top is None or not policy_index.live_above(txn, volume, ino) or (policy := rules.of(txn, top)) is None:
             return
-        cutoffs = clock.cutoffs(txn, volume, self._time.steady_ns(), self._time.wall_ns())
-        findings = due.due(txn, top, policy, cutoffs)
+        findings = due.due(txn, top, policy, self._mover.resources.cutoffs(volume))
         batch, work = list[DueEntry](), 0
         async for found in self._share.paced(findings if moving is None else moving.adding(findings, policy, report.moves)):
             if found is None:
@@ -177,14 +174,6 @@ class PolicyRunner:
             batch.append(found)
             work += work_of(found)
         await self._expirer.remove(policy, batch, report)
-
-    def _require_writable(self, volume: int) -> None:
-        if (fence := succession.fence(self._txn)) is not None:
-            raise FsError(errno.EROFS, succession.text(fence))
-        if moves.is_frozen(self._txn, volume) or not reads.volume(self._txn, volume).is_live:
-            raise FsError(errno.EAGAIN, "the volume is being moved, loaded or destroyed")
-        if quarantine.find(self._txn, volume) is not None:
-            raise FsError(errno.EROFS, "the volume is damaged and read-only; run `keelfs fsck --repair`")
 
 
 @contextlib.contextmanager

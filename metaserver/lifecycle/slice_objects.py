@@ -12,9 +12,9 @@ from typing import Final
 from keelfs.core.cluster import moves
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle.classes import StoreClasses
-from keelfs.core.lifecycle.move_plan import block_bytes_of
 from keelfs.core.lifecycle.slice_classes import ClassChange, is_valid_name
 from keelfs.core.model import Volume
+from keelfs.core.settings import block_bytes_of
 from keelfs.metaserver import buckets
 from keelfs.metaserver.buckets import Block, BlockClasses
 from keelfs.metaserver.resources import ServerResources
@@ -36,7 +36,7 @@ class SliceObjects:
     def of(cls, resources: ServerResources, volume: Volume) -> SliceObjects:
         cluster = moves.owner_id(resources.store, volume.id, resources.cluster_id())
         objects = buckets.required(resources.config.buckets).of_volume(volume.name, volume.settings_json, cluster)
-        return cls(objects.classes, block_bytes_of(volume), StoreClasses.of(volume.settings_json).default.name)
+        return cls(objects.classes, block_bytes_of(volume.settings_json), StoreClasses.of(volume.settings_json).default.name)
 
     async def require_access(self) -> None:
         """Check the store's keys and the ownership record."""

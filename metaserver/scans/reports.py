@@ -90,13 +90,12 @@ class _CachedUses(UseMap):
     _number = -1
     _days: Sequence[int] = ()
 
-    def read_ns(self, ino: int) -> int:
+    def day(self, ino: int) -> int:
         if ino // PAGE_INODES != self._number:
             self._number = ino // PAGE_INODES
             page = self._txn.get(keys.use_page(self._volume, self._number))
             self._days = () if page is None else use_pages.decode(page)
-        day = self._days[ino % PAGE_INODES] if self._days else 0
-        return day and (day + 1) * DAY_NS
+        return self._days[ino % PAGE_INODES] if self._days else 0
 
 
 class _Finder:

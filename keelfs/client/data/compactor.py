@@ -13,7 +13,7 @@ import errno
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from keelfs.base.errors import FsError, Refusal
+from keelfs.base.errors import ARCHIVE_CLASSES, FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
@@ -23,7 +23,6 @@ from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.compaction import CompactionPlan, Worth
 from keelfs.client.data.uploader import Uploader
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.core.lifecycle.classes import ARCHIVE_CLASSES
 from keelfs.objects.layout import block_ranges
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceExtent

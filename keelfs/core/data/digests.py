@@ -13,8 +13,8 @@ from typing import Final
 from keelfs.core import codec, keys
 from keelfs.core.data import extents
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import BLOCK_BYTES, ZEROS
-from keelfs.core.settings import parse_object
+from keelfs.core.model import ZEROS
+from keelfs.core.settings import block_bytes_of
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 DIGEST_BYTES: Final = 32
@@ -29,13 +29,13 @@ def keep(txn: WriteTxn, volume: int, slice_id: int, size: int, digests: bytes) -
     """Record the digests of a new slice of `size` bytes. They are ignored unless there is one for each block."""
     if digests and txn.get(keys.volume(volume)) is not None:  # a lease holder has no volume record, and needs no digests
         block_bytes = _block_bytes(txn.get(keys.volume(volume)) or b"")
-        if isinstance(block_bytes, int) and block_bytes > 0 and len(digests) == -(-size // block_bytes) * DIGEST_BYTES:
+        if len(digests) == -(-size // block_bytes) * DIGEST_BYTES:
             txn.put(keys.digests(slice_id), _VERSION + digests)
 
 
 @lru_cache(64)  # one commit may bring a thousand slices
-def _block_bytes(volume: bytes) -> object:
-    return parse_object(codec.decode_volume(0, volume).settings_json).get("block_bytes", BLOCK_BYTES)
+def _block_bytes(volume: bytes) -> int:
+    return block_bytes_of(codec.decode_volume(0, volume).settings_json)
 
 
 def decode(value: bytes) -> bytes:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 from urllib.parse import parse_qsl
 
+from keelfs.base.errors import ARCHIVE_CLASSES
 from keelfs.core.settings import parse_object, prices_in
 
 _KIB: Final = 1 << 10
@@ -28,7 +29,11 @@ class PricedClass:
     minimum_days: int = 0  # an object that leaves earlier is billed for this long
     minimum_bytes: int = 0  # a smaller object is billed at this size, or gains nothing from the class
     overhead_bytes: int = 0  # billed on top of each object, at this class's price
-    is_archive: bool = False  # its objects must be restored before they can be read
+
+    @property
+    def is_archive(self) -> bool:
+        """Whether its objects must be restored before they can be read."""
+        return self.name in ARCHIVE_CLASSES
 
     def billed_bytes(self, size: int) -> int:
         """The bytes that the store bills for one object of this size."""
@@ -49,8 +54,8 @@ _BUILT_IN: Final = {
         PricedClass("ONEZONE_IA", 0.01, 1e-5, 0.01, 30, 128 * _KIB),
         PricedClass("GLACIER_IR", 0.004, 2e-5, 0.03, 90, 128 * _KIB),
         # S3 adds 32 KiB at the archive's price, and 8 KiB at that of STANDARD. These overheads cost as much as both.
-        PricedClass("GLACIER", 0.0036, 3e-5, 0.01, 90, overhead_bytes=83 * _KIB, is_archive=True),
-        PricedClass("DEEP_ARCHIVE", 0.00099, 5e-5, 0.02, 180, overhead_bytes=218 * _KIB, is_archive=True),
+        PricedClass("GLACIER", 0.0036, 3e-5, 0.01, 90, overhead_bytes=83 * _KIB),
+        PricedClass("DEEP_ARCHIVE", 0.00099, 5e-5, 0.02, 180, overhead_bytes=218 * _KIB),
     ),
     "gs": (
         PricedClass("STANDARD", 0.02, 5e-6),
@@ -62,11 +67,10 @@ _BUILT_IN: Final = {
         PricedClass("Hot", 0.018, 6.5e-6),
         PricedClass("Cool", 0.01, 1.3e-5, 0.01, 30),
         PricedClass("Cold", 0.0036, 2.3e-5, 0.03, 90),
-        PricedClass("Archive", 0.002, 1.3e-5, 0.02, 180, is_archive=True),
+        PricedClass("Archive", 0.002, 1.3e-5, 0.02, 180),
     ),
 }
 _OF_DIRECTORY: Final = (PricedClass("STANDARD"),)
-ARCHIVE_CLASSES: Final = frozenset(one.name for cloud in _BUILT_IN.values() for one in cloud if one.is_archive)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,12 +90,12 @@ class StoreClasses:
         known = {default: PricedClass(default)} | {one.name: one for one in built_in}
         for name, price in prices_in(settings).items():
             if name in known or built_in is not _OF_DIRECTORY:
-                known[name] = replace(known.get(name) or _undeclared(name), price=price)
+                known[name] = replace(known.get(name) or PricedClass(name), price=price)
         return cls(known[default], known)
 
     def named(self, name: str) -> PricedClass:
         """The class with this name, or the default class for "". An unknown class has the price 0."""
-        return self.known.get(name) or _undeclared(name) if name else self.default
+        return self.known.get(name) or PricedClass(name) if name else self.default
 
     def objection(self, name: str, *, for_new_data: bool = False) -> str:
         """Why a rule cannot name this class; empty if it can."""
@@ -104,7 +108,3 @@ class StoreClasses:
         if for_new_data and self.known[name].is_archive:
             return f"new data in the class {name} could not be read; use move={name} instead"
         return ""
-
-
-def _undeclared(name: str) -> PricedClass:
-    return PricedClass(name, is_archive=name in ARCHIVE_CLASSES)

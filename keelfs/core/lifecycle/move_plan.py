@@ -26,9 +26,9 @@ from keelfs.core.lifecycle.rules import DirectoryPolicy
 from keelfs.core.lifecycle.selection import FileMatcher, modified_ns, used_ns
 from keelfs.core.lifecycle.uses import DAY_NS, UseMap
 from keelfs.core.lifecycle.walk import WalkedEntry
-from keelfs.core.model import BLOCK_BYTES, Volume
+from keelfs.core.model import Volume
 from keelfs.core.paging import Paged
-from keelfs.core.settings import parse_object
+from keelfs.core.settings import block_bytes_of
 from keelfs.core.snapshots import history
 from keelfs.core.txn import ReadTxn
 
@@ -137,7 +137,7 @@ class MovePlan:
         self._tallies: set[MoveTally] = set()
         self._txn = txn
         self._cutoffs = cutoffs
-        self._block_bytes = block_bytes_of(volume)
+        self._block_bytes = block_bytes_of(volume.settings_json)
         self._chunks_max = chunks_max
         self._seed = seed
         self._one_in = 1
@@ -270,11 +270,6 @@ class MovePlan:
         days_left = min([PAYBACK_DAYS, *_days_to_removals(due.entry, policy, self._cutoffs, uses)])
         target, read_ns = self.classes.named(due.rule.storage_class), uses.read_ns(due.entry.inode.ino)
         return DueFile(due, policy, tally, target, read_ns, days_left, self._cutoffs.before(stays_ns))
-
-
-def block_bytes_of(volume: Volume) -> int:
-    found = parse_object(volume.settings_json).get("block_bytes")
-    return found if isinstance(found, int) and found > 0 else BLOCK_BYTES
 
 
 def _written_ns(move: PlannedMove) -> int:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
+from keelfs.base.errors import ARCHIVE_CLASSES
 from keelfs.objects.object_store import StoreUrlError
 
 
@@ -75,8 +76,6 @@ CLOUDS: Final = {
         standard_class="Hot",
     ),
 }
-#: Storage classes whose objects must be restored before they can be read. Azure alone writes "Archive" like this.
-OFFLINE: Final = frozenset({"GLACIER", "DEEP_ARCHIVE", "Archive"})
 
 _NAME: Final = re.compile(r"[\w.:-]{1,255}", re.ASCII)
 _WORD: Final = r"[\w.:/-]{1,2048}", "letters, digits and . : / _ -"
@@ -156,7 +155,7 @@ def _options(cloud: Cloud, query: str) -> dict[str, str]:
         pattern, meaning = _VALUES.get(name, _WORD)
         if not re.fullmatch(pattern, value, re.ASCII):
             raise StoreUrlError(f"{name} is {meaning}")
-    if options.get("storage_class") in OFFLINE:
+    if options.get("storage_class") in ARCHIVE_CLASSES:
         raise StoreUrlError(f"objects of the class {options['storage_class']} cannot be read at once; choose another class")
     if "sse" in known and "kms_key" in options and not options.setdefault("sse", "aws:kms").startswith("aws:kms"):
         raise StoreUrlError("kms_key needs sse=aws:kms")

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 from urllib.parse import quote
 
+from keelfs.base.errors import ARCHIVE_CLASSES
 from keelfs.objects.cloud import faults, listing
 from keelfs.objects.cloud.account import BucketRequest
-from keelfs.objects.cloud.bucket import OFFLINE
 from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.object_store import Availability, ObjectArchived, ObjectState, ObjectStoreError, once
 
@@ -29,7 +29,9 @@ def state_of(connection: BucketConnection, key: str) -> ObjectState:
     restoring = headers.get("x-amz-restore", "")
     if 'ongoing-request="true"' in restoring or "x-ms-archive-status" in headers:
         return ObjectState(name, Availability.RESTORING)
-    if name not in OFFLINE and "x-amz-archive-status" not in headers:  # the header: an archive tier of Intelligent-Tiering
+    if (
+        name not in ARCHIVE_CLASSES and "x-amz-archive-status" not in headers
+    ):  # the header: an archive tier of Intelligent-Tiering
         return ObjectState(name, Availability.ONLINE)
     return ObjectState(name, Availability.RESTORED if 'ongoing-request="false"' in restoring else Availability.ARCHIVED)
 
@@ -66,7 +68,9 @@ def restore(connection: BucketConnection, key: str) -> None:
     if bucket.scheme == "az":
         request = _set_tier(connection, key, bucket.default_class)
     else:
-        days = f"<Days>{RESTORED_DAYS}</Days>" if state.storage_class in OFFLINE else ""  # Intelligent-Tiering refuses it
+        days = (
+            f"<Days>{RESTORED_DAYS}</Days>" if state.storage_class in ARCHIVE_CLASSES else ""
+        )  # Intelligent-Tiering refuses it
         body = f'<RestoreRequest xmlns="http://s3.amazonaws.com/doc/2006-03-01/">{days}</RestoreRequest>'
         request = BucketRequest("POST", bucket.prefix + key, {"restore": ""}, body=[body.encode()])
     answer = connection.ask(request, doing, key, expected=(409,))

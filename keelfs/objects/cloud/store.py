@@ -15,9 +15,10 @@ from typing import Final
 from urllib.parse import urlencode
 
 from keelfs.base.buffers import Buffer
+from keelfs.base.errors import ARCHIVE_CLASSES
 from keelfs.objects.cloud import faults, listing, storage_classes
 from keelfs.objects.cloud.account import BucketRequest
-from keelfs.objects.cloud.bucket import OFFLINE, BucketUrl
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.cloud.http import BEYOND_END, range_header, range_of
 from keelfs.objects.cloud.native import Native
@@ -108,7 +109,7 @@ class CloudStore:
         for page in listing.pages(self.connection, top + prefix, f"list {prefix or 'the bucket'}", after and top + after):
             for one in page:
                 if not after or one.key > top + after:
-                    yield ObjectInfo(one.key[len(top) :], one.size, one.modified_s, one.storage_class in OFFLINE)
+                    yield ObjectInfo(one.key[len(top) :], one.size, one.modified_s, one.storage_class in ARCHIVE_CLASSES)
 
     def state_of(self, key: str) -> ObjectState:
         return storage_classes.state_of(self.connection, key)

@@ -8,7 +8,7 @@ from urllib.parse import unquote, urlsplit
 from xml.sax.saxutils import unescape
 
 from bench.s3_server import Answer, Bucket
-from keelfs.objects.cloud.bucket import OFFLINE
+from keelfs.base.errors import ARCHIVE_CLASSES
 
 
 class ClassBucket(Bucket):
@@ -41,7 +41,7 @@ class ClassBucket(Bucket):
             return _error(HTTPStatus.NOT_FOUND, "NoSuchKey")
         if is_restore:
             return self._restore(key)
-        is_archived = key in self._objects and self._classes.get(key) in OFFLINE and not self.restores.get(key)
+        is_archived = key in self._objects and self._classes.get(key) in ARCHIVE_CLASSES and not self.restores.get(key)
         if is_archived and (is_copy or method == "GET"):
             self.refused.append(key)
             return _error(HTTPStatus.FORBIDDEN, "InvalidObjectState")
@@ -58,7 +58,7 @@ class ClassBucket(Bucket):
         return answer._replace(headers=answer.headers + self._headers(key))
 
     def _restore(self, key: str) -> Answer:
-        if self._classes.get(key) not in OFFLINE:
+        if self._classes.get(key) not in ARCHIVE_CLASSES:
             return _error(HTTPStatus.FORBIDDEN, "InvalidObjectState")
         if key in self.restores:
             return Answer() if self.restores[key] else _error(HTTPStatus.CONFLICT, "RestoreAlreadyInProgress")

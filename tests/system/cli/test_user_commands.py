@@ -610,7 +610,6 @@ def test_a_policy_is_previewed_and_users_see_only_their_expiring_files(cluster: 
     assert "unmodified=3d" in ok(ALICE, "policy show @/set/secret", alice)
     listed = keelfs_as(BOB, "policy", "expiring", str(here), "--json")
     assert "leaves out 1 directory that you may not read" in listed.stderr
-    assert run(BOB, "policy expiring @ --within 6m", here)[0] == ExitCode.USAGE
     (own,) = json.loads(listed.stdout)
     assert (own["path"].endswith("/bob/set/secret"), round(own["in_s"] / 3600)) == (True, 72)
     assert "0 files" in ok(BOB, "policy expiring @ --within 2d", here)

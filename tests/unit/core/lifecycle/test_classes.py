@@ -8,9 +8,9 @@ import pytest
 
 from keelfs.client.session.write_classes import CLASS_BYTES_MIN
 from keelfs.core.errors import FsError
-from keelfs.core.lifecycle.classes import ARCHIVE_CLASSES, StoreClasses
+from keelfs.core.lifecycle.classes import StoreClasses
 from keelfs.core.settings import parse_settings
-from keelfs.objects.cloud.bucket import CLOUDS, OFFLINE
+from keelfs.objects.cloud.bucket import CLOUDS
 
 
 def classes(store: str, **prices: float) -> StoreClasses:
@@ -18,7 +18,6 @@ def classes(store: str, **prices: float) -> StoreClasses:
 
 
 def test_the_core_and_the_clients_have_the_same_facts() -> None:
-    assert ARCHIVE_CLASSES == OFFLINE
     for scheme, cloud in CLOUDS.items():
         found = classes(f"{scheme}://bucket")
         assert found.default.name == cloud.standard_class
