@@ -43,8 +43,8 @@ COMMANDS: Final = (
     "watch . --history",
 )
 TAB: Final = "<Tab>"
-#: These only list commands.
-LISTS: Final = ("--help", "cluster --help", TAB, f"volume key {TAB}")
+#: These only list commands or options.
+LISTS: Final = ("--help", "cluster --help", TAB, f"volume key {TAB}", f"status --{TAB}", f"mount --{TAB}")
 FILL: Final = "mkdir set && echo data >set/f && echo data >gone && sync set/f gone && rm gone && sync ."
 _KEELFS: Final = str(Path(sys.executable).with_name("keelfs"))
 _PYTHON: Final = (sys.executable, "-c", "pass")

@@ -1,4 +1,4 @@
-"""Writes the section "Commands" of docs/reference/commands.md from the command line itself.
+"""Writes the section "Commands" of docs/reference/commands.md, and the Tab key's table, from the command line itself.
 
     python -m tests.command_reference
 
@@ -7,7 +7,9 @@ Text after a line `<!-- notes -->` in a command's section is written by hand, an
 
 from __future__ import annotations
 
+import json
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path
@@ -15,7 +17,7 @@ from typing import Any, Final
 
 import typer
 
-from keelfs.cli import metavars
+from keelfs.cli import completions, metavars
 from keelfs.cli.command import heading_of
 from keelfs.cli.command_table import COMMANDS as TABLE
 from keelfs.cli.command_table import SECTIONS, CommandEntry
@@ -131,5 +133,18 @@ def _link(word: str) -> str:
     return f"[{word}]({_anchor(next(name for name in COMMANDS if name.split()[1] == word))})"
 
 
+def completion_table() -> str:
+    """The text of `completions.TABLE`."""
+    users = defaultdict[str, list[str]](list)
+    for name, command in COMMANDS.items():
+        for one in _options(command):
+            flags = [*one.opts[:-1], "/".join([one.opts[-1], *one.secondary_opts])]
+            choices = [item.value for item in one.shell_complete(typer.Context(command), "")]
+            traits = {trait: value for trait in ("is_flag", "multiple", "help") if (value := getattr(one, trait))}
+            users[json.dumps({"flags": flags, "choices": choices, **traits})].append(name.removeprefix("keelfs "))
+    return "".join(f"[{option}, {json.dumps(names)}]\n" for option, names in sorted(users.items()))
+
+
 if __name__ == "__main__":
     PAGE.write_text(page(PAGE.read_text()))
+    completions.TABLE.write_text(completion_table())

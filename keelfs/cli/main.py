@@ -3,7 +3,7 @@
 A user never sees a traceback. KEELFS_DEBUG=1 adds it for a bug report.
 
 Only the module of the command that is asked for is imported, and what it needs: most of a short command's time is imports.
-Lists of commands, for `--help` and the Tab key, import none.
+The Tab key and the lists of commands in `--help` import none.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from keelfs import __version__
 from keelfs.base.console import fail, fail_by_bug
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.cli import completions
 from keelfs.cli.command import Command, CommandList
 from keelfs.cli.command_table import COMMANDS, SECTIONS, CommandEntry, Lists
 from keelfs.cli.outage_notice import reporting_outages
@@ -46,7 +47,9 @@ class _CommandList(CommandList):
         name, found, rest = super().resolve_command(ctx, args)
         if isinstance(found, _Listed):
             path = [*self.words_of(ctx), args[0]]
-            found = typer.main.get_command(make_app([*path, *rest]))
+            if ctx.resilient_parsing and isinstance(COMMANDS[" ".join(path)], CommandEntry):  # it only completes
+                return name, completions.stand_in(" ".join(path)), rest
+            found = typer.main.get_command(make_app(path))
             for word in path:
                 found = found.commands[word]
         return name, found, rest

@@ -5,14 +5,16 @@ from __future__ import annotations
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import typer
 from typer.testing import CliRunner
 
 from bench.startup import COMMANDS, FILL, LISTS, TAB, typed
-from keelfs.cli import command_table
+from keelfs.cli import command_table, completions
 from keelfs.cli.main import make_app
 from tests.command_reference import COMMANDS as LOADED
+from tests.command_reference import completion_table
 
 #: Administration, certificates and S3 are for those who use them. Of the state machine, a mount has what it applies itself.
 NOT_NEEDED = (
@@ -100,7 +102,7 @@ def test_a_users_commands_load_no_heavy_libraries(tmp_path: Path) -> None:
 def test_help_and_the_tab_key_import_no_command() -> None:
     done = subprocess.run([sys.executable, "-c", _RUN_LISTS], capture_output=True, text=True, check=True)
     *shown, imported = done.stdout.splitlines()
-    assert {"Get started:", "mount", "rotate"} < {*shown}
+    assert {"Get started:", "mount", "rotate", "--cache-dir"} < {*shown}
     assert len(imported.split()) <= 50, imported
 
 
@@ -118,3 +120,14 @@ def test_a_listed_command_is_loaded_when_the_line_reaches_it() -> None:
     for line, expected in ((f"quota get --ui{TAB}", "--uid"), ("-- file -- info", "Missing argument")):
         words, variables = typed(line)
         assert expected in CliRunner().invoke(make_app(words), words, env=variables).output
+
+
+def test_the_tab_key_offers_what_the_real_commands_would() -> None:
+    def offers(command: Any) -> tuple[object, ...]:
+        ctx = typer.Context(command)
+        values = {(one.opts[0], item.value) for one in command.params if not one.hidden for item in one.shell_complete(ctx, "")}
+        return values, {(item.value, item.help) for item in command.shell_complete(ctx, "--")}
+
+    assert completions.TABLE.read_text() == completion_table(), "run: python -m tests.command_reference"
+    for name, command in LOADED.items():
+        assert offers(completions.stand_in(name.removeprefix("keelfs "))) == offers(command), name

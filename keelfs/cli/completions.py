@@ -1,0 +1,25 @@
+"""What the Tab key knows about the options of all commands. Importing a command would take too long for that.
+
+`python -m tests.command_reference` writes the table, and a test keeps it up to date.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any, Final
+
+from typer.core import TyperCommand, TyperOption
+
+#: Each line has the arguments of `_option`, and then the commands that have this option.
+TABLE: Final = Path(__file__).with_suffix(".jsonl")
+
+
+def stand_in(name: str) -> TyperCommand:
+    """Return a command that cannot run, but completes like the one with this full name."""
+    rows = map(json.loads, TABLE.read_bytes().splitlines())
+    return TyperCommand(name, params=[_option(**option) for option, commands in rows if name in commands])
+
+
+def _option(flags: list[str], choices: list[str], **traits: Any) -> TyperOption:
+    return TyperOption(param_decls=flags, autocompletion=lambda *_: choices, **traits)
