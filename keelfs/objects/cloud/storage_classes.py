@@ -29,9 +29,7 @@ def state_of(connection: BucketConnection, key: str) -> ObjectState:
     restoring = headers.get("x-amz-restore", "")
     if 'ongoing-request="true"' in restoring or "x-ms-archive-status" in headers:
         return ObjectState(name, Availability.RESTORING)
-    if (
-        name not in ARCHIVE_CLASSES and "x-amz-archive-status" not in headers
-    ):  # the header: an archive tier of Intelligent-Tiering
+    if name not in ARCHIVE_CLASSES and "x-amz-archive-status" not in headers:  # the header: Intelligent-Tiering's archives
         return ObjectState(name, Availability.ONLINE)
     return ObjectState(name, Availability.RESTORED if 'ongoing-request="false"' in restoring else Availability.ARCHIVED)
 
@@ -68,9 +66,8 @@ def restore(connection: BucketConnection, key: str) -> None:
     if bucket.scheme == "az":
         request = _set_tier(connection, key, bucket.default_class)
     else:
-        days = (
-            f"<Days>{RESTORED_DAYS}</Days>" if state.storage_class in ARCHIVE_CLASSES else ""
-        )  # Intelligent-Tiering refuses it
+        # Intelligent-Tiering refuses a duration.
+        days = f"<Days>{RESTORED_DAYS}</Days>" if state.storage_class in ARCHIVE_CLASSES else ""
         body = f'<RestoreRequest xmlns="http://s3.amazonaws.com/doc/2006-03-01/">{days}</RestoreRequest>'
         request = BucketRequest("POST", bucket.prefix + key, {"restore": ""}, body=[body.encode()])
     answer = connection.ask(request, doing, key, expected=(409,))
