@@ -13,6 +13,7 @@ durability       the mount option that applies to all mounts: dirsync or sync; w
 data_access      direct: mounts have keys of the store; presigned: they get URLs from the leader
 compression, encryption   of objects (core/data/encoding.py). Both are absent if the volume never had any
 sources          prefixes of buckets whose objects may be read in place (core/data/sources.py); absent if there are none
+prices, write_classes   of storage classes (core/lifecycle/classes.py and new_data.py); absent until they are set
 
 store_lost names who has adopted the store, if anyone has (data/store_watch.py).
 The server adds `uuid`, which nobody gives: it tells a volume from another that had the same name, store and slice numbers,
@@ -32,7 +33,7 @@ from urllib.parse import parse_qsl, urlsplit
 from keelfs.core.data import encoding, sources
 from keelfs.core.errors import FsError
 from keelfs.core.model import BLOCK_BYTES, CHUNK_BYTES, DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX
-from keelfs.core.settings import USER_SNAPSHOTS
+from keelfs.core.settings import USER_SNAPSHOTS, prices_in, write_classes_in
 from keelfs.metaserver.errors import AdminError
 from keelfs.objects.cloud.bucket import CLOUDS
 
@@ -188,6 +189,7 @@ _FIELDS: Final[dict[str, tuple[Any, Callable[[Any], Any]]]] = {
     "durability": ("async", _durability),
     "data_access": ("direct", _data_access),
 }
+_OF_CLASSES: Final = {"prices": prices_in, "write_classes": write_classes_in}
 
 
 def fill(settings_json: str, uuid: str) -> str:
@@ -200,21 +202,22 @@ def fill(settings_json: str, uuid: str) -> str:
         raise SettingsError(f"settings are not JSON: {error}") from error
     if not isinstance(given, dict):
         raise SettingsError("settings must be a JSON object")
-    known = [*_FIELDS, *sorted(encoding.SETTINGS), sources.SETTING]
+    known = [*_FIELDS, *sorted(encoding.SETTINGS), sources.SETTING, *_OF_CLASSES]
     unknown = sorted(set(given) - set(known))
     if unknown:
         raise SettingsError(f"unknown settings: {', '.join(unknown)[:200]}; known are {', '.join(known)}")
     filled = {name: check(given.get(name, default)) for name, (default, check) in _FIELDS.items()}
     _presigned_store(filled)
-    filled |= _encoding(given)
+    filled |= _optional(given)
     if urls := _sources(given):
         filled[sources.SETTING] = [check_store(url) for url in urls]
     return json.dumps(filled | {"uuid": uuid}, sort_keys=True, separators=(",", ":"))
 
 
-def _encoding(given: dict[str, Any]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+def _optional(given: dict[str, Any]) -> dict[str, Any]:
+    """Check and return the settings of encodings and storage classes, which have no defaults."""
     try:
+        found: dict[str, Any] = {name: check(given) for name, check in _OF_CLASSES.items() if name in given}
         if "compression" in given:
             found["compression"] = encoding.check_compression(given["compression"])
         if "encryption" in given:

@@ -7,8 +7,18 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from keelfs.core.ops.set_volume import CHANGEABLE, NOTED
+from keelfs.metaserver.admin.dumps import beginning
 from keelfs.metaserver.background.space import LOG_LOW_LOOKS, SpaceWatch
 from keelfs.metaserver.settings import SettingsError, check_volume_name, fill
+from keelfs.protos import dump_pb2
+
+
+def test_a_volume_can_be_loaded_with_every_setting_that_it_may_have_got():
+    classes = {"prices": {"COLD": 0.5}, "write_classes": ["COLD"]}
+    settings = dict.fromkeys(CHANGEABLE | NOTED) | json.loads(fill('{"store": "s3://bucket"}', "u1")) | classes
+    load = beginning("copy", dump_pb2.Header(settings_json=json.dumps(settings)).SerializeToString())
+    assert {name: json.loads(load.settings_json)[name] for name in classes} == classes
 
 
 def test_defaults_are_filled_in():
