@@ -19,7 +19,7 @@ from tests.kit.real import failing_apply
 from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
 from tests.kit.real.held_mounts import Held
 from tests.kit.waiting import wait_for
-from tests.pairs.features import seen_in_snapshots
+from tests.pairs.features import seen, seen_in_snapshots
 from tests.pairs.place import Stage
 
 Event = Callable[[Stage], list[Path]]
@@ -162,6 +162,37 @@ def new_keys(stage: Stage) -> list[Path]:
     wait_for(lambda: not process.exists(), "the data to be rewritten")
     assert stage.json("compact", stage.cluster.url, "--reencrypt", "--dry-run")["copied_bytes"] == 0
     return []
+
+
+def colder_class(stage: Stage) -> list[Path]:
+    """A policy moves all data that may move. Not in EVENTS, because it needs a store with classes."""
+    _move_all(stage, "COLD")
+    return [_uncached_mount(stage)]
+
+
+def archive_and_recall(stage: Stage) -> list[Path]:
+    """The server crashes and gc runs while the data is archived. Not in EVENTS, because it needs a store with classes."""
+    snapshots = seen_in_snapshots(stage.tops[1])
+    _move_all(stage, "GLACIER")
+    top = _uncached_mount(stage)
+    with pytest.raises(OSError, match="No medium"):
+        seen(top)
+    killed_server(stage)
+    garbage_collection(stage)
+    stage.run("file", "recall", stage.cluster.url)
+    assert seen_in_snapshots(top / stage.directory) == snapshots
+    return [top]
+
+
+def _move_all(stage: Stage, name: str) -> None:
+    url = stage.cluster.url
+    stage.run("policy", "set", url, f"move={name} unmodified=0s; write=WARM", "--yes")
+    wait_for(lambda: any(one["last_pass"]["moved_bytes"] for one in stage.json("policy", "run", url)), "the moves")
+    stage.run("policy", "set", url, "write=WARM", "--yes")
+
+
+def _uncached_mount(stage: Stage) -> Path:
+    return stage.cluster.mount(f"uncached{next(_NUMBERS)}", "--cache-size", "0")
 
 
 def quarantine(stage: Stage) -> list[Path]:

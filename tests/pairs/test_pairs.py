@@ -25,13 +25,16 @@ from tests.kit.real import bursts
 from tests.kit.real.cluster import keelfs
 from tests.kit.real.inode_flags import set_flags
 from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.stores.class_server import PRICES, bucket_with_classes
 from tests.kit.waiting import let_pass, wait_for
 from tests.pairs.events import (
     EVENTS,
     Event,
     another_raft_group,
     another_store,
+    archive_and_recall,
     backup_and_restore,
+    colder_class,
     compaction_of_all,
     compression,
     deep_check,
@@ -251,6 +254,18 @@ def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool, is_po
         for event in (compression, another_raft_group, compaction_of_all, garbage_collection, another_store, deep_check):
             if takeover:
                 happen(stage, killed_worker, in_use)
+            happen(stage, event, in_use)
+
+
+@pytest.mark.soak
+def test_data_changes_its_storage_class_while_everything_is_in_use(home: Path) -> None:
+    with bucket_with_classes(home) as bucket, Stage(home) as stage:
+        stage.cluster.store = bucket
+        stage.start()
+        stage.run("volume", "set", stage.cluster.url, *PRICES)
+        stage.run("policy", "set", stage.cluster.url, "write=WARM", "--yes")
+        in_use = use_all(stage)
+        for event in (colder_class, compaction_of_all, archive_and_recall, backup_and_restore):
             happen(stage, event, in_use)
 
 

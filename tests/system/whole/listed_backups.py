@@ -13,7 +13,7 @@ from __future__ import annotations
 import tempfile
 import threading
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,6 +31,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import FOLDER, Archive, ArchiveDamaged, Base, Earlier, chain
 from keelfs.metaserver.replica.tree_dump import TreeWalk
+from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from tests.system.whole.model import Model
 
@@ -44,11 +45,12 @@ class _Followed(NamedTuple):
 
 
 class ListedBackups:
-    """`store`: the directory with the backups and all data. Must be closed."""
+    """`store`: the directory with the backups and the data. `bucket`: the URL of a second store, or empty. Must be closed."""
 
-    def __init__(self, store: Path, scratch: Path, model: Model) -> None:
+    def __init__(self, store: Path, bucket: str, scratch: Path, model: Model) -> None:
         self._store, self._scratch, self._model = store, scratch, model
         self._stack = ExitStack()
+        self._bucket = self._stack.enter_context(closing(open_store(bucket))) if bucket else None
         self._lock = threading.Lock()
         self.archive: Archive = self._stack.enter_context(in_store(f"file://{store}", "", None)).archive
         self._latest: dict[int, _Followed] = {}
@@ -77,7 +79,8 @@ class ListedBackups:
                 assert not lack or one not in self.archive.volumes(one.uuid)[1], f"the listed backup {one.path} lacks {lack}"
 
     def _missing(self, objects: Iterable[str]) -> set[str]:
-        return {key for key in objects if not Path(f"{self._store}/{key}").exists()}
+        missing = {key for key in objects if not Path(f"{self._store}/{key}").exists()}
+        return missing if self._bucket is None else missing - {one.key for one in self._bucket.list("")}
 
     def _follow(self, group: int) -> set[str]:
         """The objects that the group's latest state needs now."""

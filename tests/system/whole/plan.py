@@ -31,6 +31,7 @@ class Verb(NamedTuple):
     kind: Kind
     weight: float
     act: Callable[[Step], None]
+    needs_bucket: bool = False
 
 
 class Round(NamedTuple):
@@ -51,14 +52,26 @@ _FILE_STEPS_BESIDE: Final = 16
 _TURNS: Final = 10
 
 
-def verb(kind: Kind, weight: float) -> Callable[[Callable[[Step], None]], Callable[[Step], None]]:
+def verb(
+    kind: Kind, weight: float, *, needs_bucket: bool = False
+) -> Callable[[Callable[[Step], None]], Callable[[Step], None]]:
     """Add a function to the table. `weight`: how often it is drawn, relative to all others."""
 
     def add(act: Callable[[Step], None]) -> Callable[[Step], None]:
-        VERBS.append(Verb(act.__name__, kind, weight, act))
+        VERBS.append(Verb(act.__name__, kind, weight, act, needs_bucket))
         return act
 
     return add
+
+
+def has_bucket(seed: int) -> bool:
+    """One seed in three has the second volume in a bucket with storage classes."""
+    return seed % 3 == 0
+
+
+def verbs_of(seed: int) -> list[Verb]:
+    """The verbs that a seed can use."""
+    return [one for one in VERBS if has_bucket(seed) or not one.needs_bucket]
 
 
 def at_random(seed: int) -> Iterator[Round]:
@@ -67,9 +80,9 @@ def at_random(seed: int) -> Iterator[Round]:
     while True:
         if chance.random() < _CHANGE_OF_MOUNT:
             mount = chance.choice(MOUNTS)
-        [first] = _draw(chance, 1, *Kind)
-        files = _draw(chance, _FILE_STEPS_BESIDE, Kind.FILES)
-        command, upkeep = _draw(chance, 1, Kind.COMMAND), _draw(chance, 1, Kind.UPKEEP)
+        [first] = _draw(seed, chance, 1, *Kind)
+        files = _draw(seed, chance, _FILE_STEPS_BESIDE, Kind.FILES)
+        command, upkeep = _draw(seed, chance, 1, Kind.COMMAND), _draw(seed, chance, 1, Kind.UPKEEP)
         beside = {Kind.UPKEEP: [[], [files], [files]], Kind.FAULT: [[], [files], [command], [upkeep, files]]}
         yield Round(mount, [[first], *chance.choice(beside.get(first.kind, [[]]))])
 
@@ -79,10 +92,10 @@ def each_once(verbs: Iterable[Verb], seed: int, used: Container[str]) -> Iterato
     chance = Random(seed)
     for one in sorted(verbs, key=lambda one: one.kind) * _TURNS:
         if one.name not in used:
-            beside = [_draw(chance, 4, Kind.FILES)] if one.kind in (Kind.UPKEEP, Kind.FAULT) else []
+            beside = [_draw(seed, chance, 4, Kind.FILES)] if one.kind in (Kind.UPKEEP, Kind.FAULT) else []
             yield Round(chance.choice(MOUNTS), [[one], *beside])
 
 
-def _draw(chance: Random, count: int, *kinds: Kind) -> list[Verb]:
-    verbs = [one for one in VERBS if one.kind in kinds]
+def _draw(seed: int, chance: Random, count: int, *kinds: Kind) -> list[Verb]:
+    verbs = [one for one in verbs_of(seed) if one.kind in kinds]
     return chance.choices(verbs, [one.weight for one in verbs], k=count)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.kit.waiting import let_pass
-from tests.system.whole.plan import Kind, Round, Verb
+from tests.system.whole.plan import Kind, Round, Verb, has_bucket
 from tests.system.whole.step import Skip, Step
 from tests.system.whole.verbs import checks, commands, files, policies
 from tests.system.whole.world import MOUNTS, World
@@ -29,7 +29,7 @@ class Run:
     `watches_backups`: check the listed backups after each step, and not only at the end."""
 
     def __init__(self, home: Path, seed: int, defect: str = "", *, watches_backups: bool = True) -> None:
-        self._world = World(home, is_encrypted=is_encrypted(seed), defect=defect)
+        self._world = World(home, is_encrypted=is_encrypted(seed), has_bucket=has_bucket(seed), defect=defect)
         self._seed = seed
         self._watches_backups = watches_backups
         self._numbers = itertools.count(1)

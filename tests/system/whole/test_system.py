@@ -12,7 +12,7 @@ import pytest
 from tests.system.whole import plan
 from tests.system.whole.run import Failure, Run, for_seconds
 from tests.system.whole.step import Step
-from tests.system.whole.verbs import backups, policies, upkeep
+from tests.system.whole.verbs import backups, classes, policies, upkeep
 from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
@@ -20,7 +20,7 @@ from tests.system.whole.world import MOUNTS
 def test_each_verb_once(home: Path) -> None:
     run, verbs = (
         Run(home, seed=1, watches_backups=False),
-        [verb for verb in plan.VERBS if verb.act not in AT_THE_END + backups.SLOW + policies.SLOW],
+        [verb for verb in plan.verbs_of(1) if verb.act not in AT_THE_END + backups.SLOW + policies.SLOW],
     )
     run.play(plan.each_once(verbs, 1, run.used))
     assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"
@@ -44,6 +44,15 @@ def test_each_slow_verb_of_policies_once(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(policies.save_checkpoints, *policies.SLOW, backups.restore_earlier_state, policies.expire))
     assert [act.__name__ for act in policies.SLOW if not run.used[act.__name__]] == []
+
+
+@pytest.mark.soak
+def test_each_verb_of_storage_classes_once(home: Path) -> None:
+    run = Run(home, seed=3)
+    acts = classes.move_to_class, classes.archive_and_recall, classes.recall_all
+    run.play(in_order(backups.back_up, *acts, upkeep.collect_garbage))
+    assert [act.__name__ for act in acts if not run.used[act.__name__]] == []
+    assert run.count("bytes moved to")
 
 
 @pytest.mark.soak

@@ -25,6 +25,7 @@ from keelfs.metaserver.groups.addresses import shifted
 from keelfs.tls.certificates import make_node
 from tests.kit.real.cluster import SUITE_SETTINGS, VOLUME, Cluster, keelfs
 from tests.kit.real.held_mounts import Held
+from tests.kit.stores.class_server import bucket_with_classes
 from tests.kit.waiting import wait_for
 from tests.system.whole import defects
 from tests.system.whole.clocks import ServerClocks
@@ -51,10 +52,13 @@ _TRASH: Final = ("--trash-days", 30)
 
 
 class World:
-    """Everything lies below `home`. The volumes of one mount are all encrypted, or none is."""
+    """Everything lies below `home`. The volumes of one mount are all encrypted, or none is.
+    `has_bucket`: the second volume has its data in a bucket with storage classes."""
 
-    def __init__(self, home: Path, *, is_encrypted: bool, defect: str = "") -> None:
+    def __init__(self, home: Path, *, is_encrypted: bool, has_bucket: bool, defect: str = "") -> None:
         self.home = home
+        self._stack = contextlib.ExitStack()
+        self._bucket = self._stack.enter_context(bucket_with_classes(home)) if has_bucket else ""
         self.key_file = home / "keys" if is_encrypted else None
         env = SUITE_SETTINGS | ({"KEELFS_KEY_FILE": str(self.key_file)} if is_encrypted else {})
         self.cluster = Cluster(home, 3, _SESSION_TTL, env=env, groups=len(GROUPS))
@@ -62,7 +66,6 @@ class World:
         self.model = Model(home / "model", home / "model-trash", dict(zip(VOLUMES, GROUPS, strict=True)))
         self.held = Held(self.cluster, HELD)
         self.submounts: dict[str, Submounts] = {}
-        self._stack = contextlib.ExitStack()
         self._stack.callback(self.model.ages.close)
         self.clocks = ServerClocks(home / "clocks")
         for server in (*self.cluster.nodes.values(), self.mirror.server):
@@ -73,7 +76,7 @@ class World:
     @functools.cached_property
     def listed(self) -> ListedBackups:
         return self._stack.enter_context(
-            contextlib.closing(ListedBackups(self.home / "objects", self.home / "replays", self.model))
+            contextlib.closing(ListedBackups(self.home / "objects", self._bucket, self.home / "replays", self.model))
         )
 
     def start(self) -> None:
@@ -97,7 +100,7 @@ class World:
         cluster, second = self.cluster, volume_of(Place(JUNCTION))
         cluster.start("--group", self.model.groups[VOLUME], *_TRASH, "--block-size", "256KiB")
         options = ("--group", self.model.groups[second], "--block-size", "64KiB", "--compression", "lz4", *_TRASH)
-        cluster.keelfs("format", cluster.url_of(second), "--store", cluster.store, *options)
+        cluster.keelfs("format", cluster.url_of(second), "--store", self._bucket or cluster.store, *options)
         cluster.keelfs("volume", "attach", second, f"{cluster.url}/{JUNCTION}")
 
     def _start_mirror(self) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from keelfs.objects import ownership, sharing
 from keelfs.objects.block import REFERENCE_BYTES
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, policy_pb2
+from tests.kit.real.cluster import keelfs
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.stores.fake_store import Call
 from tests.kit.stores.object_servers import CREDENTIALS
@@ -88,7 +90,10 @@ class Site:
 async def running(home: Path, s3: StrictS3, data: bytes = DATA, **settings: object) -> AsyncIterator[Site]:
     """A server whose volume has the file d/f. A second call starts the same server again."""
     is_new = not (home / "server").exists()
-    async with serving(home / "server", volume=False, buckets=BucketKeys()) as harness, harness.admin_stub() as stub:
+    async with (
+        serving(home / "server", volume=False, buckets=BucketKeys(), delete_delay_s=0) as harness,
+        harness.admin_stub() as stub,
+    ):
         url = f"keel://{harness.listen}/vol"
         if is_new:
             made = await harness.make_volume("vol", **{"store": place(s3), "block_bytes": BLOCK, "trash_days": 1, **settings})
@@ -278,6 +283,75 @@ async def test_a_move_that_is_stuck_halfway_fails_later_passes_too(tmp_path: Pat
         refuse_copies(s3, "_1_")
         await site.run()
         assert "InvalidStorageClass" in (await site.run()).failure
+
+
+@asynccontextmanager
+async def hanging_move(site: Site, s3: StrictS3, part: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
+    """Start to archive the file. During the body, the store hangs in the copy of one block, whose key this yields."""
+    hanging, may_go_on = list[str](), threading.Event()
+
+    def fault(call: Call) -> None:
+        if "x-amz-copy-source" in call.fields and part in call.key:
+            hanging.append(call.key)
+            may_go_on.wait()
+
+    monkeypatch.setattr(mover, "SHORT_PLAN_S", 0)
+    s3.fault = fault
+    try:
+        await site.run()
+        yield (await until(lambda: hanging, "the copy"))[0]
+    finally:
+        may_go_on.set()
+
+
+async def test_a_store_that_hangs_during_a_move_delays_only_the_recall(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    s3.bucket.restores_at_once = True
+    async with running(tmp_path, s3) as site:
+        async with hanging_move(site, s3, "_1_", monkeypatch):
+            assert (await site.run()).not_moved == {NotMoved.CHANGING: len(DATA)}
+            await site.files.write_bytes("d/new", b"x")
+            assert (await site.recall()).waiting_bytes == len(DATA)
+        await site.settled()
+        assert classes(s3) == ["STANDARD"] * 2
+        assert await site.files.read_bytes("d/f") == DATA
+
+
+async def test_a_server_stops_while_its_move_hangs_and_a_recall_finds_the_late_copy(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    s3.bucket.restores_at_once = True
+    async with AsyncExitStack() as hang:
+        async with running(tmp_path, s3) as site:
+            await hang.enter_async_context(hanging_move(site, s3, "_0_", monkeypatch))
+        async with running(tmp_path, s3) as site:
+            await site.settled()
+            await hang.aclose()
+            await until(lambda: classes(s3) == ["GLACIER", "STANDARD"], "the late copy")
+            await site.recall()
+            await site.settled()
+            assert await site.files.read_bytes("d/f") == DATA
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_gc_beside_a_move_takes_only_the_copy_of_a_deleted_block(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, is_removed: bool
+) -> None:
+    async with running(tmp_path, s3, trash_days=0) as site:
+        async with hanging_move(site, s3, "_1_", monkeypatch) as key:
+            if is_removed:
+                await site.files.remove("d/f")
+                await until(lambda: not classes(s3) and not list(site.harness.server.store.scan(keys.DELETE_QUEUE)))
+                # A copy that has read its source before the deletion brings the object back.
+                s3.bucket.answer("PUT", f"/bucket/{key}", {"x-amz-storage-class": "GLACIER"}, DATA[BLOCK:])
+            options = "--delete", "--older-than=0s", "--processes=1", "--insecure", f"--admin={site.harness.admin}"
+            await asyncio.to_thread(keelfs, "gc", site.files.url, *options)
+        await site.settled()
+        assert classes(s3) == ([] if is_removed else ["GLACIER"] * 2)
+        await site.run_once()
+        assert not site.leader.failing_policies(1)
 
 
 async def test_a_symbolic_link_does_not_pass_for_its_target(tmp_path: Path, s3: StrictS3) -> None:
