@@ -225,6 +225,7 @@ async def _serve_parts(
         config = replace(config, url=meta.url, source="")
     is_read_only = config.mounts or options.read_only  # the terms cannot change a mount that another process has made
     _check_idmap(config, options, meta.terms)
+    _check_direct_reads(config, meta.attachment)
     config = config.under(meta.terms)
     skips_opens = _skips_opens(config, meta.attachment, is_read_only=is_read_only)
     options = config.mount_options()
@@ -322,6 +323,16 @@ def _check_idmap(config: MountConfig, options: kernel_mount.MountOptions, terms:
     if options.idmap and (config.driver != "kernel" or config.squash.who != "none" or terms.users):
         why = "the option idmap does not work with --squash, --driver pyfuse3 or a grant that names users; mount without it"
         raise ClientError(why, exit_code=ExitCode.USAGE)
+
+
+def _check_direct_reads(config: MountConfig, attachment: Attachment) -> None:
+    """Raise ClientError if --direct-reads would apply to files that can grow."""
+    if config.direct_read_bytes and not attachment.snapshot:
+        raise ClientError(
+            "--direct-reads works only on a mount of a snapshot, because asynchronous reads would miss appended data; "
+            "mount a snapshot, or remove the option and open the files with O_DIRECT",
+            exit_code=ExitCode.USAGE,
+        )
 
 
 def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:

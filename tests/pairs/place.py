@@ -15,7 +15,6 @@ from typing import Any, Final, Self
 import pytest
 
 from keelfs import Volume
-from keelfs.fuseclient.kernel.negotiation import linux_version
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.gateways import Gateway, Keys
 from tests.kit.stores.lake import Lake
@@ -48,8 +47,6 @@ class Stage:
         self.options = ("--cache-group", "pairs") if group else ()
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self._options += ("--passthrough", "1GiB")
-        if takeover and linux_version(os.uname().release) >= (6, 6):  # the other stages read large files through pages
-            self._options += ("--direct-reads", "1MiB")
         self.directory = directory
         self.cluster = Cluster(home, 4 if proxied else nodes, env=CREDENTIALS, learners=int(proxied), groups=raft_groups)
         self._junction = "inner" if attached else ""

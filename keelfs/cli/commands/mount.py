@@ -84,7 +84,7 @@ class ReadOptions:
         typer.Option(metavar="SIZE", help="Disk space for copies that the kernel reads directly; 0 = none.", show_default="0"),
     ] = ""
     direct_reads: Annotated[
-        str, typer.Option(metavar="SIZE", help="Read files of at least this size past the page cache; 0 = none.")
+        str, typer.Option(metavar="SIZE", help="Read a snapshot's files of at least this size past the page cache; 0 = none.")
     ] = "0"
     attr_cache: Annotated[str, typer.Option(help="How long the kernel caches attributes.", show_default="1s")] = ""
     entry_cache: Annotated[str, typer.Option(help="How long the kernel caches names.", show_default="1s")] = ""

@@ -187,7 +187,7 @@ class FileIo:
             else:
                 file.atime_due = True
         file.has_pages |= keep and flags & os.O_ACCMODE != os.O_WRONLY
-        return Opened(self._handles.open_file(file, flags), keep, _is_direct(flags) or self._streams(flags, attr))
+        return Opened(self._handles.open_file(file, flags), keep, _needs_direct_io(flags) or self._streams(flags, attr))
 
     def _streams(self, flags: int, attr: Attr) -> bool:
         """Whether `--direct-reads` applies to a new handle."""
@@ -269,7 +269,7 @@ class FileIo:
 
     def _refused(self, ino: int, fh: int, offset: int, length: int) -> None:
         """Drop the pages of a refused write, or of its refused end. The kernel has already copied the data into them."""
-        if self._cache.kernel is not None and not _is_direct(flags_of(fh)):
+        if self._cache.kernel is not None and not _needs_direct_io(flags_of(fh)):
             self._cache.kernel.drop_written(ino, offset, length)
 
     def _can_refresh(self, handle: Handle) -> bool:
@@ -465,6 +465,12 @@ class FileIo:
 def _is_direct(flags: int) -> bool:
     """Whether a handle bypasses the page cache. The kernel would cache appended data where it assumes the end of the file."""
     return bool(flags & os.O_DIRECT) or only_appends(flags)
+
+
+def _needs_direct_io(flags: int) -> bool:
+    """Whether a handle gets FOPEN_DIRECT_IO. With that flag, the kernel ends an asynchronous read at an outdated size, so
+    readers rely on O_DIRECT alone. Appenders cannot: the kernel would send the parts of a write in parallel."""
+    return _is_direct(flags) and bool(flags & os.O_WRONLY or (flags & os.O_RDWR and flags & os.O_APPEND))
 
 
 def _place(handle: Handle, offset: int) -> int:

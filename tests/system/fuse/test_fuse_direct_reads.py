@@ -1,4 +1,4 @@
-"""`keelfs mount --direct-reads`: readers of large files bypass the page cache, and see what all others see."""
+"""Readers that bypass the page cache, with O_DIRECT or `keelfs mount --direct-reads`, see what all others see."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import ctypes
 import mmap
 import os
 import shutil
+import struct
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,51 +16,83 @@ import pytest
 from keelfs.fuseclient.kernel.negotiation import linux_version
 from tests.kit.real.cluster import Cluster
 
-pytestmark = pytest.mark.skipif(linux_version(os.uname().release) < (6, 6), reason="needs Linux 6.6")
+needs_6_6 = pytest.mark.skipif(linux_version(os.uname().release) < (6, 6), reason="needs Linux 6.6")
+#: io_setup, io_submit, io_getevents and io_destroy.
+AIO_CALLS = {"x86_64": (206, 209, 208, 207), "aarch64": (0, 2, 4, 1)}
 DATA = os.urandom(8192)
 
 
 @pytest.fixture(scope="module")
-def top(cluster: Cluster) -> Iterator[Path]:
-    yield cluster.mount("direct", "--direct-reads", "8KiB")
+def second(cluster: Cluster) -> Iterator[Path]:
+    yield cluster.mount("direct")
     cluster.unmount("direct")
 
 
 @pytest.fixture
-def path(cluster: Cluster, here: Path, top: Path) -> Path:
+def path(cluster: Cluster, here: Path, second: Path) -> Path:
     (here / "file").write_bytes(DATA)
-    return top / here.relative_to(cluster.mountpoint) / "file"
+    return second / here.relative_to(cluster.mountpoint) / "file"
 
 
-def leaves_pages(path: Path, mode: str, contents: bytes) -> bool:
+def open_direct(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_DIRECT)
+
+
+def read_asynchronously(fd: int, size: int, offset: int) -> bytes:
+    setup, submit, get_events, destroy = AIO_CALLS[os.uname().machine]
+    call, context, one = ctypes.CDLL(None).syscall, ctypes.c_ulong(), ctypes.c_long(1)
+    data, event = ctypes.create_string_buffer(size), (ctypes.c_int64 * 4)()
+    request = ctypes.c_char_p(struct.pack("=20xIQQq16x", fd, ctypes.addressof(data), size, offset))
+    assert call(setup, one, ctypes.byref(context)) == 0
+    assert call(submit, context, one, ctypes.byref(request)) == call(get_events, context, one, one, event, None) == 1
+    call(destroy, context)
+    assert event[2] >= 0
+    return data.raw[: event[2]]
+
+
+def leaves_pages(path: Path, contents: bytes) -> bool:
     """Whether reading the file puts its first page into the page cache."""
-    with open(path, mode) as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as mapped:
+    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as mapped:
         assert file.read() == contents
         state = ctypes.c_ubyte()
         assert not ctypes.CDLL(None).mincore(ctypes.byref(ctypes.c_char.from_buffer(mapped)), 1, ctypes.byref(state))
     return bool(state.value & 1)
 
 
-@pytest.mark.parametrize(("size", "mode", "is_cached"), [(8192, "rb", False), (8191, "rb", True), (8192, "r+b", True)])
-def test_only_readers_of_large_files_leave_no_pages(here: Path, path: Path, size: int, mode: str, is_cached: bool) -> None:
-    os.truncate(here / "file", size)
-    assert leaves_pages(path, mode, DATA[:size]) == is_cached
+@pytest.mark.parametrize("mode", ["rb", "r+b"])
+def test_an_asynchronous_direct_read_sees_what_another_mount_has_appended(here: Path, path: Path, mode: str) -> None:
+    with open(path, mode, opener=open_direct) as reader:
+        with open(here / "file", "ab") as appender:
+            appender.write(b"end")
+        assert read_asynchronously(reader.fileno(), 4096, len(DATA)) == b"end"
+        os.truncate(here / "file", 2)
+        assert read_asynchronously(reader.fileno(), 4096, 0) == DATA[:2]
 
 
+@needs_6_6
+def test_a_mount_whose_files_can_grow_refuses_the_option(cluster: Cluster, tmp_path: Path) -> None:
+    refused = cluster.keelfs("mount", cluster.url, tmp_path, "--direct-reads", "8KiB", check=False)
+    assert refused.returncode == 2
+    assert "only on a mount of a snapshot" in refused.stderr
+
+
+@needs_6_6
 @pytest.mark.soak
-def test_a_mount_of_a_snapshot_reads_directly_too(cluster: Cluster, here: Path) -> None:
+def test_a_mount_of_a_snapshot_reads_only_large_files_directly(cluster: Cluster, here: Path) -> None:
     (here / "large").write_bytes(DATA)
     (here / "small").write_bytes(DATA[1:])
+    shutil.copy("/bin/true", here)
     cluster.keelfs("snapshot", "create", here, "v1")
     then = cluster.mount("then", "--direct-reads", "8KiB", url=f"{cluster.url}/{here.relative_to(cluster.mountpoint)}@v1")
-    assert not leaves_pages(then / "large", "rb", DATA)
-    assert leaves_pages(then / "small", "rb", DATA[1:])
+    assert not leaves_pages(then / "large", DATA)
+    assert leaves_pages(then / "small", DATA[1:])
+    subprocess.run([then / "true"], check=True)
     cluster.unmount("then")
     cluster.keelfs("snapshot", "delete", here, "v1")
 
 
 def test_a_direct_reader_and_its_mapping_see_every_change(here: Path, path: Path) -> None:
-    with open(path, "rb") as reader, open(path, "r+b", buffering=0) as writer:
+    with open(path, "rb", opener=open_direct) as reader, open(path, "r+b", buffering=0) as writer:
         fd = reader.fileno()
         with mmap.mmap(fd, 0, access=mmap.ACCESS_READ) as seen, mmap.mmap(writer.fileno(), 0) as mapped:
             assert seen[:] == DATA
@@ -71,7 +104,3 @@ def test_a_direct_reader_and_its_mapping_see_every_change(here: Path, path: Path
             assert os.pread(fd, 100, len(DATA)) == b"end"
         os.truncate(here / "file", 2)
         assert os.pread(fd, 100, 0) == b"ab"
-
-
-def test_a_program_runs(path: Path) -> None:
-    subprocess.run([shutil.copy("/bin/true", path.parent)], check=True)

@@ -86,7 +86,8 @@ async def test_the_kernel_keeps_its_pages_while_only_we_write(fs: FileSystem, me
 
 async def test_direct_io_is_said(fs: FileSystem) -> None:
     ino = await make(fs, ROOT, b"f")
-    assert (await answer(fs.io.open(ino, os.O_RDONLY | os.O_DIRECT, USER))).direct_io
+    for flags, is_said in {os.O_WRONLY: True, os.O_RDWR | os.O_APPEND: True, os.O_RDWR: False, os.O_RDONLY: False}.items():
+        assert (await answer(fs.io.open(ino, flags | os.O_DIRECT, USER))).direct_io == is_said
 
 
 async def test_a_time_that_was_set_is_not_undone_by_the_commit(fs: FileSystem, meta: LocalMeta) -> None:
