@@ -39,12 +39,6 @@ def allocate(size: int) -> memoryview:
     return memoryview(_new_bytearray(None, size))
 
 
-def allocate_aligned(size: int, unit: int) -> memoryview:
-    """Like `allocate`, at an address that is a multiple of `unit`."""
-    whole = allocate(size + unit)
-    return whole[-_address(whole) % unit :][:size]
-
-
 def allocate_bytes(size: int) -> io.BytesIO:
     """Like `allocate`, for a result of the type `bytes`. Fill and release its `getbuffer`; `getvalue` then copies nothing."""
     return io.BytesIO(_new_bytes(None, size))

@@ -121,10 +121,7 @@ class DiskTier:
             writing = self._cache.run(key, lambda disk: disk.put_pieces(key, pieces, self._objects.block(key)))
         else:
             size = len(stored)
-            # The reader has this data, and a second copy in the page cache would double the CPU time of its read. But the page
-            # cache takes a burst that the disk cannot.
-            is_direct = displaces and is_read and self._writing_bytes < self._memory.limit_bytes // 8
-            put = partial(CacheDisk.put, key=key, parts=(stored,), displaces=displaces, is_read=is_read, is_direct=is_direct)
+            put = partial(CacheDisk.put, key=key, parts=(stored,), displaces=displaces, is_read=is_read)
             writing = self._cache.run(key, put)
 
         def ended(_: object) -> None:

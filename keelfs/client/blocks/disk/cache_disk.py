@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from keelfs.base.buffers import Buffer, joined
+from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.disk import files, policy
 from keelfs.client.blocks.disk.files import OPEN_FLAGS, PIECES, TEMPORARY
@@ -146,11 +146,9 @@ class CacheDisk:
 
     # writing
 
-    def put(
-        self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True, is_direct: bool = False
-    ) -> bool:
+    def put(self, key: str, parts: Sequence[Buffer], *, displaces: bool = True, is_read: bool = True) -> bool:
         """Offer an object, which replaces its pieces. Returns whether the cache has kept it. Without `displaces`, it evicts
-        nothing. `is_read` is False for a warm-up, whose block no program has read yet. `is_direct`: bypass the page cache."""
+        nothing. `is_read` is False for a warm-up, whose block no program has read yet."""
         demand = OfferReason.WRITTEN if not displaces else OfferReason.READ if is_read else OfferReason.PREFETCHED
         path, size, grown = f"{self._root}/{key}", sum(map(len, parts)), 0
         try:
@@ -161,7 +159,7 @@ class CacheDisk:
                     if use is None:
                         return False
                     try:
-                        grown = self._write(path, parts, size, use, is_direct)
+                        grown = self._write(path, parts, size, use)
                         grown -= files.unlink(path + PIECES)
                     finally:
                         self.usage.add((path, grown - taken))
@@ -213,16 +211,13 @@ class CacheDisk:
     def _changing(self, key: str) -> contextlib.AbstractContextManager[None]:
         return self.health.holding(self._locks[hash(key) % _LOCKS])
 
-    def _write(self, path: str, parts: Sequence[Buffer], size: int, use: BlockUse, is_direct: bool) -> int:
+    def _write(self, path: str, parts: Sequence[Buffer], size: int, use: BlockUse) -> int:
         """Write a block's file atomically, and return by how much the directory has grown."""
         temporary = f"{os.path.dirname(path)}/{TEMPORARY}{secrets.token_hex(8)}"
         fd = self._create(temporary)
         try:
             os.ftruncate(fd, size)  # for a sweep that counts it now
-            if is_direct and size >= files.DIRECT_BYTES:
-                files.write_direct(fd, joined(parts), self.health.progress)
-            else:
-                write_all(fd, parts)
+            write_all(fd, parts)
             _record(fd, use)
             replaced = files.cost_at(path)
             os.rename(temporary, path)

@@ -3,25 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import errno
-import fcntl
 import os
 import random
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from typing import Final, NamedTuple
 
-from keelfs.base import buffers
-from keelfs.base.buffers import Buffer
-from keelfs.objects.local_dir import write_all
-
 PIECES: Final = ".pieces"
 TEMPORARY: Final = ".tmp-"
 #: For every file: other users may be able to write the directory.
 OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
 PAGE_BYTES: Final = 4096
-#: Of one direct write. Smaller files go through the page cache.
-DIRECT_BYTES: Final = 1 << 20
 _ABANDONED_NS: Final = 600 * 10**9
 _DEPTH_MAX: Final = 8
 _OPEN_DIRECTORIES: Final = 16
@@ -59,23 +51,6 @@ def unlink(path: str) -> int:
     except (FileNotFoundError, NotADirectoryError):
         return 0
     return cost(path, info)
-
-
-def write_direct(fd: int, data: Buffer, progress: Callable[[], None]) -> None:
-    """Fill a new file, past the page cache if its file system allows that. Raises OSError."""
-    view, aligned = memoryview(data), buffers.allocate_aligned(DIRECT_BYTES, PAGE_BYTES)
-    end = len(view) - len(view) % PAGE_BYTES
-    at = 0
-    try:
-        fcntl.fcntl(fd, fcntl.F_SETFL, os.O_DIRECT)
-        while at < end:
-            at += os.write(fd, aligned[: buffers.fill(aligned, (view[at : min(at + DIRECT_BYTES, end)],))])
-            progress()
-    except OSError as error:
-        if error.errno != errno.EINVAL:
-            raise
-    fcntl.fcntl(fd, fcntl.F_SETFL, 0)
-    write_all(fd, (view[at:],))
 
 
 class FolderCount(NamedTuple):

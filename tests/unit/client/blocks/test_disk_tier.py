@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import dataclasses
 import errno
 import os
@@ -19,7 +18,6 @@ from keelfs.base.clock import LoopClock
 from keelfs.base.tasks import result_of
 from keelfs.client.blocks.block_cache import BlockCache, CacheDisk
 from keelfs.client.blocks.cache_settings import CacheSettings
-from keelfs.client.blocks.disk import files
 from keelfs.client.blocks.disk.health import ERROR, DiskHealth
 from keelfs.client.blocks.disk_tier import DiskTier
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
@@ -142,31 +140,9 @@ async def test_further_small_reads_of_a_cached_block_need_no_thread_and_are_veri
     await path.close()
 
 
-@pytest.mark.parametrize("accepted", [0, 1, 9], ids=["refused", "refused halfway", "accepted"])
-def test_a_direct_write_is_complete_wherever_the_file_system_refuses_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, accepted: int
-) -> None:
-    data, write, sizes = os.urandom(2 * files.DIRECT_BYTES + 5000), os.write, []
-
-    def refusing(fd: int, part: memoryview) -> int:
-        if len(sizes) == accepted:
-            raise OSError(errno.EINVAL, "not aligned")
-        assert ctypes.addressof(ctypes.c_char.from_buffer(part)) % files.PAGE_BYTES == 0  # or every disk would refuse it
-        sizes.append(len(part))
-        return write(fd, part)
-
-    with (tmp_path / "file").open("wb") as file, monkeypatch.context() as patch:
-        patch.setattr(files, "os", SimpleNamespace(write=refusing, O_DIRECT=0))
-        files.write_direct(file.fileno(), data, int)
-    assert (tmp_path / "file").read_bytes() == data
-    assert sizes == [files.DIRECT_BYTES, files.DIRECT_BYTES, 4096][:accepted]
-
-
-async def test_read_blocks_bypass_the_page_cache_until_the_disk_falls_behind(
-    disk: Disk, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked: list[bool] = []
-    monkeypatch.setattr(CacheDisk, "put", lambda _, is_direct, **__: asked.append(is_direct))
+async def test_read_blocks_are_cached_until_the_disk_falls_behind(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[str] = []
+    monkeypatch.setattr(CacheDisk, "put", lambda _, key, **__: asked.append(key))
 
     async def read(fetch: Fetch) -> BlockData:
         return BlockData(0, memoryview(CONTENT)[:BLOCK], CONTENT[:BLOCK])
@@ -176,7 +152,7 @@ async def test_read_blocks_bypass_the_page_cache_until_the_disk_falls_behind(
 
     def run(key: str, work: partial[bool]) -> Awaitable[bool | None]:
         """A cache that has nothing, and whose writes never end."""
-        if "is_direct" not in work.keywords:
+        if "parts" not in work.keywords:
             return absent()
         work(None)
         return asyncio.get_running_loop().create_future()
@@ -184,4 +160,4 @@ async def test_read_blocks_bypass_the_page_cache_until_the_disk_falls_behind(
     tier = DiskTier(SimpleNamespace(run=run), SimpleNamespace(read=read), disk.settings, BlockMemory(16 * BLOCK), LoopClock())
     for number in range(6):
         await tier.read(Fetch(BlockRef(1, number, BLOCK), BlockSpan(0, BLOCK), None))
-    assert asked == [True, True, False, False]  # the last two find the queue full
+    assert len(asked) == 4  # the last two find the queue full
