@@ -6,7 +6,8 @@ logged and sent as EIO.
 
 A caller that is killed while it waits is released (waiting.py), and the operation continues without it.
 
-Threads send the long answers to READ, because the kernel copies the data in the sender's system call.
+Threads send the long answers to READ, because the kernel copies the data in the sender's system call. Likewise, a thread
+reads long WRITEs (intake.py).
 
 The driver does not own the mount. `serve` returns when the kernel closes the connection, that is after an unmount. `stop`
 unmounts first if it was given the mount.
@@ -40,9 +41,9 @@ from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers
 from keelfs.fuseclient.kernel.codec import ProtocolError
 from keelfs.fuseclient.kernel.idmap import identify
+from keelfs.fuseclient.kernel.intake import BUFFER_BYTES, LONG_REQUEST_BYTES, Intake
 from keelfs.fuseclient.kernel.mount import KernelMount
 from keelfs.fuseclient.kernel.negotiation import (
-    MAX_WRITE_BYTES,
     DriverOptions,
     Negotiated,
     init_reply,
@@ -66,7 +67,6 @@ from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch
 
 log = get_logger(__name__)
 
-BUFFER_BYTES: Final = MAX_WRITE_BYTES + p.IN_HEADER_BYTES + p.WRITE_IN.size + 4096
 _READ_AGAIN: Final = frozenset((errno.EINTR, errno.ENOENT))  # ENOENT: the request was withdrawn while being copied
 _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM))
 _ASKS_ATTRIBUTES: Final = frozenset((Opcode.GETATTR, Opcode.STATX))
@@ -107,7 +107,7 @@ class KernelDriver:
         self.ready = asyncio.Event()
         self.agreed: Negotiated | None = None
         self._identifies_callers = False
-        self._fd = fd
+        self.fd: Final = fd
         self._options = options or DriverOptions()
         self._mount = mount
         self.device: Final = None if mount is None else mount.device
@@ -122,6 +122,7 @@ class KernelDriver:
         self._invalid = self._notifier.invalid
         self._check_lease = operations.check_lease
         self._read_into(bytearray(BUFFER_BYTES))
+        self._intake = Intake(fd)
         self._routes: dict[int, Route] = {}
         self._control: dict[int, Callable[[codec.Header], None]] = {
             Opcode.INIT: self._on_init,
@@ -145,14 +146,10 @@ class KernelDriver:
         operations.attach_kernel(self._notifier)
 
     def _read_into(self, buffer: bytearray | mmap) -> None:
-        self._buffer = buffer
+        self._buffer: bytes | bytearray | mmap = buffer
         self._frame = memoryview(buffer)
         # Unlike os.readv, this returns None if there is no request. An exception would cost more than the system call.
-        self._read: Callable[[], int | None] = functools.partial(io.FileIO(self._fd, closefd=False).readinto, buffer)
-
-    @property
-    def fd(self) -> int:
-        return self._fd
+        self._read: Callable[[], int | None] = functools.partial(io.FileIO(self.fd, closefd=False).readinto, buffer)
 
     def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
         """Send all requests to a wrapper of the operations. Call this before `serve`."""
@@ -167,12 +164,12 @@ class KernelDriver:
         """
         self._loop = asyncio.get_running_loop()
         self._ended = self._loop.create_future()
-        os.set_blocking(self._fd, False)
-        self._loop.add_reader(self._fd, self._on_readable)
+        os.set_blocking(self.fd, False)
+        self._loop.add_reader(self.fd, self._on_readable)
         try:
             await self._ended
         finally:
-            self._loop.remove_reader(self._fd)
+            self._intake.stop()
             self._callers.close()
             await self._wind_up()
 
@@ -223,6 +220,7 @@ class KernelDriver:
             senders, self._senders = self._senders, None
             senders.close()
             await asyncio.to_thread(senders.join)  # the descriptor may be closed next
+        await self._intake.close()
         await asyncio.to_thread(self._notifier.close)
         gone = self._port.nodes.clear()
         if gone:
@@ -242,8 +240,22 @@ class KernelDriver:
                 if failure.errno not in _READ_AGAIN:
                     self._end(None if failure.errno in _GONE else failure)
                 return
-            if size is None or self._receive(size) > until_s:
+            if size is None:
                 return
+            if size >= LONG_REQUEST_BYTES and self._senders is not None:
+                self._intake.stand_in(self._on_readable, self._receive_from)
+                until_s = 0.0
+            if self._receive(size) > until_s:
+                return
+
+    def _receive_from(self, buffer: bytes, size: int) -> None:
+        """Handle a request that is in a buffer of its own."""
+        usual = self._buffer, self._frame
+        self._buffer, self._frame = buffer, memoryview(buffer)
+        try:
+            self._receive(size)
+        finally:
+            self._buffer, self._frame = usual
 
     def _receive(self, size: int) -> float:
         """Handle one request, and return the time. Never raises: a malformed request is counted, and answered if it has a
@@ -455,14 +467,14 @@ class KernelDriver:
                 self._invalid.discard((ino,))
         try:
             if reply.__class__ is bytes:
-                _write(self._fd, reply)
+                _write(self.fd, reply)
             else:  # the data of a read
                 pieces: Any = reply if len(reply) <= _PIECES_MAX else [b"".join(reply)]  # type: ignore[arg-type]
                 size = sum(map(len, pieces))
                 if size < _LONG_ANSWER_BYTES or self._senders is None or isinstance(value, _AtOnce):
-                    os.writev(self._fd, pieces)
+                    os.writev(self.fd, pieces)
                 else:
-                    self._senders.send(_send_data, self._fd, pieces)
+                    self._senders.send(_send_data, self.fd, pieces)
                 self._totals.read_bytes += size - p.OUT_HEADER_BYTES
         except OSError as failure:
             if route.undo is not None:
@@ -489,7 +501,7 @@ class KernelDriver:
         self._refusal = (unique, code)
         self._totals.errors += code == errno.EIO
         try:
-            os.write(self._fd, replies.error(unique, code))
+            os.write(self.fd, replies.error(unique, code))
         except OSError as failure:
             # ENOENT, EINVAL: already answered or withdrawn. Otherwise the mount is gone, and the next read reports it.
             log.debug("a refusal found no request: %s", failure)
@@ -515,7 +527,7 @@ class KernelDriver:
     def _on_init(self, header: codec.Header) -> None:
         init: codec.Init = self._body(header, Opcode.INIT)
         if needs_another_round(init):
-            os.write(self._fd, replies.body(header.unique, major_reply()))
+            os.write(self.fd, replies.body(header.unique, major_reply()))
             return
         try:
             agreed = negotiate(init, self._options)
@@ -523,7 +535,7 @@ class KernelDriver:
             self._send_error(header.unique, errno.EPROTO)
             self._end(error)
             return
-        os.write(self._fd, replies.body(header.unique, init_reply(init, agreed, self._options)))
+        os.write(self.fd, replies.body(header.unique, init_reply(init, agreed, self._options)))
         self._begin(agreed)
 
     def _begin(self, agreed: Negotiated) -> None:
@@ -568,7 +580,7 @@ class KernelDriver:
             self._meter.end(unique, monotonic(), None, code)
 
     def _on_destroy(self, header: codec.Header) -> None:
-        os.write(self._fd, replies.done(header.unique))
+        os.write(self.fd, replies.done(header.unique))
         self._end(None)
 
 

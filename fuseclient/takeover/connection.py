@@ -20,7 +20,7 @@ from keelfs.base.errors import ClientError
 from keelfs.fuseclient.kernel import codec, replies
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.dentries import KEEPS_NAME
-from keelfs.fuseclient.kernel.loop import BUFFER_BYTES
+from keelfs.fuseclient.kernel.intake import BUFFER_BYTES
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated, init_reply, negotiate
 from keelfs.fuseclient.kernel.protocol import InitFlag, Notify, Opcode
 from keelfs.fuseclient.takeover.status import replace_file

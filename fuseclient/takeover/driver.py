@@ -62,7 +62,7 @@ class RecordingDriver(KernelDriver):
         super().__init__(connection.fd, operations, options, mount=mount, meter=meter)
         if not self._resends:
             self._read_into(connection.buffer)
-            self._senders = None  # a successor would know nothing of an answer that waited for its thread
+            self._senders = None  # a successor would know nothing of a request or an answer that a thread had
         self._connection = connection
         self._tree = tree
         self._recorded = records.requests
@@ -102,7 +102,7 @@ class RecordingDriver(KernelDriver):
 
     def stop_reading(self) -> list[asyncio.Future[Any]]:
         """Leave further requests to a successor. Returns the operations under way, without waits for locks."""
-        self._loop.remove_reader(self._fd)
+        self._intake.stop()
         return [pending.future for pending in self._pending.values() if pending.route.on_signal is not OnSignal.CANCELS]
 
     @property
@@ -123,7 +123,7 @@ class RecordingDriver(KernelDriver):
             return size
 
         if first:
-            self._buffer[: len(first)] = first
+            self._frame[: len(first)] = first
             self._receive(len(first))
         self._read = read_until_empty
         self._on_readable()

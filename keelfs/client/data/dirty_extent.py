@@ -26,6 +26,28 @@ from keelfs.objects.block import object_bytes
 PACK_EXTENTS_MAX: Final = 900
 
 
+@dataclass(frozen=True, slots=True)
+class KeptWrites:
+    """A block that consists of views of `bytes`. They cannot change, so a thread can copy them just before the upload."""
+
+    block_bytes: int
+    parts: tuple[memoryview, ...] = ()
+    length: int = 0
+    buffer_bytes: int = 0  # of the objects that the views keep alive
+
+    def extended(self, start: int, part: memoryview) -> KeptWrites | None:
+        """The block with one more part. None if the part must be copied now, or the buffers would take 1.5 blocks."""
+        size = len(part.obj) if type(part.obj) is bytes else 0
+        if start != self.length or not buffers.LARGE_BYTES <= size < self.block_bytes * 3 // 2 - self.buffer_bytes:
+            return None
+        return KeptWrites(self.block_bytes, (*self.parts, part), start + len(part), self.buffer_bytes + size)
+
+    def joined(self) -> memoryview:
+        """Copy the parts into a buffer that fits the block's object."""
+        whole = buffers.allocate(object_bytes(self.block_bytes))
+        return whole[: buffers.fill(whole, self.parts)]
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class DirtyExtent:
     """`use` bytes at `pos` of `chunk`, which are not committed yet."""
@@ -36,7 +58,7 @@ class DirtyExtent:
     appended: bool = False
     use: int = 0  # less than `length` if a truncation has cut frozen bytes
     write_back: bool = False  # inline whatever its size: the mount's journal stores it (keelfs/client/lease/packer.py)
-    blocks: list[bytearray | memoryview | None] = field(default_factory=list)  # None: uploaded
+    blocks: list[bytearray | memoryview | KeptWrites | None] = field(default_factory=list)  # None: uploaded
     length: int = 0  # of all its blocks
     frozen: int = 0  # bytes from the start that cannot change any more
     gone: bool = False  # committed or discarded: nothing is left to do
@@ -58,16 +80,38 @@ class DirtyExtent:
             if number == len(self.blocks):
                 self.blocks.append(bytearray())
             part, before = data[: size - start], self.held(number)
-            self._put_in_block(number, start, part)
+            if not self._keep(number, start, part):
+                self._put_in_block(number, start, part)
             grown += self.held(number) - before
             at += len(part)
             data = data[len(part) :]
         self.length = max(at, self.length)
         return grown
 
+    def _keep(self, number: int, start: int, part: memoryview) -> bool:
+        """Add data to a block that is likely to fill, without a copy. Returns whether that was possible."""
+        block = self.blocks[number]
+        if not block and (number or 4 * len(part) >= self.block_bytes):
+            block = KeptWrites(self.block_bytes)
+        if type(block) is not KeptWrites or (kept := block.extended(start, part)) is None:
+            return False
+        self.blocks[number] = kept
+        return True
+
+    def block(self, number: int) -> bytearray | memoryview | None:
+        """A block's data in one buffer; None if it is uploaded."""
+        block = self.blocks[number]
+        if isinstance(block, KeptWrites):
+            block = self.blocks[number] = block.joined()
+        return block
+
+    def payloads(self) -> Iterator[bytearray | memoryview]:
+        """The data of the blocks that are not uploaded."""
+        return filter(None, map(self.block, range(len(self.blocks))))
+
     def _put_in_block(self, number: int, start: int, part: memoryview) -> None:
         """Copy data into a block. The block grows until it is likely to fill, then moves to a buffer that fits its object."""
-        block, end = self.blocks[number], start + len(part)
+        block, end = self.block(number), start + len(part)
         assert block is not None
         if type(block) is bytearray:
             if len(part) < buffers.LARGE_BYTES or not (number or 4 * end >= self.block_bytes):
@@ -85,7 +129,7 @@ class DirtyExtent:
         before = self.unfrozen_bytes
         keep = -(-length // self.block_bytes)
         del self.blocks[keep:]
-        if length > self.frozen and (last := self.blocks[-1]) is not None:
+        if length > self.frozen and (last := self.block(-1)) is not None:
             self.blocks[-1] = last[: length - (keep - 1) * self.block_bytes]
         self.length = length
         return before - self.unfrozen_bytes
@@ -137,7 +181,7 @@ class DirtyExtent:
 
     def contents(self) -> bytes:
         """The bytes to commit for an inline extent."""
-        return b"".join(block for block in self.blocks if block is not None)[: self.use]
+        return b"".join(self.payloads())[: self.use]
 
 
 class Pack:
@@ -147,7 +191,7 @@ class Pack:
 
     def __init__(self, extents: list[DirtyExtent]) -> None:
         """Pack at least two extents. Their data must not change any more, and each must fit into one block."""
-        payload = b"".join(block for extent in extents for block in extent.blocks if block is not None)
+        payload = b"".join(block for extent in extents for block in extent.payloads())
         self.extents = extents
         self.blocks: list[bytes | None] = [payload]
         self.size = len(payload)

@@ -262,7 +262,7 @@ class Reader:
     def _of_dirty(self, parts: list[Buffer | _Wanted], dirty: DirtyExtent, off: int, length: int) -> None:
         """Append dirty data: copied, because the next write may change it, or from the store if it is already uploaded."""
         for number, start, amount, _ in block_ranges(dirty.length, off, length, self._block_bytes):
-            block = dirty.blocks[number]
+            block = dirty.block(number)
             if block is None:
                 carrier = dirty.carrier
                 self._of_slice(parts, carrier.slice, carrier.size, dirty.off + number * self._block_bytes + start, amount)

@@ -73,6 +73,7 @@ class Uploader:
         self._waits = waits or Waits()
         self._stored = stored
         self._background = BackgroundTasks()
+        self.workers = requests.workers
         self.uploaded_bytes = 0
 
     async def put(

@@ -1,7 +1,7 @@
 """The write path: buffers written data, divides it into blocks, uploads and commits it.
 
 Rules
- - A write returns as soon as its data is copied into the block that will be uploaded. A full block is uploaded at once.
+ - A write returns as soon as its data is in the block that will be uploaded. A full block is uploaded at once.
  - A slice is committed only after all of its blocks are durable; if several extents share it, in one request. `flush` closes
    the dirty data, waits for its uploads and commits it in the order of writing. Data written meanwhile goes to new extents on
    top, and `flush` does not wait for it.
@@ -36,7 +36,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import USER
 from keelfs.client.blocks.memory import FileBudget
 from keelfs.client.data.dirty import DirtyFile
-from keelfs.client.data.dirty_extent import Carrier, DirtyExtent
+from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, KeptWrites
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.write_classes import CLASS_BYTES_MIN
 from keelfs.objects.block import DIGEST_BYTES
@@ -247,6 +247,10 @@ class Writer:
         """Upload a block into the directory's storage class, or else into the default class. Returns its digest."""
         payload, classes = carrier.blocks[number], self._service.write_classes
         assert payload is not None
+        if isinstance(payload, KeptWrites):
+            assert isinstance(carrier, DirtyExtent)
+            joined: memoryview = await self._uploader.workers.run(payload.joined)
+            payload = carrier.blocks[number] = joined
         put = partial(self._uploader.put, carrier.slice, number, payload, lambda: carrier.gone, carrier.backing(number))
         if len(payload) < CLASS_BYTES_MIN or not isinstance(carrier, DirtyExtent):  # compaction soon replaces a pack
             return await put()

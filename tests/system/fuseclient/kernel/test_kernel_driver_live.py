@@ -79,6 +79,21 @@ def test_large_data_comes_back_whole(mnt: LiveMount) -> None:
     assert hashlib.sha1(file.read_bytes()).digest() == hashlib.sha1(data).digest()
 
 
+def test_a_thread_reads_a_series_of_long_writes_and_then_gives_way(mnt: LiveMount, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.fuseclient.kernel.intake._WAIT_MS", 60_000)
+    data, write, buffers = os.urandom(3 << 20), mnt.toy.write, []
+
+    def noting(ino: int, fh: int, offset: int, part: memoryview, kill_priv: bool) -> int:
+        buffers.append(type(part.obj))
+        return write(ino, fh, offset, part, kill_priv)
+
+    monkeypatch.setattr(mnt.toy, "write", noting)
+    with open(mnt.path / "big", "wb", buffering=0) as file:
+        file.writelines((data, b"a", b"b"))
+    assert (buffers[0], buffers[1], buffers[-1]) == (bytearray, bytes, bytearray)
+    assert mnt.toy.node((mnt.path / "big").stat().st_ino).data == data + b"ab"
+
+
 def test_direct_io_goes_past_the_page_cache(mnt: LiveMount) -> None:
     buffer = mmap.mmap(-1, 1 << 20)
     buffer.write(os.urandom(1 << 20))

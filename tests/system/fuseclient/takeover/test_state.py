@@ -8,6 +8,7 @@ import fcntl
 import mmap
 import os
 import signal
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -115,6 +116,30 @@ def test_the_records_stay_small_while_much_is_written(held: Held) -> None:
                 held.crash()
     assert largest < 48 << 20
     assert (held.cluster.mountpoint / "large").read_bytes() == 100 * block
+
+
+@pytest.mark.soak
+def test_long_writes_go_on_through_crashes_and_upgrades(cluster: Cluster) -> None:
+    held, data, ended = Held(cluster, "long"), os.urandom(1 << 20), threading.Event()
+
+    def write(name: str) -> int:
+        with (held.path / name).open("wb", buffering=0) as file:
+            while not ended.wait(0.01):
+                file.write(data)
+            return file.tell() // len(data)
+
+    with mounted(held), ThreadPoolExecutor() as pool:
+        writers = {name: pool.submit(write, name) for name in ("long1", "long2")}
+        try:
+            for _ in range(2):
+                held.crash()
+                held.cluster.keelfs("client", "upgrade", held.path)
+        finally:
+            ended.set()
+    for name, writer in writers.items():
+        with (held.cluster.mountpoint / name).open("rb") as file:
+            assert all(file.read(len(data)) == data for _ in range(writer.result()))
+            assert not file.read()
 
 
 def test_a_worker_that_cannot_finish_dying_is_replaced(held: Held) -> None:
