@@ -21,6 +21,9 @@ QUANTUM_MAX_S: Final = 1.0
 #: Each pause is twice as long as the one before, unless that ended more than PAUSE_MAX_S ago.
 PAUSE_S: Final = 0.5
 PAUSE_MAX_S: Final = 120.0
+#: Members compare each round with their rate before the rotation, when the servers may have been slow. A pause lets them
+#: measure again. After so long, it is the shortest one.
+AGE_MAX_S: Final = PAUSE_MAX_S
 _PAUSES_MAX: Final = 4096
 
 
@@ -29,6 +32,7 @@ class _Queue:
     """`members`: the sessions in order, each with what waits for its quantum. `began_s`: the quantum of the first."""
 
     began_s: float
+    expires_s: float
     members: dict[int, list[Callable[[], None]]] = field(default_factory=dict)
 
 
@@ -48,7 +52,8 @@ class Rotations:
             self.leave(session, now_s)
             return
         released = self._remove(session, now_s)
-        self._queues.setdefault(ino, _Queue(now_s)).members[session], self.directories[session] = [], ino
+        queue = self._queues.setdefault(ino, _Queue(now_s, now_s + AGE_MAX_S))
+        queue.members[session], self.directories[session] = [], ino
         for then in released:
             then()
 
@@ -98,6 +103,7 @@ class Rotations:
         return released
 
     def pause_overdue(self, now_s: float) -> None:
-        """End the rotations in which a session has kept the quantum for too long."""
-        for ino in [ino for ino, queue in self._queues.items() if now_s > queue.began_s + QUANTUM_MAX_S]:
-            self.pause(ino, now_s)
+        """End the rotations that are too old, or in which a session has kept the quantum for too long."""
+        for ino, queue in list(self._queues.items()):
+            if now_s > min(queue.began_s + QUANTUM_MAX_S, queue.expires_s):
+                self.pause(ino, now_s)

@@ -33,11 +33,12 @@ _KNOWN_MAX: Final = 1024
 
 @dataclass(slots=True)
 class _Sample:
-    """The last changes in a directory that the service has decided."""
+    """The last changes in a directory that the service has decided. `previous_s`: how long the sample before took."""
 
     changes: int = 0
     began_s: float = 0.0
     waited_s: float = 0.0
+    previous_s: float = 0.0
     contended_until_s: float = -math.inf
 
 
@@ -54,6 +55,7 @@ class Rotation:
         self._known: Recent[int, _Sample] = Recent(_KNOWN_MAX)
         self._tasks = BackgroundTasks()
         link.events.is_rotating.subscribe(lambda ino: ino == self.directory)
+        link.events.session_ended.subscribe(lambda _: self.stop())
 
     def changed_elsewhere(self, ino: int) -> None:
         """Note that another mount changes the directory."""
@@ -72,12 +74,16 @@ class Rotation:
             sample.began_s, sample.waited_s = sent_s, 0.0
         sample.changes = (sample.changes + 1) % SAMPLE_CHANGES
         sample.waited_s += now_s - sent_s
-        if sample.changes or now_s >= sample.contended_until_s:
+        if sample.changes:
             return
+        # The faster of two samples counts. Compared with one that includes a stall, every round would seem to pay.
         elapsed_s = now_s - sample.began_s
+        shorter_s, sample.previous_s = min(elapsed_s, sample.previous_s), elapsed_s
+        if not shorter_s or now_s >= sample.contended_until_s:
+            return
         if sample.waited_s > _WAITING_SHARE * elapsed_s and self._may_wait(ino):
             self.directory = ino
-            self._tasks.start(self._take_part(elapsed_s / SAMPLE_CHANGES))
+            self._tasks.start(self._take_part(shorter_s / SAMPLE_CHANGES))
 
     def stop(self) -> None:
         """Leave without a request, because the stream has ended."""

@@ -77,8 +77,21 @@ async def test_a_mount_joins_only_a_contended_directory_without_cached_names(
 ) -> None:
     ino, own = await both.one.ino("d"), both.one.meta.router.held.rotation
     both.one.meta.events.caches_names.subscribe(lambda _: caches_names)
-    for _ in range(rotation.SAMPLE_CHANGES):
+    for _ in range(2 * rotation.SAMPLE_CHANGES):
         own.decided(ino, asyncio.get_running_loop().time() - 1)
         if is_contended:
             own.changed_elsewhere(ino)
     assert bool(own.directory) == (is_contended and not caches_names)
+
+
+async def test_a_mount_that_closes_in_its_quantum_leaves_nothing_behind(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rotation, "_IDLE_S", 600)
+    ino, own = await both.one.ino("d"), both.one.meta.router.held.rotation
+    while not own.directory:
+        own.decided(ino, asyncio.get_running_loop().time() - 1)
+        own.changed_elsewhere(ino)
+    await until(lambda: own.has_quantum)
+    await both.one.fs.close()
+    await both.one.meta.close()
+    assert not own.directory
+    assert await ask(both.two, ino) == 1

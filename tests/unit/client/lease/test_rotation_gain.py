@@ -1,0 +1,120 @@
+"""Whether rotations pay, in simulated time. The mounts' rules and the leader's queues are real; a change is only a delay."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import selectors
+from collections import Counter
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from keelfs.client.lease.rotation import Rotation
+from keelfs.client.session.events import SessionEvents
+from keelfs.metaserver.lease import rotations
+from keelfs.protos import meta_pb2 as pb
+from keelfs.raft.answers import settle
+from tests.kit.waiting import let_pass_async
+
+DIRECTORY = 7
+LOCAL_S, REMOTE_S = 0.002, 0.015
+
+
+class SkippedTime(selectors.SelectSelector):
+    """Advances a clock where the event loop would sleep."""
+
+    now_s = 0.0
+
+    def select(self, timeout: float | None = None) -> list[Any]:
+        assert timeout is not None, "a deadlock"
+        self.now_s += timeout
+        return []
+
+    def loop(self) -> asyncio.AbstractEventLoop:
+        loop: Any = asyncio.SelectorEventLoop(self)
+        loop.time = lambda: self.now_s
+        return loop
+
+
+class Job:
+    """One program on each mount. `delay_s`: how much longer the servers take for a change that is sent at a given time."""
+
+    def __init__(self, mounts: int, compute_s: float, seconds: int, delay_s: Callable[[float], float] = lambda _: 0.0) -> None:
+        self._time, self._queues, self._chance = SkippedTime(), rotations.Rotations(), random.Random(1)
+        self._mounts, self._compute_s, self._seconds, self._delay_s = mounts, compute_s, seconds, delay_s
+        self._changed_s: list[float] = []
+        self.steps: Counter[int] = Counter()
+        with asyncio.Runner(loop_factory=self._time.loop) as runner:
+            runner.run(self._run())
+
+    @property
+    def speedup(self) -> float:
+        """In the job's second half, over changes that the servers decide."""
+        changes = sum(self._seconds / 2 <= at_s < self._seconds for at_s in self._changed_s)
+        return changes * (self._compute_s + REMOTE_S) / (self._mounts * self._seconds / 2)
+
+    async def _run(self) -> None:
+        await asyncio.gather(*map(self._program, range(self._mounts)))
+        await let_pass_async(1, "the mounts notice that their programs have ended")
+        assert not self._queues.directories
+
+    async def _program(self, session: int) -> None:
+        sender = SimpleNamespace(send=lambda request, change: self._answer(session, request.acquire_lease.rotation))
+        state = SimpleNamespace(last_id=0, unanswered=0)
+        link: Any = SimpleNamespace(events=SessionEvents(), session=state, sender=sender)
+        own = Rotation(link)
+        while self._time.now_s < self._seconds:
+            await let_pass_async(self._compute_s * self._chance.uniform(0.5, 1.5), "the program computes")
+            self._queues.pause_overdue(sent_s := self._time.now_s)
+            if own.has_quantum:
+                await let_pass_async(LOCAL_S, "a local change")
+                own.changes += 1
+            else:
+                state.unanswered = 1
+                await self._turn(session)
+                await let_pass_async(REMOTE_S + self._delay_s(self._time.now_s), "the servers decide")
+                state.unanswered = 0
+                own.changed_elsewhere(DIRECTORY)
+                own.decided(DIRECTORY, sent_s)
+            self._changed_s.append(self._time.now_s)
+
+    async def _turn(self, session: int) -> None:
+        released: asyncio.Future[None] = asyncio.Future()
+        if self._queues.holds_back(session, lambda: settle(released, None)):
+            await released
+
+    async def _answer(self, session: int, step: int) -> pb.Response:
+        self.steps[step] += 1
+        if step == pb.AcquireLease.ENQUEUE:
+            self._queues.enqueue(session, DIRECTORY, self._time.now_s)
+        elif step == pb.AcquireLease.GIVE_UP and self._queues.size(session):
+            self._queues.pause(DIRECTORY, self._time.now_s)
+        else:
+            self._queues.leave(session, self._time.now_s)
+        await self._turn(session)
+        return pb.Response(count=self._queues.size(session))
+
+
+def test_mounts_that_gain_go_on_and_leave_without_a_pause() -> None:
+    job = Job(3, compute_s=0, seconds=5)
+    assert job.speedup > 2
+    assert (job.steps[pb.AcquireLease.LEAVE], job.steps[pb.AcquireLease.GIVE_UP]) == (3, 0)
+
+
+@pytest.mark.parametrize("mounts", [2, 4])
+def test_mounts_give_up_a_rotation_that_slows_them(mounts: int) -> None:
+    job = Job(mounts, compute_s=0.02, seconds=30)
+    assert job.steps[pb.AcquireLease.GIVE_UP]
+    assert job.speedup > 0.95
+
+
+def test_one_stall_of_the_servers_does_not_make_a_rotation_seem_to_pay() -> None:
+    assert Job(4, 0.02, seconds=30, delay_s=lambda now_s: 3 * (0.1 < now_s < 3)).speedup > 0.9
+
+
+def test_mounts_measure_again_after_the_servers_were_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rotations, "AGE_MAX_S", 5)
+    assert Job(4, 0.02, seconds=40, delay_s=lambda now_s: 0.15 * (now_s < 5)).speedup > 0.85
