@@ -12,7 +12,7 @@ import pytest
 from tests.system.whole import plan
 from tests.system.whole.run import Failure, Run, for_seconds
 from tests.system.whole.step import Step
-from tests.system.whole.verbs import backups, policies, upkeep
+from tests.system.whole.verbs import backups, policies, rotation, upkeep
 from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
@@ -20,7 +20,7 @@ from tests.system.whole.world import MOUNTS
 def test_each_verb_once(home: Path) -> None:
     run, verbs = (
         Run(home, seed=1, watches_backups=False),
-        [verb for verb in plan.VERBS if verb.act not in AT_THE_END + backups.SLOW + policies.SLOW],
+        [verb for verb in plan.VERBS if verb.act not in AT_THE_END + backups.SLOW + policies.SLOW + rotation.SLOW],
     )
     run.play(plan.each_once(verbs, 1, run.used))
     assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"
@@ -52,6 +52,12 @@ def test_ten_minutes_at_random(home: Path) -> None:
     (run := Run(home, seed)).play(for_seconds(plan.at_random(seed), 600))
     assert run.count("expired by"), seed
     assert run.count("compared in"), seed
+
+
+@pytest.mark.soak
+def test_a_flood_makes_the_lease_rotate(home: Path) -> None:
+    (run := Run(home, seed=1)).play(in_order(*rotation.SLOW * 2))
+    assert "with a rotation" in "".join(run.summary())
 
 
 @pytest.mark.soak

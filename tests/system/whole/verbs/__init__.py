@@ -10,6 +10,6 @@
   mounts, and so stops all threads while a mount is paused.
 """
 
-from tests.system.whole.verbs import backups, checks, commands, faults, files, policies, upkeep
+from tests.system.whole.verbs import backups, checks, commands, faults, files, policies, rotation, upkeep
 
-__all__ = ["backups", "checks", "commands", "faults", "files", "policies", "upkeep"]
+__all__ = ["backups", "checks", "commands", "faults", "files", "policies", "rotation", "upkeep"]
