@@ -66,7 +66,7 @@ class HeldDirectories:
         """Count a change in a directory that is not here, as Demand.count does, and ask for the directory if it is worth that.
         It is in `acquiring` then, until the service has answered."""
         if ino == self.rotation.directory:  # a quantum is too short to load entries that no change needs
-            entries_max, is_partial = 0, self.rotation.has_quantum
+            entries_max, is_partial = 0, True
         else:
             entries_max = self.demand.count(ino, saves_lease=saves_lease, is_removal=is_removal)
             is_partial = entries_max > footprint.WHOLE_ENTRIES_MAX
@@ -76,6 +76,8 @@ class HeldDirectories:
 
     async def _acquire(self, ino: int, entries_max: int, is_partial: bool) -> None:
         try:
+            if not entries_max and not await self.rotation.await_quantum():  # only a rotation asks for no entries
+                return
             reached = self.journal.reached(self.live_gate)  # the service refuses a directory that this mount has removed
             if reached is not None:
                 await reached

@@ -50,6 +50,7 @@ class Rotation:
         self.directory = 0
         self.has_quantum = False
         self.changes = 0
+        self._queued: asyncio.Future[pb.Response] | None = None  # the last request for a quantum
         self._link = link
         self._clock = asyncio.get_running_loop().time
         self._known: Recent[int, _Sample] = Recent(_KNOWN_MAX)
@@ -85,6 +86,13 @@ class Rotation:
             self.directory = ino
             self._tasks.start(self._take_part(shorter_s / SAMPLE_CHANGES))
 
+    async def await_quantum(self) -> bool:
+        """Wait while the mount is in the queue, and return whether it has the quantum. A create must not wait at the leader: an
+        open in flight holds back the session's releases, and soon all its requests (session/session.py)."""
+        if self._queued is not None and not self.has_quantum:
+            await asyncio.wait([self._queued])
+        return self.has_quantum
+
     def stop(self) -> None:
         """Leave without a request, because the stream has ended."""
         self._tasks.cancel()
@@ -101,7 +109,8 @@ class Rotation:
             has_paid, goes_on = False, True
             while goes_on:
                 began_s, self.changes = self._clock(), 0
-                members = (await self._ask(pb.AcquireLease.ENQUEUE)).count
+                self._queued = self._ask(pb.AcquireLease.ENQUEUE)
+                members = (await self._queued).count
                 if members < (2 if has_paid else 1):  # in the first round, the others may not have joined yet
                     break
                 is_busy = await self._use_quantum()

@@ -12,7 +12,7 @@ import pytest
 from keelfs.client.lease import demand, rotation
 from keelfs.metaserver.lease import rotations
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.waiting import until
+from tests.kit.waiting import DEADLINE_S, until
 from tests.unit.client.lease_scene import Mount, Scene, scene
 
 
@@ -29,6 +29,13 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 async def ask(mount: Mount, ino: int, step: int = pb.AcquireLease.ENQUEUE) -> int:
     return (await mount.meta.read(pb.Request(acquire_lease={"ino": ino, "rotation": step}))).count
+
+
+def join(mount: Mount, ino: int) -> None:
+    own = mount.meta.router.held.rotation
+    while not own.directory:
+        own.decided(ino, asyncio.get_running_loop().time() - 1)
+        own.changed_elsewhere(ino)
 
 
 async def test_busy_mounts_both_get_the_lease_and_see_all_files(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,11 +94,29 @@ async def test_a_mount_joins_only_a_contended_directory_without_cached_names(
 async def test_a_mount_that_closes_in_its_quantum_leaves_nothing_behind(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rotation, "_IDLE_S", 600)
     ino, own = await both.one.ino("d"), both.one.meta.router.held.rotation
-    while not own.directory:
-        own.decided(ino, asyncio.get_running_loop().time() - 1)
-        own.changed_elsewhere(ino)
+    join(both.one, ino)
     await until(lambda: own.has_quantum)
     await both.one.fs.close()
     await both.one.meta.close()
     assert not own.directory
     assert await ask(both.two, ino) == 1
+
+
+@pytest.mark.parametrize("ending", ["leave", "give up", "reconnect"])
+async def test_a_create_that_waits_for_a_quantum_stops_nothing_else(both: Scene, ending: str) -> None:
+    """Releases wait for the opens in flight, and after a second, all requests behind the next open wait for the releases."""
+    ino, meta = await both.two.ino("d"), both.two.meta
+    await ask(both.one, ino)
+    join(both.two, ino)
+    await until(lambda: both.harness.server.leader_state.tables.leases.rotations.size(meta.session_id))
+    waiting = meta.change(pb.Request(create={"parent": ino, "name": b"new", "mode": 0o644}))
+    async with asyncio.timeout(DEADLINE_S):
+        await both.two.write("elsewhere")
+        meta.session.force_releases()
+        await both.two.write("further")
+        assert not waiting.done()
+        if ending == "reconnect":
+            meta.connector.reconnect("a test")
+        await ask(both.one, ino, pb.AcquireLease.GIVE_UP if ending == "give up" else pb.AcquireLease.LEAVE)
+        await waiting
+    assert await both.one.find("d/new")
