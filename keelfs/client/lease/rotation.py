@@ -33,11 +33,12 @@ _KNOWN_MAX: Final = 1024
 
 @dataclass(slots=True)
 class _Sample:
-    """The last changes in a directory that the service has decided."""
+    """The last changes in a directory that the service has decided. `previous_s`: how long the sample before took."""
 
     changes: int = 0
     began_s: float = 0.0
     waited_s: float = 0.0
+    previous_s: float = 0.0
     contended_until_s: float = -math.inf
 
 
@@ -49,11 +50,13 @@ class Rotation:
         self.directory = 0
         self.has_quantum = False
         self.changes = 0
+        self._queued: asyncio.Future[pb.Response] | None = None  # the last request for a quantum
         self._link = link
         self._clock = asyncio.get_running_loop().time
         self._known: Recent[int, _Sample] = Recent(_KNOWN_MAX)
         self._tasks = BackgroundTasks()
         link.events.is_rotating.subscribe(lambda ino: ino == self.directory)
+        link.events.session_ended.subscribe(lambda _: self.stop())
 
     def changed_elsewhere(self, ino: int) -> None:
         """Note that another mount changes the directory."""
@@ -72,12 +75,23 @@ class Rotation:
             sample.began_s, sample.waited_s = sent_s, 0.0
         sample.changes = (sample.changes + 1) % SAMPLE_CHANGES
         sample.waited_s += now_s - sent_s
-        if sample.changes or now_s >= sample.contended_until_s:
+        if sample.changes:
             return
+        # The faster of two samples counts. Compared with one that includes a stall, every round would seem to pay.
         elapsed_s = now_s - sample.began_s
+        shorter_s, sample.previous_s = min(elapsed_s, sample.previous_s), elapsed_s
+        if not shorter_s or now_s >= sample.contended_until_s:
+            return
         if sample.waited_s > _WAITING_SHARE * elapsed_s and self._may_wait(ino):
             self.directory = ino
-            self._tasks.start(self._take_part(elapsed_s / SAMPLE_CHANGES))
+            self._tasks.start(self._take_part(shorter_s / SAMPLE_CHANGES))
+
+    async def await_quantum(self) -> bool:
+        """Wait while the mount is in the queue, and return whether it has the quantum. A create must not wait at the leader: an
+        open in flight holds back the session's releases, and soon all its requests (session/session.py)."""
+        if self._queued is not None and not self.has_quantum:
+            await asyncio.wait([self._queued])
+        return self.has_quantum
 
     def stop(self) -> None:
         """Leave without a request, because the stream has ended."""
@@ -95,7 +109,8 @@ class Rotation:
             has_paid, goes_on = False, True
             while goes_on:
                 began_s, self.changes = self._clock(), 0
-                members = (await self._ask(pb.AcquireLease.ENQUEUE)).count
+                self._queued = self._ask(pb.AcquireLease.ENQUEUE)
+                members = (await self._queued).count
                 if members < (2 if has_paid else 1):  # in the first round, the others may not have joined yet
                     break
                 is_busy = await self._use_quantum()
