@@ -469,8 +469,8 @@ def _is_direct(flags: int) -> bool:
 
 def _needs_direct_io(flags: int) -> bool:
     """Whether a handle gets FOPEN_DIRECT_IO. With that flag, the kernel ends an asynchronous read at an outdated size, so
-    readers rely on O_DIRECT alone. Appenders cannot: the kernel would send the parts of a write in parallel."""
-    return _is_direct(flags) and bool(flags & os.O_WRONLY or (flags & os.O_RDWR and flags & os.O_APPEND))
+    readers rely on O_DIRECT alone. Writers cannot: the kernel would send all parts of a write at once, and fail a short one."""
+    return _is_direct(flags) and bool(flags & os.O_ACCMODE)
 
 
 def _place(handle: Handle, offset: int) -> int:

@@ -59,9 +59,8 @@ def leaves_pages(path: Path, contents: bytes) -> bool:
     return bool(state.value & 1)
 
 
-@pytest.mark.parametrize("mode", ["rb", "r+b"])
-def test_an_asynchronous_direct_read_sees_what_another_mount_has_appended(here: Path, path: Path, mode: str) -> None:
-    with open(path, mode, opener=open_direct) as reader:
+def test_an_asynchronous_direct_read_sees_what_another_mount_has_appended(here: Path, path: Path) -> None:
+    with open(path, "rb", opener=open_direct) as reader:
         with open(here / "file", "ab") as appender:
             appender.write(b"end")
         assert read_asynchronously(reader.fileno(), 4096, len(DATA)) == b"end"
@@ -104,3 +103,13 @@ def test_a_direct_reader_and_its_mapping_see_every_change(here: Path, path: Path
             assert os.pread(fd, 100, len(DATA)) == b"end"
         os.truncate(here / "file", 2)
         assert os.pread(fd, 100, 0) == b"ab"
+
+
+def test_a_short_direct_write_keeps_what_another_mount_has_appended(cluster: Cluster, here: Path, path: Path) -> None:
+    cluster.keelfs("quota", "set", here, "--bytes", "64KiB")
+    with open(path, "r+b", buffering=0, opener=open_direct) as writer:
+        with open(here / "file", "ab") as appender:
+            appender.write(DATA)
+        count = os.pwrite(writer.fileno(), bytes(1 << 20), 2 * len(DATA))
+    assert (here / "file").stat().st_size == 2 * len(DATA) + count
+    assert 0 < count < 1 << 20

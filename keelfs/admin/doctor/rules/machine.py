@@ -44,7 +44,7 @@ FEATURES: Final = (
     Feature(
         InitFlag.DIRECT_IO_ALLOW_MMAP,
         0,
-        "a shared mmap of a file that was opened with O_DIRECT and O_APPEND fails",
+        "a shared mmap of a file that was opened with O_RDWR and O_DIRECT fails",
         "upgrade to Linux 6.7 or later",
     ),
     # Few kernels have these yet, so their absence is only worth a note.

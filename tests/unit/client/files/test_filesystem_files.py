@@ -86,7 +86,7 @@ async def test_the_kernel_keeps_its_pages_while_only_we_write(fs: FileSystem, me
 
 async def test_direct_io_is_said(fs: FileSystem) -> None:
     ino = await make(fs, ROOT, b"f")
-    for flags, is_said in {os.O_WRONLY: True, os.O_RDWR | os.O_APPEND: True, os.O_RDWR: False, os.O_RDONLY: False}.items():
+    for flags, is_said in {os.O_WRONLY: True, os.O_RDWR | os.O_APPEND: True, os.O_RDWR: True, os.O_RDONLY: False}.items():
         assert (await answer(fs.io.open(ino, flags | os.O_DIRECT, USER))).direct_io == is_said
 
 
