@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 F_OFD_SETLKW: Final = 38
+_FTRUNCATE: Final = {"x86_64": "77", "aarch64": "46"}.get(os.uname().machine)
 _LOOKS: Final = 10  # checks of a thread that has made its request but does not sleep yet
 _LOOK_AGAIN_S: Final = 0.001
 _KILL_BIT: Final = 1 << (signal.SIGKILL - 1)
@@ -101,9 +102,19 @@ def _syscall_of(pid: int) -> str:
 
 async def locks_open_file(pid: int) -> bool:
     """Whether a thread waits for a lock of an open file description. False if unknown: process locks are far more common."""
+    return await _syscall_shows(pid, parse_locks_open_file)
+
+
+async def calls_ftruncate(pid: int) -> bool:
+    """Whether a thread waits in ftruncate(2). False if unknown."""
+    return await _syscall_shows(pid, lambda call: None if call.startswith("running") else call.split()[:1] == [_FTRUNCATE])
+
+
+async def _syscall_shows(pid: int, parse: Callable[[str], bool | None]) -> bool:
+    """Apply `parse` to /proc/PID/syscall once the thread sleeps."""
     for _ in range(_LOOKS):
         try:
-            found = parse_locks_open_file(_syscall_of(pid))
+            found = parse(_syscall_of(pid))
         except (OSError, ValueError):
             return False
         if found is not None:

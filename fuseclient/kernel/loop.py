@@ -491,6 +491,7 @@ class KernelDriver:
             with contextlib.suppress(OSError):  # as in `_send_error`
                 self._send(unique, route, ino, None, kept)
             return
+        self._port.note_failure(ino, request)
         if code == errno.ENOENT and route.opcode in GONE:
             code = errno.ESTALE
         if code == errno.ESTALE:

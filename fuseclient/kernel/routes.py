@@ -41,7 +41,7 @@ from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import is_list, is_live
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p
-from keelfs.fuseclient.kernel.callers import locks_open_file
+from keelfs.fuseclient.kernel.callers import calls_ftruncate, locks_open_file
 from keelfs.fuseclient.kernel.dentries import KEEPS_NAME, Dentries, Place, warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
@@ -80,6 +80,8 @@ class RouteContext:
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
         #: By the process whose last lookup could not drop a moved directory's former name: that directory, and the name.
         self.moved: BoundedMap[int, tuple[int, Place]] = BoundedMap(_CALLERS_MAX)
+        #: The inodes and handles whose next truncation may be the kernel's own; see `_truncate_if_asked`.
+        self.failed_writers: BoundedMap[tuple[int, int], bool] = BoundedMap(_CALLERS_MAX)
         self.caches_names = self.nodes.is_exact and operations.entry_ttl_s > 0
         self.is_doubtful = False
         self._uncached = self._replies(0, 0)
@@ -96,6 +98,11 @@ class RouteContext:
         )
         made.set_id = self.set_id
         return made
+
+    def note_failure(self, ino: int, request: object) -> None:
+        """Remember a request that has failed or is short, if it may be a direct write."""
+        if isinstance(request, codec.Write) and request.flags & (os.O_DIRECT | os.O_APPEND):
+            self.failed_writers.put((ino, request.fh), True)
 
     def limit_name_lifetime(self, why: str) -> None:
         """Let names expire within CACHED_S, because the driver cannot always expire them itself."""
@@ -295,7 +302,17 @@ def signed_ns(seconds: int, nanoseconds: int) -> int:
     return seconds * 1_000_000_000 + nanoseconds
 
 
+async def _truncate_if_asked(port: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
+    """Truncate a file only if a program has asked for that. After a failed direct write, the kernel itself truncates to its
+    cached size, which would cut off what other mounts have appended. It ignores the error; a program can try again."""
+    if not await calls_ftruncate(caller.pid):
+        raise FsError(errno.EINTR)
+    return await result_of(_setattr(port, ino, r, caller))
+
+
 def _setattr(port: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
+    if r.valid & FATTR_SIZE and port.failed_writers.pop((ino, r.fh), False):
+        return _truncate_if_asked(port, ino, r, caller)
     valid = r.valid & _NOT_A_CHANGE
     if valid & FATTR_SIZE and _kills(port, ino, caller):
         valid |= FATTR_KILL_SUIDGID
@@ -575,6 +592,8 @@ def _data(port: RouteContext, unique: int, ino: int, r: codec.Read, pieces: Sequ
 def _written(port: RouteContext, unique: int, ino: int, r: codec.Write, size: int) -> Reply:
     port.totals.written_bytes += size
     port.notifier.changed_here(ino)
+    if size < r.size:
+        port.note_failure(ino, r)
     if size < r.size and r.write_flags & p.WRITE_CACHE:
         # Pages of a mapping: the kernel marks them as clean whatever size is returned, and msync(2) reports only errors.
         return replies.error(unique, errno.EDQUOT)

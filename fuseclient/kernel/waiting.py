@@ -101,7 +101,7 @@ class CallerWatch:
         seen_s, self._seen_s = self._seen_s, {unique: self._seen_s.get(unique, now_s) for unique in waiting}
         dying = functools.cache(is_dying)  # one call of a program may be hundreds of requests
         for unique in waiting.keys() & seen_s.keys():  # the others have only just begun, and usually end by themselves
-            _, route, _, request, caller, *_ = waiting[unique]
+            _, route, ino, request, caller, *_ = waiting[unique]
             pid = caller.pid
             if route.opcode == Opcode.FLUSH:
                 is_gone = was_killed(pid) or (is_cut_off and now_s - seen_s[unique] >= EXIT_GRACE_S and is_exiting(pid))
@@ -109,6 +109,7 @@ class CallerWatch:
                 is_direct = request.is_direct if route.opcode == Opcode.READ else bool(request.flags & os.O_DIRECT)
                 is_gone = is_direct and dying(pid)
             if is_gone:
+                self._port.note_failure(ino, request)
                 self._leave(unique, errno.EINTR)
         if waiting:
             self.watch_exits()

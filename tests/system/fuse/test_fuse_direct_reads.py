@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import mmap
 import os
 import shutil
@@ -113,3 +114,19 @@ def test_a_short_direct_write_keeps_what_another_mount_has_appended(cluster: Clu
         count = os.pwrite(writer.fileno(), bytes(1 << 20), 2 * len(DATA))
     assert (here / "file").stat().st_size == 2 * len(DATA) + count
     assert 0 < count < 1 << 20
+
+
+def test_only_a_program_truncates_after_a_failed_direct_write(cluster: Cluster, here: Path, path: Path) -> None:
+    cluster.keelfs("quota", "set", here, "--bytes", "64KiB")
+    with open(path, "r+b", buffering=0) as writer, open(path, "ab", buffering=0) as log:
+        fcntl.fcntl(writer, fcntl.F_SETFL, os.O_DIRECT)  # the kernel now treats its writes like those of AIO
+        with open(here / "file", "ab") as appender:
+            appender.write(DATA)
+        for offset, error in (2 * len(DATA), "Input/output"), (1 << 20, "quota"):  # short, then refused
+            with pytest.raises(OSError, match=error):
+                os.pwrite(writer.fileno(), bytes(128 << 10), offset)
+            assert (here / "file").read_bytes().startswith(2 * DATA)
+        with pytest.raises(OSError, match="quota"):
+            log.write(DATA)
+        os.ftruncate(log.fileno(), 2)
+    assert (here / "file").read_bytes() == DATA[:2]
