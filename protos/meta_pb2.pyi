@@ -1353,18 +1353,18 @@ class AcquireLease(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         NONE: AcquireLease._Rotation.ValueType  # 0
         ENQUEUE: AcquireLease._Rotation.ValueType  # 1
-        """go to the end of the directory's queue -> count: its members, when the session is the first; 0: none"""
+        """go to the end of the directory's queue. Answered when the quantum begins -> count: the queue's length; 0: refused or dissolved"""
         LEAVE: AcquireLease._Rotation.ValueType  # 2
         GIVE_UP: AcquireLease._Rotation.ValueType  # 3
-        """it does not pay: all members leave"""
+        """it does not pay: the queue is dissolved, and there is none for a while"""
 
     class Rotation(_Rotation, metaclass=_RotationEnumTypeWrapper): ...
     NONE: AcquireLease.Rotation.ValueType  # 0
     ENQUEUE: AcquireLease.Rotation.ValueType  # 1
-    """go to the end of the directory's queue -> count: its members, when the session is the first; 0: none"""
+    """go to the end of the directory's queue. Answered when the quantum begins -> count: the queue's length; 0: refused or dissolved"""
     LEAVE: AcquireLease.Rotation.ValueType  # 2
     GIVE_UP: AcquireLease.Rotation.ValueType  # 3
-    """it does not pay: all members leave"""
+    """it does not pay: the queue is dissolved, and there is none for a while"""
 
     INO_FIELD_NUMBER: _builtins.int
     ENTRIES_MAX_FIELD_NUMBER: _builtins.int

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 #: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.
 BYTES_MIN: Final = 1 << 20
 _ANOTHER: Final = "the volume's source has another object"
-_ARCHIVES: Final = ARCHIVE_CLASSES | {"GLACIER_IR", "ARCHIVE"}
+_COLD_CLASSES: Final = ARCHIVE_CLASSES | {"GLACIER_IR", "ARCHIVE"}
 _LONGEST_BLOCK: Final = BlockId("u" * 64, 1 << 48, 1024, CHUNK_BYTES)
 
 
@@ -75,7 +75,7 @@ class InPlace:
             "the volume is encrypted": self._settings.encryption is not None,
             "the volume uses presigned URLs": self._settings.data_access is DataAccess.PRESIGNED,
             "smaller than 1 MiB": found.size < BYTES_MIN,
-            "in an archive class": found.storage_class in _ARCHIVES,
+            "in an archive class": found.storage_class in _COLD_CLASSES,
             "no ETag identifies the contents": not found.etag,
             "the key is ambiguous, or that of a volume's object": not is_followed(found.key),
             NO_SOURCE: self._store.sources.covering(self._bucket.bucket, found.key, self._bucket.scheme) is None,

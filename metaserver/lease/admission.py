@@ -118,7 +118,7 @@ class Admission:
         sums_up = _sums_up(stream, kind, message)
         if not (kind in footprint.FIELDS or kind in ("resolve", "await_acknowledged") or sums_up):
             return False
-        if self._needs_quantum(stream.session, kind, message) and table.rotations.holds_back(
+        if self._needs_quantum(stream.session, kind, message) and table.rotations.defer_until_quantum(
             stream.session, partial(again, reported)
         ):
             return True
@@ -137,7 +137,7 @@ class Admission:
 
     def _needs_quantum(self, session: int, kind: str, message: Any) -> bool:
         """Whether a member of a rotation uses its directory, or changes a file there, without the lease. Reads of files never
-        wait for a quantum: a late open must arrive while the leader still keeps the file."""
+        wait for a quantum: the Open that follows a cached open must arrive before the leader deletes a removed file."""
         rotated = self._table.rotations.directories.get(session)
         if rotated is None or kind not in footprint.FIELDS or self._table.holds(session, rotated):
             return False

@@ -108,7 +108,7 @@ class Lessor:
         stream.lane.suspend()
         self.interest.evict(stream.session, directory, files, answer)
 
-    def _rotate(self, stream: Stream, request_id: int, directory: Inode, step: int) -> None:
+    def _rotate(self, stream: Stream, request_id: int, directory: Inode, action: int) -> None:
         """Change a session's place in a directory's queue, and answer when it has the quantum or has left. A directory with
         subdirectories has no queue, because every path through it would wait."""
         rotations, session = self.table.rotations, stream.session
@@ -118,14 +118,14 @@ class Lessor:
             stream.frame.responses.add(id=request_id, count=rotations.size(session))
             stream.wake()
 
-        if step == meta_pb2.AcquireLease.ENQUEUE and directory.nlink == 2 and self._is_eligible(stream, directory):
+        if action == meta_pb2.AcquireLease.ENQUEUE and directory.nlink == 2 and self._is_eligible(stream, directory):
             rotations.enqueue(session, directory.ino, self.clock())
-        elif step == meta_pb2.AcquireLease.GIVE_UP and session in rotations.directories:
+        elif action == meta_pb2.AcquireLease.GIVE_UP and session in rotations.directories:
             rotations.pause(rotations.directories[session], self.clock())
         else:
             rotations.leave(session, self.clock())
         stream.lane.suspend()
-        if not rotations.holds_back(session, answer):
+        if not rotations.defer_until_quantum(session, answer):
             answer()
 
     def _is_eligible(self, stream: Stream, directory: Inode) -> bool:

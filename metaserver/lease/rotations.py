@@ -74,7 +74,7 @@ class Rotations:
         """How many members the session's queue has; 0 if it is in none."""
         return len(self._queues[self.directories[session]].members) if session in self.directories else 0
 
-    def holds_back(self, session: int, then: Callable[[], None]) -> bool:
+    def defer_until_quantum(self, session: int, then: Callable[[], None]) -> bool:
         """Whether a member has to wait. If so, `then` is called when it gets the quantum, or leaves."""
         if session not in self.directories:
             return False

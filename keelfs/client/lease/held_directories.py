@@ -32,8 +32,8 @@ from keelfs.protos import meta_pb2 as pb
 
 _Answer = asyncio.Future[pb.Response]
 _LISTED_TRASH_MAX: Final = 1024
-#: The least entries of a load in a rotation. Beginning with one would take most of each quantum.
-_ROTATED_LOAD: Final = 48
+#: Loads normally begin with one entry and then double. In a rotation, that would use up the quantum.
+_ROTATION_LOAD_MIN: Final = 48
 
 _MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
 
@@ -62,7 +62,7 @@ class HeldDirectories:
 
     # --- taking ---
 
-    def want(self, ino: int, *, saves_lease: bool, is_removal: bool) -> None:
+    def acquire_if_worthwhile(self, ino: int, *, saves_lease: bool, is_removal: bool) -> None:
         """Count a change in a directory that is not here, as Demand.count does, and ask for the directory if it is worth that.
         It is in `acquiring` then, until the service has answered."""
         if ino == self.rotation.directory:  # a quantum is too short to load entries that no change needs
@@ -70,7 +70,7 @@ class HeldDirectories:
         else:
             entries_max = self.demand.count(ino, saves_lease=saves_lease, is_removal=is_removal)
             is_partial = entries_max > footprint.WHOLE_ENTRIES_MAX
-        if entries_max or is_partial:
+        if entries_max or ino == self.rotation.directory:
             self._touched[ino] = set()
             self.acquiring[ino] = asyncio.ensure_future(self._acquire(ino, entries_max, is_partial))
 
@@ -105,7 +105,7 @@ class HeldDirectories:
         next entries too: more of them while changes use them."""
         known = self.state.partial
         rest, resolved, key = known.rests[ino], known.resolved, object()
-        following = max(2 * rest.used - 1, _ROTATED_LOAD if ino == self.rotation.directory else 0)
+        following = max(2 * rest.used - 1, _ROTATION_LOAD_MIN if ino == self.rotation.directory else 0)
         asked = pb.AcquireLease(ino=ino, name=name, entries_max=following, list_after=rest.list_after)
         rest.used, touched = 0, self._touched.setdefault(key, set())
         try:
@@ -141,7 +141,7 @@ class HeldDirectories:
         if not answer.cancelled() and answer.exception() is None:
             response = answer.result()
             if response.parent_attr:
-                self.rotation.decided(named[0], sent_s)
+                self.rotation.count_remote_change(named[0], sent_s)
             if kind == "mkdir" and response.HasField("lease"):
                 self._take(response.lease, set())
             elif kind in _MOVING:  # without the parent's lease, only the answer tells which inodes these were

@@ -4,7 +4,8 @@ A change under a lease costs a fraction of one that the servers decide. So mount
 finish sooner one after the other, each for a *quantum*. The leader keeps their order (metaserver/lease/rotations.py).
 
 Programs that compute between their changes, or that wait for each other, would become slower. So a mount measures its rate of
-changes before it joins, and leaves after the first round in which it was not faster.
+changes before it joins, and leaves after the first round in which it was not faster. A *round* is the wait for a quantum,
+and that quantum.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ from keelfs.client.lease.link import SessionLink
 from keelfs.protos import meta_pb2 as pb
 
 QUANTUM_S: Final = 0.4
-#: The rate without a lease is measured over so many changes. The mount joins if it waited for them this share of the time.
+#: The rate without a lease is measured over so many changes. The mount joins if it waited for them this fraction of the time.
 SAMPLE_CHANGES: Final = 12
-_WAITING_SHARE: Final = 0.2
-#: A mount that has asked and changed nothing for so long has finished.
+_WAITING_FRACTION: Final = 0.2
+#: A mount that sends no request and makes no change for this long has finished.
 _IDLE_S: Final = 0.04
 _KNOWN_MAX: Final = 1024
 
@@ -63,7 +64,7 @@ class Rotation:
         if (sample := self._known.get(ino)) is not None:
             sample.contended_until_s = self._clock() + QUIET_S
 
-    def decided(self, ino: int, sent_s: float) -> None:
+    def count_remote_change(self, ino: int, sent_s: float) -> None:
         """Count a change of names that the service has decided, and join the directory's rotation if that may pay."""
         if self.directory:
             self.changes += ino == self.directory
@@ -73,16 +74,17 @@ class Rotation:
             self._known.put(ino, sample := _Sample())
         if not sample.changes:
             sample.began_s, sample.waited_s = sent_s, 0.0
-        sample.changes = (sample.changes + 1) % SAMPLE_CHANGES
+        sample.changes += 1
         sample.waited_s += now_s - sent_s
-        if sample.changes:
+        if sample.changes < SAMPLE_CHANGES:
             return
+        sample.changes = 0
         # The faster of two samples counts. Compared with one that includes a stall, every round would seem to pay.
         elapsed_s = now_s - sample.began_s
         shorter_s, sample.previous_s = min(elapsed_s, sample.previous_s), elapsed_s
         if not shorter_s or now_s >= sample.contended_until_s:
             return
-        if sample.waited_s > _WAITING_SHARE * elapsed_s and self._may_wait(ino):
+        if sample.waited_s > _WAITING_FRACTION * elapsed_s and self._may_wait(ino):
             self.directory = ino
             self._tasks.start(self._take_part(shorter_s / SAMPLE_CHANGES))
 
@@ -99,25 +101,28 @@ class Rotation:
         self.directory, self.has_quantum = 0, False
 
     def _may_wait(self, ino: int) -> bool:
-        """A waiting change keeps the kernel's lock on its directory. The invalidation of a cached name needs that lock, so it
+        """Whether changes may wait for a quantum: only if the kernel caches no name of the directory.
+
+        A waiting change keeps the kernel's lock on its directory. The invalidation of a cached name needs that lock, so it
         would delay all acknowledgements of this mount. The names of a contended directory expire soon."""
         return not any(self._link.events.caches_names.ask(ino))
 
-    async def _take_part(self, shared_s: float) -> None:
-        """Go through rounds while they pay. `shared_s`: the time for each change without a lease."""
+    async def _take_part(self, unleased_s: float) -> None:
+        """Go through rounds while they pay. `unleased_s`: the time for each change without a lease."""
         with contextlib.suppress(FsError):  # the leader ends an overdue quantum by itself
-            has_paid, goes_on = False, True
+            was_ever_faster, goes_on = False, True
             while goes_on:
                 began_s, self.changes = self._clock(), 0
                 self._queued = self._ask(pb.AcquireLease.ENQUEUE)
                 members = (await self._queued).count
-                if members < (2 if has_paid else 1):  # in the first round, the others may not have joined yet
+                if members < (2 if was_ever_faster else 1):  # in the first round, the others may not have joined yet
                     break
                 is_busy = await self._use_quantum()
-                pays = self.changes * shared_s > self._clock() - began_s
-                has_paid, goes_on = has_paid or pays, pays and is_busy and self._may_wait(self.directory)
-            if members:
-                await self._ask(pb.AcquireLease.LEAVE if has_paid else pb.AcquireLease.GIVE_UP)
+                is_faster = self.changes * unleased_s > self._clock() - began_s
+                was_ever_faster |= is_faster
+                goes_on = is_faster and is_busy and self._may_wait(self.directory)
+            if members:  # one slow round may be chance: the mount joins again, and gives up if that round is slow too
+                await self._ask(pb.AcquireLease.LEAVE if was_ever_faster else pb.AcquireLease.GIVE_UP)
         self.directory = 0
 
     async def _use_quantum(self) -> bool:
@@ -133,6 +138,6 @@ class Rotation:
     def _activity(self) -> tuple[int, int]:
         return self.changes, self._link.session.last_id
 
-    def _ask(self, step: pb.AcquireLease.Rotation.ValueType) -> asyncio.Future[pb.Response]:
-        asked = pb.AcquireLease(ino=self.directory, rotation=step)
+    def _ask(self, action: pb.AcquireLease.Rotation.ValueType) -> asyncio.Future[pb.Response]:
+        asked = pb.AcquireLease(ino=self.directory, rotation=action)
         return self._link.sender.send(pb.Request(acquire_lease=asked), change=False)

@@ -226,7 +226,7 @@ class Router:
         held = self.held
         missing = set(directories) - self.state.inodes
         for ino in missing - held.acquiring.keys():
-            held.want(ino, saves_lease=not missing.issuperset(directories), is_removal=kind in REMOVALS)
+            held.acquire_if_worthwhile(ino, saves_lease=not missing.issuperset(directories), is_removal=kind in REMOVALS)
         return [held.acquiring[ino] for ino in named if ino in held.acquiring]
 
     async def _after_acquiring(self, waiting: list[asyncio.Task[None]], request: pb.Request) -> pb.Response:

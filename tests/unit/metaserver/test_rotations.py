@@ -14,14 +14,14 @@ def queued(members: int) -> tuple[Rotations, list[int]]:
     rotations, released = Rotations(), list[int]()
     for session in range(1, members + 1):
         rotations.enqueue(session, DIRECTORY, 0)
-        assert rotations.holds_back(session, partial(released.append, session)) == (session > 1)
+        assert rotations.defer_until_quantum(session, partial(released.append, session)) == (session > 1)
     return rotations, released
 
 
 def test_the_quantum_goes_round_in_order() -> None:
     rotations, released = queued(3)
     rotations.enqueue(1, DIRECTORY, 0)
-    assert rotations.holds_back(1, partial(released.append, 1))
+    assert rotations.defer_until_quantum(1, partial(released.append, 1))
     assert released == [2]
     rotations.leave(2, 0)
     rotations.enqueue(3, DIRECTORY + 1, 0)

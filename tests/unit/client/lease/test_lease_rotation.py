@@ -34,7 +34,7 @@ async def ask(mount: Mount, ino: int, step: int = pb.AcquireLease.ENQUEUE) -> in
 def join(mount: Mount, ino: int) -> None:
     own = mount.meta.router.held.rotation
     while not own.directory:
-        own.decided(ino, asyncio.get_running_loop().time() - 1)
+        own.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
         own.changed_elsewhere(ino)
 
 
@@ -85,7 +85,7 @@ async def test_a_mount_joins_only_a_contended_directory_without_cached_names(
     ino, own = await both.one.ino("d"), both.one.meta.router.held.rotation
     both.one.meta.events.caches_names.subscribe(lambda _: caches_names)
     for _ in range(2 * rotation.SAMPLE_CHANGES):
-        own.decided(ino, asyncio.get_running_loop().time() - 1)
+        own.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
         if is_contended:
             own.changed_elsewhere(ino)
     assert bool(own.directory) == (is_contended and not caches_names)

@@ -78,12 +78,12 @@ class Job:
                 await let_pass_async(REMOTE_S + self._delay_s(self._time.now_s), "the servers decide")
                 state.unanswered = 0
                 own.changed_elsewhere(DIRECTORY)
-                own.decided(DIRECTORY, sent_s)
+                own.count_remote_change(DIRECTORY, sent_s)
             self._changed_s.append(self._time.now_s)
 
     async def _turn(self, session: int) -> None:
         released: asyncio.Future[None] = asyncio.Future()
-        if self._queues.holds_back(session, lambda: settle(released, None)):
+        if self._queues.defer_until_quantum(session, lambda: settle(released, None)):
             await released
 
     async def _answer(self, session: int, step: int) -> pb.Response:
