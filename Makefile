@@ -12,7 +12,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -22,6 +22,12 @@ setup-dev: $(VENV)/.dev        ## the same, and what the tests need
 
 setup-images:
 	PYTHON="$(PYTHON)" .ci/setup images
+
+needs-root:
+	@[ "$$(id -u)" = 0 ] || { echo "make $(MAKECMDGOALS) needs root, because the tests mount volumes. Use sudo, or run 'make check', which needs no root." >&2; exit 1; }
+
+setup-packages:
+	PYTHON="$(PYTHON)" .ci/setup packages
 
 setup-slurm:
 	PYTHON="$(PYTHON)" .ci/setup slurm
@@ -74,7 +80,7 @@ test-fast: setup-dev
 	tests/unit $(addprefix tests/repository/test_,tidy.py docs_architecture.py example_runner.py)
 
 # Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests, unless only tests fail.
-test: setup-dev  ## everything that must pass; 14 to 20 minutes on 2 cores
+test: needs-root setup-dev ## everything that must pass; 14 to 20 minutes on 2 cores; needs root
 	@mkdir -p build
 	nice -n 19 $(MAKE) -k lint docs >build/lint.log 2>&1 & \
 	$(MAKE) compile-tests && .ci/test; tests=$$?; wait $$!; lint=$$?; \
@@ -94,8 +100,19 @@ coverage: setup-dev ## line and branch coverage of the tests, with the programs 
 test-sync: setup-dev ## the tests with real mounts again, in volumes without exclusive leases
 	KEELFS_TEST_MODE=dirsync .ci/test tests/system tests/pairs $(addprefix --ignore=tests/system/,admin/backup client csi encoding fuseclient whole)
 
-dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
+dist: deb chart image ## the sdist, the wheel, the Debian package, the Helm chart and the image, in dist/
+
+wheel: setup-dev ## the sdist, and the wheel built from it
 	$(BIN)/python -m build --no-isolation
+
+deb: wheel       ## the Debian package for this machine's distribution
+	packaging/build-deb dist/keelfs-$(VERSION)-py3-none-any.whl dist
+
+chart: setup-dev ## the Helm chart; needs helm or micromamba
+	"$$(command -v helm || $(BIN)/python -c 'from tests.kit.real.programs import helm; print(helm())')" package packaging/helm/keelfs -d dist
+
+packages: needs-root setup-packages deb ## the package, its guides and the playbook on four machines with systemd; needs root and Debian 12
+	KEELFS_TEST_PACKAGE=$$(realpath dist/keelfs_$(VERSION)-*.deb) $(BIN)/python -m pytest tests/packages
 
 # `make kubernetes` runs the rest of the long tests.
 SOAK = .ci/test --ignore=tests/kubernetes --hypothesis-profile=patient --shard=$(or $(SHARD),1/1) $(if $(RECORD),--record-seconds)
@@ -176,6 +193,7 @@ lock: setup-dev  ## pin the dependencies anew
 	$(COMPILE) --group build --extra dashboard --extra gateway -o requirements.lock
 	$(COMPILE) --group build --extra dev -c requirements.lock -o requirements-dev.lock
 	$(COMPILE) --extra dashboard --extra gateway --extra kubernetes --extra azure --extra gcs -c requirements-dev.lock -o requirements-image.lock
+	$(COMPILE) --extra dashboard --extra gateway --extra tracing --extra azure --extra gcs -c requirements-dev.lock -o requirements-deb.lock
 
 clean:           ## remove what setup and tests made
 	rm -rf $(VENV) $(LIBRARIES) $(DLIO) .mypy_cache .ruff_cache .pytest_cache .hypothesis

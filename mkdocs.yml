@@ -67,6 +67,8 @@ nav:
           - guides/policies.md
           - guides/three-nodes.md
           - guides/mount-at-boot.md
+          - guides/ansible.md
+          - guides/learners.md
           - guides/kubernetes.md
       - Slurm:
           - guides/slurm.md
@@ -144,6 +146,7 @@ nav:
       - reference/json.md
       - reference/metrics.md
       - reference/compatibility.md
+      - reference/package.md
       - reference/glossary.md
   - Internals:
       - Design:

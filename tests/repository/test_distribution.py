@@ -1,4 +1,4 @@
-"""What `make dist` builds: one package, which works in any project, and without its extras."""
+"""What `make wheel` builds: one package, which works in any project, and without its extras."""
 
 from __future__ import annotations
 

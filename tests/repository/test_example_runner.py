@@ -131,6 +131,6 @@ def test_the_site_copies_only_the_commands() -> None:
 
 def test_every_example_has_a_test_and_shows_no_pattern() -> None:
     assert len(pages_with("```console")) >= 30
-    places = "kubernetes|slurm_(admin|all|alice|bob|carol)"
+    places = "hosts|kubernetes|slurm_(admin|all|alice|bob|carol)"
     assert lines_with(rf"# -> |^ +```console|^```sh \w|^```console (?!({places})$)", "*.md") == []
     assert {line.partition(":")[0] for line in lines_with("^```console$", "*.md")} == set(pages_with("```console"))

@@ -15,7 +15,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -31,10 +30,6 @@ _TIMEOUT_S = 240
 _POLICIES = "docs/guides/policies.md"
 _S3_PORT = 9000
 _S3 = f"http://127.0.0.1:{_S3_PORT}"
-#: Here each command loads the installed program. Elsewhere the zygote forks it, which saves half a second each time.
-_UNFORKED = (
-    "docs/guides/mount-at-boot.md",  # links to the installed program
-)
 
 #: A machine to itself. What is left running at its end is killed with it.
 _MACHINE = ("unshare", "--net", "--uts", "--mount", "--propagation=private", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -49,13 +44,6 @@ for directory in /etc/keelfs /etc/prometheus /var/lib/keelfs /var/cache/keelfs /
   mkdir -p $directory
   mount -t tmpfs -o mode=755 none $directory
 done
-echo 'PRUNEFS="fuse.keelfs"' > updatedb.conf  # or install-mount-helper would change this machine's
-if [ -e /etc/updatedb.conf ]; then mount --bind updatedb.conf /etc/updatedb.conf; fi
-cp /etc/fstab fstab 2>/dev/null || touch fstab
-mount --bind fstab /etc/fstab
-cp -a "$(realpath /sbin)" sbin  # keelfs client install-mount-helper writes there
-rm -f sbin/*mount*.keelfs
-mount --bind sbin "$(realpath /sbin)"
 hostname laptop
 for directory in /home/*/; do  # the checkout or Python may be in one of them
   if [ -d "$directory" ] && mkdir ".$directory" 2>/dev/null; then mount --rbind "$directory" ".$directory"; fi
@@ -91,7 +79,7 @@ def marks_of(page: str) -> list[pytest.MarkDecorator]:
     "page", [pytest.param(page, marks=marks_of(page)) for page in pages_with("```console") if page != _POLICIES]
 )
 def test_a_reader_can_follow(page: str, tmp_path: Path) -> None:
-    follow_page(page, tmp_path, partial(subprocess.run, text=True, check=False) if page in _UNFORKED else zygote().run_script)
+    follow_page(page, tmp_path, zygote().run_script)
 
 
 @pytest.mark.fuse
@@ -141,6 +129,4 @@ def follow_page(page: str, tmp_path: Path, start: Callable[..., subprocess.Compl
             timeout=_TIMEOUT_S,
         ).stdout
 
-    own = {"https://s3.example.org": _S3, "/opt/keelfs/.venv/bin": str(Path(sys.executable).parent)}
-    own["install-mount-helper"] = "install-mount-helper --force"  # the checkout may be a user's
-    follow(blocks_of(page), run, own)
+    follow(blocks_of(page), run, {"https://s3.example.org": _S3})

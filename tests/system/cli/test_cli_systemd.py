@@ -34,6 +34,7 @@ rm -rf etc/systemd/system/* etc/fstab etc/keelfs var/lib/keelfs opt/keelfs
 printf '/opt/%s\\n' source libraries > "$(echo opt/keelfs/.venv/lib/*)"/site-packages/keelfs.pth
 cp "$2"/{keelfs,mount.keelfs} opt/keelfs/.venv/bin/
 sed -i '1c#!/opt/keelfs/.venv/bin/python' opt/keelfs/.venv/bin/*keelfs
+ln -sf /opt/keelfs/.venv/bin/keelfs usr/bin/
 cp "$1"/packaging/systemd/*.service root/check.service etc/systemd/system/
 cp "$1"/packaging/systemd/keelfs.sysusers.conf usr/lib/sysusers.d/keelfs.conf
 for step in install late again; do
@@ -126,7 +127,7 @@ systemctl stop keelfs-mount@unit mnt-team.mount
 def test_a_machine_that_boots_before_its_server_gets_its_mounts(tmp_path: Path) -> None:
     (line,) = re.findall(r"echo '(.*)' >> /etc/fstab", (ROOT / "docs/guides/mount-at-boot.md").read_text())
     files = {"check.service": CHECK, "install.sh": INSTALL, "late.sh": LATE, "again.sh": AGAIN}
-    for name, text in (files | {"fstab": line.replace("10.0.0.1", "127.0.0.1") + "\n"}).items():
+    for name, text in (files | {"fstab": line.replace("10.0.0.1,10.0.0.2,10.0.0.3", "127.0.0.1") + "\n"}).items():
         (tmp_path / name).write_text(text)
     command = ["unshare", "--mount", "--pid", "--kill-child", "--mount-proc", "bash", "-ec", HOST, "host"]
     command += [ROOT, sysconfig.get_path("scripts"), sysconfig.get_path("purelib")]

@@ -16,7 +16,7 @@ from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.protos import admin_pb2
 
 UNITS = Path(__file__).resolve().parents[4] / "packaging" / "systemd"
-PREFIX = "/opt/keelfs/.venv/bin/keelfs"
+PREFIX = "/usr/bin/keelfs"
 
 
 def settings(unit: str) -> dict[str, list[str]]:

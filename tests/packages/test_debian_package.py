@@ -1,0 +1,149 @@
+"""The Debian package on clean machines with systemd. `make packages` builds it, and runs this."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from keelfs import __version__
+from tests.kit.examples.blocks import blocks_of
+from tests.kit.examples.reader import follow
+from tests.kit.waiting import wait_for
+
+PACKAGE: Final = os.environ.get("KEELFS_TEST_PACKAGE", "")
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800), pytest.mark.skipif(not PACKAGE, reason="run `make packages`")]
+
+_HOSTS: Final = Path(__file__).with_name("hosts")
+_NODES: Final = ("n1", "n2", "n3")
+_PRELUDE: Final = """
+exec 2>&1; set -e -o pipefail; export LANG=C.UTF-8
+soon() { SECONDS=0; until "$@"; do [ $SECONDS -lt 120 ] || return; sleep 0.5; done; }
+fails() { ! "$@"; }
+"""
+_INSTALL: Final = "apt-get install -y ./keelfs_*.deb"
+_PLAY: Final = "ansible-playbook -i inventory.yml /usr/share/keelfs/ansible/keelfs.yml"
+_NEXT: Final = "99.0.0"
+_MAKE_NEXT: Final = f"""
+dpkg-deb -R keelfs_*.deb next
+sed -i 's/^Version: .*/Version: {_NEXT}/' next/DEBIAN/control
+sed -i 's/^__version__ = .*/__version__ = "{_NEXT}"/' next/usr/lib/keelfs/packaged/keelfs/__init__.py
+rm next/usr/lib/keelfs/packaged/keelfs/__pycache__/__init__.*
+dpkg-deb -Zzstd -z1 -b next keelfs.deb
+rm -r next
+"""
+#: It holds one file open throughout, and ends at the first error.
+_LOAD: Final = """
+mkdir /mnt/team/load && cd /mnt/team/load && exec 3>sums
+until [ -e /root/enough ]; do
+    name=$((++count))
+    head -c 100000 /dev/urandom | tee $name | sha256sum | sed "s/-/$name/" >&3
+    sync $name
+    sleep 0.2
+done
+exec 3>&-
+touch /root/finished
+"""
+
+
+@dataclass(frozen=True)
+class Hosts:
+    """The machines of the script `hosts`."""
+
+    directory: Path
+
+    def attempt(self, host: str, script: str) -> subprocess.CompletedProcess[str]:
+        command = [_HOSTS, "ssh", self.directory, host, _PRELUDE + script]
+        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=900, check=False)
+
+    def run(self, host: str, script: str) -> str:
+        done = self.attempt(host, "trap 'echo failed: $BASH_COMMAND' ERR\n" + script)
+        assert done.returncode == 0, done.stdout[-6000:] + done.stderr + self.attempt(host, "journalctl -n 30").stdout
+        return done.stdout
+
+    def follow(self, page: str) -> None:
+        own = {"https://s3.example.org": "http://s3.example.org"}
+        follow(blocks_of(page, "hosts"), lambda script: self.attempt("desk", script).stdout, own)
+
+    def reboot(self, host: str, first: str = "") -> None:
+        self.attempt(host, f"touch /run/old-boot\n{first}\nsystemctl reboot")
+        wait_for(lambda: self.attempt(host, "test ! -e /run/old-boot").returncode == 0, f"the reboot of {host}", 240, every_s=1)
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    directory = tmp_path / "hosts"
+    try:
+        subprocess.run([_HOSTS, "up", directory, PACKAGE], check=True)
+        yield Hosts(directory)
+    finally:
+        subprocess.run([_HOSTS, "down", directory], check=True)
+
+
+def test_lintian_finds_no_error() -> None:
+    subprocess.run(["lintian", "--fail-on=error", PACKAGE], check=True)
+
+
+@pytest.mark.examples(page="docs/guides/three-nodes.md")
+@pytest.mark.examples(page="docs/guides/mount-at-boot.md")
+def test_the_guides_cluster_survives_reboots_and_a_removal(hosts: Hosts) -> None:
+    for host in (*_NODES, "desk"):
+        hosts.run(host, _INSTALL)
+    assert "--cache-size" in hosts.run("desk", "man keelfs mount")
+    tab = ". /usr/share/bash-completion/completions/keelfs; COMP_WORDS=(keelfs moun) COMP_CWORD=1; _keelfs_completion keelfs"
+    assert hosts.run("desk", f"{tab}; echo $COMPREPLY") == "mount\n"
+    hosts.follow("docs/guides/three-nodes.md")
+    hosts.follow("docs/guides/mount-at-boot.md")
+    assert hosts.run("n1", "ps -o user= $(systemctl show -P MainPID keelfs-meta@n1)") == "keelfs\n"
+
+    intact = "soon mountpoint /mnt/team; for n in $(seq 100); do seq ${n}00 | cmp - /mnt/team/$n; done"
+    hosts.reboot("desk", first="for n in $(seq 100); do seq ${n}00 >/mnt/team/$n; done")
+    hosts.run("desk", intact)
+    assert "Unmount these first" in hosts.run("desk", "fails dpkg --remove keelfs; keelfs --version")
+
+    for node in _NODES:
+        hosts.run(node, "apt-get remove -y keelfs; fails pgrep -u keelfs; test ! -e /usr/lib/keelfs")
+    hosts.reboot("desk")  # neither the shutdown nor the boot may hang without the servers
+    hosts.run("desk", "soon systemctl is-active multi-user.target; fails touch /mnt/team/early")
+    for node in _NODES:
+        hosts.run(node, f"apt-get purge -y keelfs; {_INSTALL}; systemctl enable keelfs-meta@{node}")
+        hosts.reboot(node)
+    hosts.run("desk", f"{intact}; soon keelfs status --check 10.0.0.1")
+    hosts.run("desk", "keelfs client install-mount-helper; umount /mnt/team; apt-get purge -y keelfs")
+
+
+@pytest.mark.examples(page="docs/guides/ansible.md")
+def test_the_playbook_sets_up_a_cluster_and_upgrades_it_under_load(hosts: Hosts) -> None:
+    hosts.run("desk", _INSTALL)
+    hosts.follow("docs/guides/ansible.md")
+    assert re.findall(r"changed=(\d+)", hosts.run("desk", _PLAY)) == ["0"] * 4
+    assert "this cluster's CA" in hosts.run("desk", f"fails {_PLAY} -e keelfs_secrets=/root/other")
+    assert hosts.run("n2", "find /etc /run /root -name admin.key -o -name ca.key") == ""
+    hosts.run("desk", "ls secrets/recovery/*.key; test -z \"$(journalctl -qg 'AWS_SECRET_ACCESS_KE[Y]')\"")
+
+    admin = "export KEELFS_CONFIG=secrets/keelfs.toml; keelfs"
+    hosts.run("desk", f"{_MAKE_NEXT}\necho {shlex.quote(_LOAD)} >load; systemd-run bash -eo pipefail /root/load")
+    old = hosts.run("n1", "realpath /usr/lib/keelfs/current").strip()
+    hosts.run("n1", "scp desk:keelfs.deb .; dpkg -i keelfs.deb; dpkg-reconfigure keelfs")
+    assert __version__ in hosts.run("n1", f"cat {old}/keelfs/__init__.py")
+    assert _NEXT not in hosts.run("desk", f"{admin} status 10.0.0.1")
+    hosts.run("desk", _PLAY)
+    assert len(re.findall(rf"(?m)^n\d .* {_NEXT}", hosts.run("desk", f"{admin} status 10.0.0.1"))) == 3
+    for host in ("desk", "n1"):
+        assert f"keelfs {_NEXT} serves" in hosts.run(host, "keelfs client upgrade /mnt/team")
+    hosts.run("desk", f"{admin} cluster finalize 10.0.0.1; touch enough; soon test -e finished")
+    hosts.run("n1", f"dpkg-reconfigure keelfs; test ! -e {old}")
+    hosts.reboot("n1", first="echo last >/mnt/team/last")
+    hosts.run("n1", "soon mountpoint /mnt/team; cd /mnt/team/load; sha256sum --quiet -c sums; grep last ../last")
+
+    # The first server of the inventory must not found a second cluster.
+    hosts.run("n1", "systemctl stop keelfs-meta@n1; rm -r /var/lib/keelfs/n1")
+    hosts.run("desk", f"{admin} cluster remove n1 10.0.0.2; {_PLAY} --limit n1")
+    assert "3 of 3 voters" in hosts.run("desk", f"{admin} status --check 10.0.0.1")
