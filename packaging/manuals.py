@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import os
+import re
 import sys
 import textwrap
 import time
@@ -63,9 +64,10 @@ def command_pages(command: Any, words: tuple[str, ...]) -> Iterator[tuple[str, s
         if one.param_type_name == "argument":
             sections["Arguments"] += _item(metavars.of_argument(one), one.help or "")
         elif not one.hidden:
-            sections[heading_of(one)] += _item(*one.get_help_record(typer.Context(command)))
+            flags, text = one.get_help_record(typer.Context(command))
+            sections[heading_of(one)] += _item(re.sub(r"<[\w ]+>", metavars.of_option(one), flags), text)
     if command.epilog:
-        sections["Example"] = f".EX\n{_escaped(textwrap.dedent(command.epilog))}\n.EE"
+        sections["Examples"] = f".EX\n{_escaped(textwrap.dedent(command.epilog))}\n.EE"
     sections["See also"] = _prose(f"{'-'.join(words[:-1])}(1)" if words[1:] else "mount.keelfs(8)")
     yield name, _page(name, 1, _summary(command), sections)
 
