@@ -49,6 +49,7 @@ from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mount
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import KernelNotifier
 from keelfs.fuseclient.kernel.replies import is_set_id
+from keelfs.fuseclient.kernel.truncations import Truncations
 from keelfs.protos.attr_layout import JUNCTION
 from keelfs.protos.lease_times import CACHED_S
 
@@ -94,8 +95,9 @@ class _Handles(dict[int, DriverHandle]):
         self[self._last] = handle
         return self._last
 
-    def add_file(self, ino: int, file: o.Opened) -> Any:
-        number: Any = self.add(DriverHandle(ino, file.fh, file.direct_io, USER.get()))
+    def add_file(self, ino: int, file: o.Opened, flags: int) -> Any:
+        is_direct = file.direct_io or bool(flags & os.O_DIRECT)
+        number: Any = self.add(DriverHandle(ino, file.fh, is_direct, USER.get()))
         return pyfuse3.FileInfo(fh=number, keep_cache=file.keep_cache, direct_io=file.direct_io)
 
 
@@ -115,6 +117,7 @@ class Adapter(pyfuse3.Operations):
         self._operations = operations
         self._ready = ready
         self._handles = _Handles()
+        self._truncations = Truncations()
         self.notifications = KernelNotifier(_LibraryChannel(), self.nodes, None)
         self._entry_ttl_s = min(operations.entry_ttl_s, CACHED_S)
         if operations.entry_ttl_s > CACHED_S:
@@ -204,7 +207,7 @@ class Adapter(pyfuse3.Operations):
     async def create(self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any) -> Any:
         attr, file = await self._ask("create", self.nodes.ino(parent_inode), name, mode, 0, flags, _caller(ctx))
         await self._dropped(attr.ino)
-        return self._handles.add_file(attr.ino, file), self._entry(attr)
+        return self._handles.add_file(attr.ino, file, flags), self._entry(attr)
 
     async def mkdir(self, parent_inode: int, name: bytes, mode: int, ctx: Any) -> Any:
         return self._entry(await self._ask("mkdir", self.nodes.ino(parent_inode), name, mode, 0, _caller(ctx)))
@@ -256,6 +259,11 @@ class Adapter(pyfuse3.Operations):
         )
         handle = None if fh is None else self._handles[fh].fh
         ino, caller = self.nodes.ino(inode), _caller(ctx)
+        if fields.update_size and handle is not None:
+            try:
+                await self._truncations.check(ino, handle, caller.pid)
+            except FsError as unasked:
+                raise pyfuse3.FUSEError(unasked.errno) from None
         try:
             made = await self._ask("setattr", ino, changes, handle, caller)
         except pyfuse3.FUSEError as refusal:
@@ -308,7 +316,7 @@ class Adapter(pyfuse3.Operations):
             flags |= o.OPEN_KILL_PRIV
         file = await self._ask("open", ino, flags, caller)
         await self._dropped(ino)
-        return self._handles.add_file(ino, file)
+        return self._handles.add_file(ino, file, flags)
 
     async def read(self, fh: int, off: int, size: int) -> bytes:
         handle = self._handles[fh]
@@ -327,7 +335,12 @@ class Adapter(pyfuse3.Operations):
     async def write(self, fh: int, off: int, buf: bytes) -> Any:
         handle = self._handles[fh]
         USER.set(handle.user)
-        size = await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct)
+        size = 0
+        try:
+            size = await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct)
+        finally:
+            if size < len(buf):  # on any handle: pyfuse3 does not show an O_DIRECT that fcntl(2) has set
+                self._truncations.write_failed(handle.ino, handle.fh)
         self._totals.written_bytes += size
         self.notifications.changed_here(handle.ino)
         return size
@@ -343,6 +356,7 @@ class Adapter(pyfuse3.Operations):
     async def release(self, fh: int) -> None:
         handle = self._handles[fh]
         del self._handles[fh]
+        self._truncations.forget(handle.ino, handle.fh)
         await self._ask("release", handle.ino, handle.fh)
 
     # --- directories

@@ -20,7 +20,11 @@ from pathlib import Path
 from typing import Final
 
 F_OFD_SETLKW: Final = 38
-_FTRUNCATE: Final = {"x86_64": "77", "aarch64": "46"}.get(os.uname().machine)
+#: The numbers of ftruncate; and of write, writev, pwrite64, pwritev, pwritev2 and io_submit. io_uring can do both.
+_FTRUNCATE, _WRITES = {
+    "x86_64": ("77", ("1", "20", "18", "296", "328", "209")),
+    "aarch64": ("46", ("64", "66", "68", "70", "287", "2")),
+}.get(os.uname().machine, (None, ()))
 _LOOKS: Final = 10  # checks of a thread that has made its request but does not sleep yet
 _LOOK_AGAIN_S: Final = 0.001
 _KILL_BIT: Final = 1 << (signal.SIGKILL - 1)
@@ -102,22 +106,28 @@ def _syscall_of(pid: int) -> str:
 
 async def locks_open_file(pid: int) -> bool:
     """Whether a thread waits for a lock of an open file description. False if unknown: process locks are far more common."""
-    return await _syscall_shows(pid, parse_locks_open_file)
+    try:
+        return bool(parse_locks_open_file(await _sleeping_syscall(pid)))
+    except ValueError:
+        return False
 
 
-async def calls_ftruncate(pid: int) -> bool:
-    """Whether a thread waits in ftruncate(2). False if unknown."""
-    return await _syscall_shows(pid, lambda call: None if call.startswith("running") else call.split()[:1] == [_FTRUNCATE])
+async def wants_truncation(pid: int) -> bool | None:
+    """True if a thread waits in ftruncate(2), False if it waits in a write, and None otherwise."""
+    number = (await _sleeping_syscall(pid)).partition(" ")[0]
+    if number in _WRITES:
+        return False
+    return True if number == _FTRUNCATE else None
 
 
-async def _syscall_shows(pid: int, parse: Callable[[str], bool | None]) -> bool:
-    """Apply `parse` to /proc/PID/syscall once the thread sleeps."""
+async def _sleeping_syscall(pid: int) -> str:
+    """Read /proc/PID/syscall once the thread sleeps. Empty if that fails."""
     for _ in range(_LOOKS):
         try:
-            found = parse(_syscall_of(pid))
-        except (OSError, ValueError):
-            return False
-        if found is not None:
+            found = _syscall_of(pid)
+        except OSError:
+            break
+        if not found.startswith("running"):
             return found
         await asyncio.sleep(_LOOK_AGAIN_S)
-    return False
+    return ""

@@ -244,7 +244,8 @@ class KernelDriver:
                 return
             if size >= LONG_REQUEST_BYTES and self._senders is not None:
                 self._intake.stand_in(self._on_readable, self._receive_from)
-                until_s = 0.0
+                self._receive(size)
+                return  # the intake reads the next requests, and two readers could reorder them
             if self._receive(size) > until_s:
                 return
 

@@ -41,13 +41,14 @@ from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import is_list, is_live
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p
-from keelfs.fuseclient.kernel.callers import calls_ftruncate, locks_open_file
+from keelfs.fuseclient.kernel.callers import locks_open_file
 from keelfs.fuseclient.kernel.dentries import KEEPS_NAME, Dentries, Place, warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.programs import Programs
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.replies import Replies
+from keelfs.fuseclient.kernel.truncations import Truncations
 from keelfs.protos.lease_times import CACHED_S
 
 Reply: TypeAlias = "bytes | list[Buffer]"
@@ -80,8 +81,7 @@ class RouteContext:
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
         #: By the process whose last lookup could not drop a moved directory's former name: that directory, and the name.
         self.moved: BoundedMap[int, tuple[int, Place]] = BoundedMap(_CALLERS_MAX)
-        #: The inodes and handles whose next truncation may be the kernel's own; see `_truncate_if_asked`.
-        self.failed_writers: BoundedMap[tuple[int, int], bool] = BoundedMap(_CALLERS_MAX)
+        self.truncations = Truncations()
         self.caches_names = self.nodes.is_exact and operations.entry_ttl_s > 0
         self.is_doubtful = False
         self._uncached = self._replies(0, 0)
@@ -102,7 +102,7 @@ class RouteContext:
     def note_failure(self, ino: int, request: object) -> None:
         """Remember a request that has failed or is short, if it may be a direct write."""
         if isinstance(request, codec.Write) and request.flags & (os.O_DIRECT | os.O_APPEND):
-            self.failed_writers.put((ino, request.fh), True)
+            self.truncations.write_failed(ino, request.fh)
 
     def limit_name_lifetime(self, why: str) -> None:
         """Let names expire within CACHED_S, because the driver cannot always expire them itself."""
@@ -303,16 +303,17 @@ def signed_ns(seconds: int, nanoseconds: int) -> int:
 
 
 async def _truncate_if_asked(port: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
-    """Truncate a file only if a program has asked for that. After a failed direct write, the kernel itself truncates to its
-    cached size, which would cut off what other mounts have appended. It ignores the error; a program can try again."""
-    if not await calls_ftruncate(caller.pid):
-        raise FsError(errno.EINTR)
-    return await result_of(_setattr(port, ino, r, caller))
+    await port.truncations.check(ino, r.fh, caller.pid)
+    return await result_of(_change_attributes(port, ino, r, caller))
 
 
 def _setattr(port: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
-    if r.valid & FATTR_SIZE and port.failed_writers.pop((ino, r.fh), False):
+    if r.valid & FATTR_SIZE and r.valid & p.FATTR_FH:
         return _truncate_if_asked(port, ino, r, caller)
+    return _change_attributes(port, ino, r, caller)
+
+
+def _change_attributes(port: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
     valid = r.valid & _NOT_A_CHANGE
     if valid & FATTR_SIZE and _kills(port, ino, caller):
         valid |= FATTR_KILL_SUIDGID
@@ -406,6 +407,7 @@ def _fsync(port: RouteContext, ino: int, r: codec.Fsync, caller: Caller) -> Any:
 
 
 def _release(port: RouteContext, ino: int, r: codec.Release, caller: Caller) -> Any:
+    port.truncations.forget(ino, r.fh)
     port.close(ino, r.fh)
 
 

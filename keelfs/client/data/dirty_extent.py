@@ -38,7 +38,10 @@ class KeptWrites:
     def extended(self, start: int, part: memoryview) -> KeptWrites | None:
         """The block with one more part. None if the part must be copied now, or the buffers would take 1.5 blocks."""
         size = len(part.obj) if type(part.obj) is bytes else 0
-        if start != self.length or not buffers.LARGE_BYTES <= size < self.block_bytes * 3 // 2 - self.buffer_bytes:
+        is_at_end = start == self.length
+        is_large_and_immutable = size >= buffers.LARGE_BYTES
+        wastes_little = self.buffer_bytes + size < self.block_bytes * 3 // 2
+        if not (is_at_end and is_large_and_immutable and wastes_little):
             return None
         return KeptWrites(self.block_bytes, (*self.parts, part), start + len(part), self.buffer_bytes + size)
 
@@ -88,10 +91,14 @@ class DirtyExtent:
         self.length = max(at, self.length)
         return grown
 
+    def _is_likely_to_fill(self, number: int, length: int) -> bool:
+        """Whether a block follows a full one, or is a quarter full with `length` bytes."""
+        return number > 0 or 4 * length >= self.block_bytes
+
     def _keep(self, number: int, start: int, part: memoryview) -> bool:
         """Add data to a block that is likely to fill, without a copy. Returns whether that was possible."""
         block = self.blocks[number]
-        if not block and (number or 4 * len(part) >= self.block_bytes):
+        if not block and self._is_likely_to_fill(number, len(part)):
             block = KeptWrites(self.block_bytes)
         if type(block) is not KeptWrites or (kept := block.extended(start, part)) is None:
             return False
@@ -99,7 +106,7 @@ class DirtyExtent:
         return True
 
     def block(self, number: int) -> bytearray | memoryview | None:
-        """A block's data in one buffer; None if it is uploaded."""
+        """Return a block's data in one buffer, or None if it is uploaded. Joins kept writes first, which copies them."""
         block = self.blocks[number]
         if isinstance(block, KeptWrites):
             block = self.blocks[number] = block.joined()
@@ -114,7 +121,7 @@ class DirtyExtent:
         block, end = self.block(number), start + len(part)
         assert block is not None
         if type(block) is bytearray:
-            if len(part) < buffers.LARGE_BYTES or not (number or 4 * end >= self.block_bytes):
+            if len(part) < buffers.LARGE_BYTES or not self._is_likely_to_fill(number, end):
                 block[start:end] = part
                 return
             moved = buffers.allocate(object_bytes(self.block_bytes))[: len(block)]

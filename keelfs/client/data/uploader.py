@@ -44,6 +44,14 @@ _ERRNO: Final[dict[type[ObjectStoreError], int]] = {
 _log = get_logger(__name__)
 
 
+def upload_failure(error: Exception) -> FsError:
+    """The error that programs get for a failed upload. Logs an unexpected one, such as MemoryError."""
+    if isinstance(error, FsError):
+        return error
+    _log.error("cannot upload a block", exc_info=error)
+    return FsError(errno.EIO, f"cannot upload a block: {error!r}")
+
+
 class Encoded(NamedTuple):
     """A block's object."""
 

@@ -37,6 +37,7 @@ from keelfs.client.blocks.fair_shares import USER
 from keelfs.client.blocks.memory import FileBudget
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import Carrier, DirtyExtent, KeptWrites
+from keelfs.client.data.uploader import Uploader, upload_failure
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.write_classes import CLASS_BYTES_MIN
 from keelfs.objects.block import DIGEST_BYTES
@@ -46,7 +47,6 @@ from keelfs.objects.slices import CHUNK_BYTES, SliceToCommit
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.settings import DataSettings
-    from keelfs.client.data.uploader import Uploader
 
 _COMMIT_SLICES_MAX: Final = 1000
 _COMMIT_INLINE_MAX: Final = 64 << 10  # the metadata service accepts no more in one operation
@@ -231,10 +231,10 @@ class Writer:
                 await self._number(carrier)
             carrier.digests[number] = await self._put(carrier, number)
             carrier.uploaded(number)
-        except FsError as error:
+        except Exception as error:  # a flush would wait forever for a block that is neither uploaded nor failed
             if not carrier.gone:
                 carrier.failed.append(number)
-                carrier.error = error
+                carrier.error = upload_failure(error)
                 self._failed = True
         finally:
             # Failed data leaves the budget too: it must not stop the writers of other files.

@@ -187,7 +187,7 @@ class FileIo:
             else:
                 file.atime_due = True
         file.has_pages |= keep and flags & os.O_ACCMODE != os.O_WRONLY
-        return Opened(self._handles.open_file(file, flags), keep, _needs_direct_io(flags) or self._streams(flags, attr))
+        return Opened(self._handles.open_file(file, flags), keep, _gets_fopen_direct_io(flags) or self._streams(flags, attr))
 
     def _streams(self, flags: int, attr: Attr) -> bool:
         """Whether `--direct-reads` applies to a new handle."""
@@ -269,7 +269,7 @@ class FileIo:
 
     def _refused(self, ino: int, fh: int, offset: int, length: int) -> None:
         """Drop the pages of a refused write, or of its refused end. The kernel has already copied the data into them."""
-        if self._cache.kernel is not None and not _needs_direct_io(flags_of(fh)):
+        if self._cache.kernel is not None and not _gets_fopen_direct_io(flags_of(fh)):
             self._cache.kernel.drop_written(ino, offset, length)
 
     def _can_refresh(self, handle: Handle) -> bool:
@@ -333,7 +333,7 @@ class FileIo:
             settled = self._meta.settled(ino)
             if settled is not None:
                 await settled
-            if _is_direct(flags_of(fh)):
+            if _bypasses_page_cache(flags_of(fh)):
                 await self._cache.visible(ino)
         return count
 
@@ -462,15 +462,15 @@ class FileIo:
 
 
 @lru_cache(256)
-def _is_direct(flags: int) -> bool:
+def _bypasses_page_cache(flags: int) -> bool:
     """Whether a handle bypasses the page cache. The kernel would cache appended data where it assumes the end of the file."""
     return bool(flags & os.O_DIRECT) or only_appends(flags)
 
 
-def _needs_direct_io(flags: int) -> bool:
+def _gets_fopen_direct_io(flags: int) -> bool:
     """Whether a handle gets FOPEN_DIRECT_IO. With that flag, the kernel ends an asynchronous read at an outdated size, so
     readers rely on O_DIRECT alone. Writers cannot: the kernel would send all parts of a write at once, and fail a short one."""
-    return _is_direct(flags) and bool(flags & os.O_ACCMODE)
+    return _bypasses_page_cache(flags) and bool(flags & os.O_ACCMODE)
 
 
 def _place(handle: Handle, offset: int) -> int:

@@ -130,3 +130,15 @@ def test_only_a_program_truncates_after_a_failed_direct_write(cluster: Cluster, 
             log.write(DATA)
         os.ftruncate(log.fileno(), 2)
     assert (here / "file").read_bytes() == DATA[:2]
+
+
+def test_a_direct_write_whose_failure_the_driver_has_not_seen_truncates_nothing(here: Path, path: Path) -> None:
+    """As after a takeover. Here the buffer is invalid, so the kernel sends no WRITE."""
+    with open(path, "r+b", buffering=0) as writer, mmap.mmap(-1, 4096, prot=0) as unreadable:
+        fcntl.fcntl(writer, fcntl.F_SETFL, os.O_DIRECT)
+        with open(here / "file", "ab") as appender:
+            appender.write(DATA)
+        for _ in range(2):
+            with pytest.raises(OSError, match="Bad address"):
+                os.pwrite(writer.fileno(), unreadable, 1 << 20)
+    assert (here / "file").read_bytes() == 2 * DATA

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from keelfs.base import buffers
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.settings import StoreLimits
+from keelfs.client.data.uploader import Uploader
 from keelfs.objects.codec import Codec
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull
 from keelfs.objects.slices import CHUNK_BYTES
@@ -445,3 +447,19 @@ async def test_each_attempt_uploads_the_same_bytes() -> None:
     file.write(0, memoryview(bytes(BLOCK)), False)
     await world.do(file.flush())
     assert sent == [*world.store.objects.values()] * 3
+
+
+async def test_an_unexpected_error_fails_the_upload_and_the_next_flush_repeats_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    file = world.open()
+    with monkeypatch.context() as patch:
+        patch.setattr(Uploader, "put", Mock(side_effect=MemoryError))
+        file.write(0, memoryview(bytes(BLOCK)), False)
+        await world.do(asyncio.sleep(0))
+        with pytest.raises(FsError, match="MemoryError"):
+            file.write(BLOCK, memoryview(b"x"), False)
+        with pytest.raises(FsError, match="MemoryError"):
+            await world.do(file.flush())
+    assert world.service.commits == []
+    await world.do(file.flush())
+    assert len(world.store.objects) == len(world.service.commits) == 1
