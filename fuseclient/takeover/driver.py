@@ -65,6 +65,7 @@ class RecordingDriver(KernelDriver):
             self._senders = None  # a successor would know nothing of a request or an answer that a thread had
         self._connection = connection
         self._tree = tree
+        self._port.truncations = records.truncations()
         self._recorded = records.requests
         self._continues = False
         self.instead_of_stop: Callable[[RecordingDriver], None] | None = None

@@ -27,6 +27,7 @@ NOTE: Final = 129  # head: the name; data: the value
 UNREPORTED: Final = 130  # a page of the inodes whose reads the servers have not recorded
 CACHED: Final = 131  # a page of those that the kernel reads without a request
 
+FAILED_WRITE_NOTE: Final = b"fw"  # then an inode and a handle (kernel/truncations.py); value: 1
 #: How the names of the notes about junctions begin.
 SECTION_NOTE: Final = b"js"  # then an attached volume's name; value: the number of its section, in decimal
 JUNCTION_NOTE: Final = b"jj"  # then the inode; value: the volume above, "/", the one shown there if any, "/", the attributes

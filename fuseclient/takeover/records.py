@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from keelfs.base.errors import failing_as
 from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
+from keelfs.fuseclient.kernel.truncations import Truncations
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.changes import RecordedChanges
 from keelfs.fuseclient.takeover.inode_sets import RecordedSet
@@ -232,6 +233,13 @@ class TakeoverRecords:
     def handles(self) -> dict[int, OpenHandle]:
         """The open handles of all volumes."""
         return {fh: handle for one in (self.top, *self.attached.values()) for fh, handle in one.handles.items()}
+
+    def truncations(self) -> Truncations:
+        """Load the handles whose writes have failed, and record further ones."""
+        return Truncations(
+            self.notes.take(kinds.FAILED_WRITE_NOTE),
+            lambda mark, is_set: self.notes.set(kinds.FAILED_WRITE_NOTE + mark, b"1" if is_set else None),
+        )
 
     def add(self, name: str) -> VolumeRecords:
         """Begin the records of an attached volume."""

@@ -455,7 +455,7 @@ async def test_an_unexpected_error_fails_the_upload_and_the_next_flush_repeats_i
     with monkeypatch.context() as patch:
         patch.setattr(Uploader, "put", Mock(side_effect=MemoryError))
         file.write(0, memoryview(bytes(BLOCK)), False)
-        await world.do(asyncio.sleep(0))
+        await world.settle()
         with pytest.raises(FsError, match="MemoryError"):
             file.write(BLOCK, memoryview(b"x"), False)
         with pytest.raises(FsError, match="MemoryError"):

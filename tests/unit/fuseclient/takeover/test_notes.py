@@ -1,4 +1,4 @@
-"""The notes about junctions, as a successor finds them."""
+"""The notes about junctions and failed writes, as a successor finds them."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from keelfs.base.errors import FsError
 from keelfs.base.number_set import NumberSet
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
@@ -55,6 +56,14 @@ def test_a_malformed_note_counts_as_damage(reopen: Reopen, name: bytes, value: b
     assert reopen().top.changes.loss_slot is None
     reopen().notes.set(name, value)
     assert reopen().top.changes.loss_slot is not None
+
+
+async def test_a_successor_refuses_a_hidden_callers_truncation_only_after_a_failed_write(reopen: Reopen) -> None:
+    reopen().truncations().write_failed(2, 7)
+    await reopen().truncations().check(2, 8, pid=0)
+    with pytest.raises(FsError):
+        await reopen().truncations().check(2, 7, pid=0)
+    await reopen().truncations().check(2, 7, pid=0)
 
 
 def tree_of(records: TakeoverRecords) -> RecordedTree:
