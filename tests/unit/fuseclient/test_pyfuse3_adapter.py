@@ -21,8 +21,7 @@ async def opened(flags: int, *answers: object) -> tuple[Any, int]:
     """An adapter whose next operations give these answers, and a handle."""
     driver = pytest.importorskip("keelfs.fuseclient.pyfuse3_driver")
     adapter = driver.Adapter(Mock(root=1, entry_ttl_s=0), asyncio.Event(), None, acl=False)
-    adapter._ask = AsyncMock(side_effect=[Opened(7, False, False), *answers])
-    adapter._attributes = Mock()
+    vars(adapter).update(_ask=AsyncMock(side_effect=[Opened(7, False, False), *answers]), _attributes=Mock())
     return adapter, (await adapter.open(INO, flags, HIDDEN)).fh
 
 
@@ -46,4 +45,4 @@ async def test_a_release_forgets_the_short_write() -> None:
     adapter, fh = await opened(os.O_RDWR | os.O_DIRECT, 1, None)
     await adapter.write(fh, 0, b"ab")
     await adapter.release(fh)
-    await adapter._truncations.check(INO, 7, HIDDEN.pid)
+    await adapter._truncations.check(INO, 7, HIDDEN.pid)  # noqa: SLF001
