@@ -9,18 +9,20 @@ program can try again. One mark is enough, because the kernel locks the inode fr
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from keelfs.base.errors import FsError
 from keelfs.fuseclient.kernel.callers import wants_truncation
 
 
 class Truncations:
-    """For the open files of one mount. `save` records a mark for a successor, or removes it; `marks` are a predecessor's."""
+    """For the open files of one mount. `marks` are a predecessor's."""
 
-    def __init__(self, marks: Iterable[bytes] = (), save: Callable[[bytes, bool], None] = lambda *_: None) -> None:
+    def __init__(self, marks: Iterable[bytes] = ()) -> None:
         self._marks = set(marks)
-        self._save = save
+
+    def _save(self, mark: bytes, is_set: bool) -> None:
+        """Record a change for a successor, if the mount can have one."""
 
     def write_failed(self, ino: int, fh: int) -> None:
         """Mark a handle after a failed or short write that may have been direct."""

@@ -44,6 +44,15 @@ class OpenHandle(NamedTuple):
     slot: int
 
 
+class _RecordedTruncations(Truncations):
+    def __init__(self, notes: WorkerNotes) -> None:
+        super().__init__(notes.take(kinds.FAILED_WRITE_NOTE))
+        self._notes = notes
+
+    def _save(self, mark: bytes, is_set: bool) -> None:
+        self._notes.set(kinds.FAILED_WRITE_NOTE + mark, b"1" if is_set else None)
+
+
 class VolumeRecords:
     """The records of one volume's session. Implements LockLog (files/locks.py)."""
 
@@ -236,10 +245,7 @@ class TakeoverRecords:
 
     def truncations(self) -> Truncations:
         """Load the handles whose writes have failed, and record further ones."""
-        return Truncations(
-            self.notes.take(kinds.FAILED_WRITE_NOTE),
-            lambda mark, is_set: self.notes.set(kinds.FAILED_WRITE_NOTE + mark, b"1" if is_set else None),
-        )
+        return _RecordedTruncations(self.notes)
 
     def add(self, name: str) -> VolumeRecords:
         """Begin the records of an attached volume."""
