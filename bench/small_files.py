@@ -184,7 +184,7 @@ def writes(bench: Bench) -> Iterator[Row]:
         return written.clock_s, (time.perf_counter() - began_s) / files, written.cpu_s
 
     keelfs.add_volume("limited")
-    run([*_KEELFS, "quota", "set", keelfs.url("limited"), "--uid=0", "--bytes=1TiB", "--inodes=100M"])
+    run([*_KEELFS, "quota", "set", keelfs.url("limited"), "--user=0", "--bytes=1TiB", "--inodes=100M"])
     takeover = keelfs.add_mount("takeover", f"--state-dir={bench.fresh(bench.home)}")
     mounts = (keelfs.mount, bench.before.mount, takeover, keelfs.add_mount("limited", where="limited"))
     found = in_turns(bench.rounds, *[partial(once, mount) for mount in mounts])

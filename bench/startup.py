@@ -25,7 +25,7 @@ USER: Final = 4001
 #: In this order, they succeed in a directory that `FILL` has prepared.
 COMMANDS: Final = (
     "--version",
-    f"quota get . --uid {USER}",
+    f"quota get . --user {USER}",
     "quota get .",
     "quota list .",
     "file info set/f",

@@ -343,7 +343,7 @@ class Cluster:
 
     def require_clean_fsck(self) -> None:
         """Of all Raft groups and volumes. Raises ClusterError."""
-        command = [sys.executable, *KEELFS, "fsck", self.plan.url.rpartition("/")[0], "--processes", "1"]
+        command = [sys.executable, *KEELFS, "fsck", self.plan.url.rpartition("/")[0], "--jobs", "1"]
         command += ["--metadata-only"] if self.group is not None and self.group.key_file else []
         env = {**os.environ, **self.plan.client_env}
         done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)

@@ -29,7 +29,7 @@ class Options(TypedDict, total=False):
     """Each has the meaning of the option of `keelfs mount` with that name. Sizes are bytes or text such as "10GiB"; durations
     are seconds or text such as "5m". None counts as left out."""
 
-    read_only: bool
+    read_only: bool  # -o ro
     cache_dir: str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
     cache_size: int | str
     cache_free: str

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 #: For each word, the options that take such a value. An entry is a whole name, or the last word of names.
 _OPTIONS: Final = {
-    "COUNT": "backups count depth entries files inodes jobs limit nodes replicas sessions threads top",
-    "DIR": "admin-secret cache certs data",
+    "COUNT": "backups count depth files inodes jobs limit nodes replicas sessions",
+    "DIR": "admin-secret certs data",
     "DURATION": "attr-cache changelog-keep delay entry-cache grace interval retention than timeout ttl",
     "FILE": "ca cert key record report settings",
     "HOST:PORT": "admin advertise-client listen peer",

@@ -305,13 +305,12 @@ class InodeLocation(NamedTuple):
     ino: int
 
 
-def place_of(target: str, below: str = "") -> InodeLocation:
-    """What a keel:// URL with a volume, or a path on a mount, names, or the path `below` it. Raises ClientError."""
+def place_of(target: str) -> InodeLocation:
+    """What a keel:// URL with a volume, or a path on a mount, names. Raises ClientError."""
     if target.startswith(SCHEME):
         url = VolumeUrl.parse(target)
-        return InodeLocation(url.volume, b"/".join(part for part in (url.subdir, os.fsencode(below.strip("/"))) if part), 0)
-    path = os.path.join(target, below.strip("/")) if below else target
-    url, ino = inode_at(path, "name one, or a keel:// URL")
+        return InodeLocation(url.volume, url.subdir, 0)
+    url, ino = inode_at(target, "name one, or a keel:// URL")
     return InodeLocation(url.volume, b"", ino)
 
 

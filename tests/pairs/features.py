@@ -173,7 +173,7 @@ def directory_quota(place: Place) -> Check:
 def user_quota(place: Place) -> Check:
     uid = 100_000 + place.number
     os.chown(place.file, uid, -1)
-    place.stage.run("quota", "set", place.here, "--uid", uid, "--bytes", LIMIT)
+    place.stage.run("quota", "set", place.here, "--user", uid, "--bytes", LIMIT)
 
     def check(place: Place) -> None:
         assert (place.there / "file").stat().st_uid == uid

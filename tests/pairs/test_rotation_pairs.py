@@ -49,7 +49,7 @@ def test_a_feature_begins_during_a_rotation(stage: Stage, feature: features.Feat
 def quotas(stage: Stage) -> list[Path]:
     """Large enough to allow leases."""
     stage.run("quota", "set", stage.tops[1] / "flooded", "--bytes", "100GiB")
-    stage.run("quota", "set", stage.tops[1], "--uid", 0, "--bytes", "100GiB")
+    stage.run("quota", "set", stage.tops[1], "--user", 0, "--bytes", "100GiB")
     return []
 
 

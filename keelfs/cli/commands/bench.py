@@ -141,7 +141,7 @@ def bench(
     ],
     big: Annotated[str, typer.Option(help="Size of the large file.")] = "256MiB",
     files: Annotated[int, typer.Option(min=1, help="Small files per thread.")] = 500,
-    threads: Annotated[int, typer.Option(min=1, max=256, help="Threads for the small files.")] = 4,
+    threads: Annotated[int, typer.Option("-j", "--jobs", min=1, max=256, help="Threads for the small files.")] = 4,
     small: Annotated[str, typer.Option(help="Size of a small file.")] = "4KiB",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:

@@ -48,14 +48,6 @@ VolumeOption = Annotated[
 ]
 
 
-ReportOption = Annotated[
-    str,
-    typer.Option(
-        "--report", help="File for the changes that the new owner never received.", show_default="DIRECTORY.lost-INDEX.jsonl"
-    ),
-]
-
-
 def _source_of(data: Path) -> str:
     """The administration addresses of the source of the mirror in this directory. Raises ClientError."""
     from keelfs.admin.node import node_directory
@@ -229,8 +221,8 @@ def set_store(
 
 def copy(
     server: ServerArgument = "",
-    rate: Annotated[str, typer.Option(help="Largest copy rate in bytes per second, such as 50MiB; 0 = no limit.")] = "0",
-    threads: Annotated[int, typer.Option(min=1, max=256, help="Number of blocks to copy in parallel.")] = 8,
+    copy_rate: Annotated[str, typer.Option(help="Largest copy rate in bytes per second, such as 50MiB; 0 = no limit.")] = "0",
+    threads: Annotated[int, typer.Option("-j", "--jobs", min=1, max=256, help="Number of blocks to copy in parallel.")] = 8,
     deep: Annotated[bool, typer.Option("--deep", help="Also read existing copies, and replace damaged ones.")] = False,
     follow: Annotated[bool, typer.Option("--follow", hidden=True)] = False,  # for servers: keep copying new data
     admin_at: AdminOption = "",
@@ -243,7 +235,7 @@ def copy(
     from keelfs.objects.object_store import store_errors
 
     configure_logs("info" if follow else "warning", settings().log_format)
-    pace = Pace(parse_size(rate))
+    pace = Pace(parse_size(copy_rate))
 
     def once(client: AdminClient) -> Copied:
         worker = MirrorCopier(client, pace=pace, threads=threads, patient=follow, deep=deep)
@@ -451,7 +443,6 @@ def demote(
     data: DataOption,
     at: Group[NodeAddresses] = NO_NODE,
     *,
-    report: ReportOption = "",
     access: Group[NodeAccess],
 ) -> None:
     """Turn a replaced source into a mirror of the new owner. Its server must run; the command stops it."""
@@ -461,7 +452,7 @@ def demote(
     with asked_as(made, "", made.told_admin) as client:
         standing = lost_changes.require_replaced(client)
         owner = standing.replaced_by
-        file = Path(report) if report else data.with_name(f"{data.absolute().name}.lost-{standing.replaced_at}.jsonl")
+        file = data.with_name(f"{data.absolute().name}.lost-{standing.replaced_at}.jsonl")
         _tell_lost(client, file)
     say(f"they are listed in {file}")
     with asked_as(made, "", owner) as client:

@@ -157,7 +157,7 @@ def effective_options(text: str) -> list[str]:
     return [one for one in options if one.partition("=")[0] not in _IGNORED and not one.startswith(("x-", "X-"))]
 
 
-def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
+def _mount_options(texts: list[str]) -> tuple[str, ...]:
     options = effective_options(",".join(texts))
     for option in options:
         name, is_set, value = option.partition("=")
@@ -168,7 +168,7 @@ def _mount_options(texts: list[str], read_only: bool) -> tuple[str, ...]:
             )
     if job.own_job() is not None and "async" not in options:  # a scheduler kills the mount as soon as the script has ended
         options.append("dirsync")
-    return (*options, *(("ro",) if read_only and "ro" not in options else ()))
+    return tuple(options)
 
 
 def mount(
@@ -178,7 +178,6 @@ def mount(
     background: BackgroundOption = False,
     _foreground: Annotated[bool, typer.Option("-f", help="Ignored. Apptainer adds it to ask for the foreground.")] = False,
     options: KernelOptions = [],  # noqa: B006
-    read_only: Annotated[bool, typer.Option("--read-only", help="Mount read-only, as -o ro does.")] = False,
     cache: Group[CacheOptions],
     reads: Group[ReadOptions],
     users: Group[UserOptions],
@@ -192,8 +191,8 @@ def mount(
 ) -> None:
     """Mount a volume. Ctrl-C or `keelfs umount` ends it."""
     parsed, mountpoint = VolumeUrl.parse(url), Path(os.path.abspath(mountpoint))
-    if mountpoint.parent == Path("/dev/fd") and (background or options or read_only or driver or takeover != TakeoverOptions()):
-        why = f"another program has mounted {mountpoint}; leave out -d, -o, --read-only, --driver and the takeover options"
+    if mountpoint.parent == Path("/dev/fd") and (background or options or driver or takeover != TakeoverOptions()):
+        why = f"another program has mounted {mountpoint}; leave out -d, -o, --driver and the takeover options"
         raise ClientError(why, exit_code=ExitCode.USAGE)
     if background:
         # The child does not inherit the descriptor of a token. It finds the token in its environment.
@@ -214,7 +213,7 @@ def mount(
             source=url,
             mountpoint=mountpoint,
             passed_fd=passed_fd,
-            options=_mount_options(options, read_only),
+            options=_mount_options(options),
             cache=cache.cache(),
             group=cache.group(),
             buffer_bytes=parse_size(reads.buffer_size or defaults.buffer_size),

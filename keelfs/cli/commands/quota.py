@@ -37,13 +37,12 @@ TargetArgument = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Whose:
-    """The options that select a directory, user or group."""
+    """The options that select a user or a group instead of the directory."""
 
     heading: ClassVar[str] = "Account"
 
-    path: Annotated[str, typer.Option("--path", help="Directory below TARGET. Default: TARGET itself.")] = ""
-    uid: Annotated[str, typer.Option("--uid", help="User, by number or name.")] = ""
-    gid: Annotated[str, typer.Option("--gid", help="Group, by number or name.")] = ""
+    user: Annotated[str, typer.Option("--user", help="User, by number or name.")] = ""
+    group: Annotated[str, typer.Option("--group", help="Group, by number or name.")] = ""
     default_user: Annotated[bool, typer.Option("--default-user", help="Users who own no file yet.")] = False
     default_group: Annotated[bool, typer.Option("--default-group", help="Groups that own no file yet.")] = False
 
@@ -63,14 +62,14 @@ def _whole_volume(target: str, admin_at: str) -> InodeLocation:
 def _account(target: str, whose: Whose, admin_at: str) -> admin_pb2.QuotaRequest:
     """The account that the options select."""
     if sum(map(bool, astuple(whose))) > 1:
-        raise ClientError("name one of --path, --uid, --gid, --default-user, --default-group", exit_code=ExitCode.USAGE)
-    is_owner = whose.uid or whose.gid or whose.default_user or whose.default_group
-    place = _whole_volume(target, admin_at) if is_owner else place_of(target, whose.path)
-    if whose.uid or whose.default_user:
-        number = NEW if whose.default_user else USERS.number(whose.uid)
+        raise ClientError("name one of --user, --group, --default-user, --default-group", exit_code=ExitCode.USAGE)
+    is_owner = whose.user or whose.group or whose.default_user or whose.default_group
+    place = _whole_volume(target, admin_at) if is_owner else place_of(target)
+    if whose.user or whose.default_user:
+        number = NEW if whose.default_user else USERS.number(whose.user)
         return admin_pb2.QuotaRequest(volume=place.volume, kind=1, number=number)
-    if whose.gid or whose.default_group:
-        number = NEW if whose.default_group else GROUPS.number(whose.gid)
+    if whose.group or whose.default_group:
+        number = NEW if whose.default_group else GROUPS.number(whose.group)
         return admin_pb2.QuotaRequest(volume=place.volume, kind=2, number=number)
     return admin_pb2.QuotaRequest(volume=place.volume, kind=0, number=place.ino, path=place.path)
 

@@ -195,7 +195,7 @@ def _tell_clients(config: ServerConfig, addresses: ServedAddresses) -> None:
 def copy_command(rate: str) -> tuple[str, ...]:
     """The command that fills a mirror's own store. Raises ClientError."""
     parse_size(rate)
-    return (*_KEELFS, "mirror", "copy", "--follow", "--rate", rate)
+    return (*_KEELFS, "mirror", "copy", "--follow", "--copy-rate", rate)
 
 
 def _metrics(address: str, is_missed: Callable[[], bool]) -> Metrics:

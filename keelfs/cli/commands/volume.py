@@ -390,7 +390,7 @@ def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | Non
 def destroy_volume(
     url: UrlArgument,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
-    force: Annotated[bool, typer.Option(help="Even if the volume holds files or is mounted.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Even if the volume holds files or is mounted.")] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:

@@ -179,7 +179,7 @@ def _file_system(volume: str, own: MountSettings, template: Template, read_only:
     container = _container(
         own_name("fs", volume),
         template,
-        ["sh", "-c", script, "sh", *arguments, *(["--read-only"] if read_only else [])],
+        ["sh", "-c", script, "sh", *arguments, *(["-o", "ro"] if read_only else [])],
         [_mount(part, volume, path) for part, path in paths.items()],
         image=chosen.mount_image or template.image,
         resources=sizing.file_system(chosen, cache_bytes),

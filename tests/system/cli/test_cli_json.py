@@ -254,7 +254,7 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
 
 
 def test_version_and_bench(document: Callable[..., Any], here: Path) -> None:
-    rows = document("client", "bench", here, "--big", "2MiB", "--files", "3", "--threads", "2")
+    rows = document("client", "bench", here, "--big", "2MiB", "--files", "3", "--jobs", "2")
     for row in rows:
         assert_shape(row, {"what": str, "value": float, "unit": str, "p50_ms": float})
         assert row["value"] > 0

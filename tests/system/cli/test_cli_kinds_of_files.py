@@ -105,7 +105,6 @@ def test_a_link_as_the_last_name_or_in_a_url_is_not_followed(cluster: Cluster, l
     url = f"{cluster.url}/{here.name}/tenant/link"
     for words in (
         ("quota", "set", link, "--inodes", 1),
-        ("quota", "set", link.parent, "--path", "link", "--inodes", 1),
         ("file", "clone", here / "tenant", link / "copy"),
         ("file", "clone", f"{url}/data", f"{url}2"),
         ("file", "remove", f"{url}/data"),

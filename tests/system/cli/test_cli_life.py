@@ -185,7 +185,7 @@ def test_read_only_and_a_subdirectory(cluster: Cluster) -> None:
     (cluster.mountpoint / "sub/dir/f").write_text("below")
     path = cluster.home / "ro"
     path.mkdir()
-    keelfs("mount", "-d", f"{cluster.url}/sub", path, "--read-only")
+    keelfs("mount", "-d", f"{cluster.url}/sub", path, "-o", "ro")
     assert (path / "dir/f").read_text() == "below"
     with pytest.raises(OSError, match="Read-only"):
         (path / "dir/g").touch()

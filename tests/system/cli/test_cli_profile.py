@@ -159,7 +159,7 @@ def test_the_filters_and_hostile_names(cluster: Cluster, here: Path, home: Path)
     assert line.split()[3:5] == ["create", "ok"]
     assert line.endswith(f"nobody   {here}/\\x1b[2J\\n\\udcff")
     assert list(rows(profile(here, "--user", "nobody", "--operation", "create,link"), "user")) == ["nobody"]
-    assert "/\\x1b[2J\\n" in keelfs("client", "profile", here, "--seconds", 600, "--top", 1000).stdout
+    assert "/\\x1b[2J\\n" in keelfs("client", "profile", here, "--seconds", 600, "--limit", 1000).stdout
     for wrong in (("--operation", "creat"), ("--user", "no such user"), ("--slower-than", "soon"), ("--path", "/etc")):
         assert keelfs("client", "profile", here, *wrong, check=False).returncode == 2
 

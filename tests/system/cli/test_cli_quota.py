@@ -92,18 +92,18 @@ def test_a_directory_from_its_limit_to_its_end(document: Callable[..., Any], clu
     (here / "f").unlink()
     with pytest.raises(OSError, match="quota"):
         (here / "h").write_bytes(b"x")
-    assert document("quota", "unset", cluster.url, "--path", here.name)["limits"] is None
+    assert document("quota", "unset", f"{cluster.url}/{here.name}")["limits"] is None
     (here / "h").write_bytes(b"x")
 
 
 def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
-    document("quota", "set", cluster.url, "--uid", "4001", "--bytes", "8KiB")
+    document("quota", "set", cluster.url, "--user", "4001", "--bytes", "8KiB")
     document("quota", "set", here, "--default-group", "--inodes", "1")
     listed = document("quota", "list", here)
     assert [(one["kind"], one["number"]) for one in listed] == [("user", 4001), ("group", 2**32 - 1)]
     (here / "mine").write_bytes(bytes(8192))
     os.chown(here / "mine", 4001, 4002)
-    assert document("quota", "get", here, "--gid", "4002")["inherited"]
+    assert document("quota", "get", here, "--group", "4002")["inherited"]
     (here / "more").touch()
     with pytest.raises(OSError, match="quota"):
         os.chown(here / "more", -1, 4002)
@@ -114,7 +114,7 @@ def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluste
     people = keelfs("quota", "list", here, check=False).stdout
     assert re.search(r"user 4001 .* 8194 ", people)  # the limit of inodes that 8 KiB imply
     assert "new groups" in people
-    document("quota", "unset", here, "--uid", "4001")
+    document("quota", "unset", here, "--user", "4001")
     document("quota", "unset", here, "--default-group")
     assert "no quotas found" in keelfs("quota", "list", here, check=False).stderr
 
@@ -126,14 +126,14 @@ def test_df_shows_the_tightest_quota_of_its_caller(document: Callable[..., Any],
         return list(map(int, text.split()[2:]))
 
     document("quota", "set", here, "--bytes", "3MiB", "--inodes", "30")
-    document("quota", "set", here, "--uid", "4011", "--bytes", "1MiB", "--inodes", "40")
-    document("quota", "set", here, "--gid", "daemon", "--bytes", "2MiB", "--inodes", "10")
+    document("quota", "set", here, "--user", "4011", "--bytes", "1MiB", "--inodes", "40")
+    document("quota", "set", here, "--group", "daemon", "--bytes", "2MiB", "--inodes", "10")
     assert [df(4011, 4011), df(4011, 1), df(4012, 1), df(4012, 4012)] == [[1024, 30], [1024, 10], [2048, 10], [3072, 30]]
     os.chown(here, 0, 1)
     here.chmod(0o2755)
     assert df(4013, 4013) == [2048, 10]
-    assert "group daemon " in keelfs("quota", "unset", here, "--gid", "1").stdout
-    document("quota", "unset", here, "--uid", "4011")
+    assert "group daemon " in keelfs("quota", "unset", here, "--group", "1").stdout
+    document("quota", "unset", here, "--user", "4011")
     document("quota", "unset", here)
 
 
@@ -169,14 +169,14 @@ def test_a_tree_in_sum_and_by_its_largest(document: Callable[..., Any], cluster:
     (here / "a/b/big").write_bytes(bytes(50_000))
     (here / "small").write_bytes(b"x")
     (here / "link").symlink_to("small")
-    found = document("file", "summary", here, "--depth", "3", "--entries", "1")
+    found = document("file", "summary", here, "--depth", "3", "--limit", "1")
     assert (found["bytes"], found["files"], found["dirs"], found["truncated"]) == (53248 + 4096, 3, 2, False)
     largest, others = found["entries"]
     assert (largest["name"], largest["type"], largest["bytes"]) == ("a", "directory", 53248)
     assert largest["entries"][0]["entries"][0]["name"] == "big"
     assert (others["name"], others["files"]) == (None, 2)
     assert document("file", "summary", f"{cluster.url}/{here.name}", "--depth", "0")["entries"] == []
-    people = keelfs("file", "summary", here, "--entries", "1", check=False).stdout
+    people = keelfs("file", "summary", here, "--limit", "1", check=False).stdout
     assert "a/" in people
     assert "(all others)" in people
 
@@ -192,8 +192,8 @@ def test_all_accounts_are_right(document: Callable[..., Any], here: Path) -> Non
     ("words", "why"),
     [
         (("set", "{here}"), "say what to limit"),
-        (("set", "{here}", "--uid", "1", "--gid", "1", "--bytes", "1"), "name one of"),
-        (("set", "{here}", "--uid", "nobody at all", "--bytes", "1"), "give its number"),
+        (("set", "{here}", "--user", "1", "--group", "1", "--bytes", "1"), "name one of"),
+        (("set", "{here}", "--user", "nobody at all", "--bytes", "1"), "give its number"),
         (("get", "/"), "not on a KeelFS mount"),
         (("set", "{here}", "--inodes", "many"), "not a count"),
     ],

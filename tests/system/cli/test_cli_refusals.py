@@ -219,7 +219,7 @@ def test_numbers_beyond_what_a_field_holds(refused: Refused, cluster: Cluster, h
         refused(2, "is too large", *quota, "--bytes", number)
     refused(2, "is too large", *quota, "--inodes", "9" * 30)
     refused(2, "is too long", *quota, "--grace", "9" * 400 + "d")
-    refused(2, "no user", *quota, "--uid", "9" * 5000, "--bytes", "1")
+    refused(2, "no user", *quota, "--user", "9" * 5000, "--bytes", "1")
     for number in ("18446744073709551616", "9" * 5000):
         refused(2, "is not an inode number", "file", "info", number, "--url", cluster.url)
     refused(10, "ENOENT", "file", "info", "\N{SUPERSCRIPT TWO}", "--url", cluster.url)

@@ -263,7 +263,7 @@ def test_the_administrator_limits_and_holds_snapshots(cluster: Cluster, here: Pa
 
 
 def test_a_users_quota_says_that_it_does_not_count_snapshots(cluster: Cluster, here: Path) -> None:
-    notes = [cluster.keelfs("quota", "set", here, *whose, "--bytes", "1TiB").stderr for whose in (("--uid", "4197"), ())]
+    notes = [cluster.keelfs("quota", "set", here, *whose, "--bytes", "1TiB").stderr for whose in (("--user", "4197"), ())]
     assert ["may create 16" in note for note in notes] == [True, False]
 
 
@@ -518,7 +518,7 @@ def test_a_user_gets_no_more_than_the_mounts_token(cluster: Cluster, here: Path,
     assert "secret" in ok(ALICE, "file summary @/set", pod)
     ok(ALICE, "trash restore @ secret-gone", pod)
     assert "--snapshots" in run(ALICE, "snapshot create @ v1", pod)[1]
-    assert run(ALICE, f"quota get @ --uid {ALICE.uid}", pod)[0] == ExitCode.DENIED
+    assert run(ALICE, f"quota get @ --user {ALICE.uid}", pod)[0] == ExitCode.DENIED
     assert run(ROOT, "file summary @", pod)[0] == ExitCode.DENIED
     assert "leaves out" in run(ROOT, "watch @ --history", pod.parent)[1]
     cluster.unmount("pod")
@@ -586,13 +586,13 @@ def test_commands_work_at_a_mirror(cluster: Cluster, here: Path, alice: Path) ->
 
 
 def test_a_user_sees_its_own_quotas_and_no_others(cluster: Cluster, alice: Path) -> None:
-    for whose in (["--default-user"], ["--uid", ALICE.uid], ["--gid", BOB.groups[0]], ["--gid", ALICE.gid]):
+    for whose in (["--default-user"], ["--user", ALICE.uid], ["--group", BOB.groups[0]], ["--group", ALICE.gid]):
         cluster.keelfs("quota", "set", alice, *whose, "--bytes", "5GiB")
     newcomer = BOB._replace(uid=4197)
     listed = json.loads(keelfs_as(newcomer, "quota", "list", cluster.mountpoint, "--json").stdout)
     assert [(one["kind"], one["number"]) for one in listed] == [("user", newcomer.uid), ("group", BOB.groups[0])]
-    assert "5 GiB" in ok(ALICE, f"quota get @ --uid {ALICE.uid}", alice)
-    assert run(ALICE, f"quota get @ --uid {BOB.uid}", alice)[0] == ExitCode.DENIED
+    assert "5 GiB" in ok(ALICE, f"quota get @ --user {ALICE.uid}", alice)
+    assert run(ALICE, f"quota get @ --user {BOB.uid}", alice)[0] == ExitCode.DENIED
 
 
 def test_a_policy_is_previewed_and_users_see_only_their_expiring_files(cluster: Cluster, here: Path) -> None:

@@ -85,7 +85,7 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
 
             for path in cached(cluster):
                 path.write_bytes(bytes([(intact := path.read_bytes())[0] ^ 1]) + intact[1:])
-            said = cluster.keelfs("fsck", cluster.url, "--cache", home / "one.cache", check=False)
+            said = cluster.keelfs("fsck", cluster.url, "--cache-dir", home / "one.cache", check=False)
             assert ".group is damaged" in said.stdout + said.stderr
             check(reader / "model", 1)
             hasty = cluster.mount("hasty", *READER, "--group-timeout", "200ms")

@@ -229,7 +229,7 @@ def test_commands_act_on_the_volume_of_their_path_and_say_where_they_stop(site: 
     for top in (f"{site.here}/j", f"{site.url}/j"):
         assert site.json("file", "summary", top)["files"] == 1
         run("quota", "set", f"{top}/d", "--inodes", 50)
-        run("quota", "set", top, "--uid", 7, "--inodes", 50)
+        run("quota", "set", top, "--user", 7, "--inodes", 50)
         assert len(site.json("quota", "list", top)) == 2
         assert len(site.json("trash", "list", top)) == 1
     assert site.json("quota", "list", site.here) == []

@@ -83,9 +83,9 @@ def test_removing_a_tree_frees_the_quotas_of_its_owners(cluster: Cluster) -> Non
     (top / "tree/sub/hers").write_bytes(bytes(MIB))
     for path in ("tree/sub", "tree/sub/hers"):
         os.chown(top / path, ALICE.uid, ALICE.gid)
-    keelfs("quota", "set", top, "--uid", ALICE.uid, "--bytes", "1MiB")
+    keelfs("quota", "set", top, "--user", ALICE.uid, "--bytes", "1MiB")
     keelfs("file", "remove", top / "tree")
-    held = told("quota", "get", top, "--uid", ALICE.uid)
+    held = told("quota", "get", top, "--user", ALICE.uid)
     assert (held["inodes_used"], held["trash"]["bytes_used"]) == (0, MIB)
     keelfs("trash", "restore", top, "tree")
     assert (top / "tree/sub/hers").stat().st_nlink == 1

@@ -167,7 +167,7 @@ def test_leaseholders_fill_the_quota_of_a_user_exactly_through_a_failover(home: 
         cluster.start()
         tops = [cluster.mount("one"), cluster.mount("two")]
         tops[0].chmod(0o777)
-        cluster.keelfs("quota", "set", cluster.url, "--uid", ALICE.uid, "--bytes", "600MiB")
+        cluster.keelfs("quota", "set", cluster.url, "--user", ALICE.uid, "--bytes", "600MiB")
         written: dict[str, int] = {}
 
         def add_under_leases(name: str) -> None:
@@ -232,7 +232,7 @@ def test_three_nested_quotas_cost_little(home: Path) -> None:
         for folder in folders:
             folder.mkdir(parents=True)
         for path in ("a", "a/b", "a/b/c"):
-            keelfs("quota", "set", other, "--path", path, "--bytes", "1GiB", "--inodes", "1M")
+            keelfs("quota", "set", f"{other}/{path}", "--bytes", "1GiB", "--inodes", "1M")
         times = [[spend(folder) for folder in folders] for _ in range(24)]
         free, limited = (sorted(column)[:6] for column in zip(*times, strict=True))
         ratio = sum(limited) / sum(free)

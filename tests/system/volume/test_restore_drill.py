@@ -55,7 +55,7 @@ def make(drill: Drill, root: Path) -> None:
     os.setxattr(root / "d1" / "heir", "user.large", b"v" * 9000)
     os.chown(root / "d1" / "heir", 1000, 1000)
     drill.run("quota", "set", root / "d1", "--bytes", "1GiB", "--inodes", "100")
-    drill.run("quota", "set", root, "--uid", "1000", "--bytes", "1GiB")
+    drill.run("quota", "set", root, "--user", "1000", "--bytes", "1GiB")
     drill.run("file", "clone", root / "d0", root / "d1" / "copy")
     sync_file_system(root)
     (root / "d2" / "e2" / "gone").write_text("removed first")

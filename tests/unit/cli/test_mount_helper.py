@@ -23,7 +23,7 @@ def test_every_setting_of_the_command_is_an_option() -> None:
     command = typer.main.get_command(make_app(["mount"])).commands["mount"]  # type: ignore[attr-defined]
     flags = {flag for option in command.params if not option.hidden for flag in option.opts if flag.startswith("--")}
     flags -= {"--token-fd", "--attach"}  # mount(8) passes no descriptors
-    known = {flag[2:].replace("-", "_") for flag in flags - {"--background", "--read-only"}}
+    known = {flag[2:].replace("-", "_") for flag in flags - {"--background"}}
     assert known == SETTINGS | SWITCHES
 
 

@@ -117,7 +117,7 @@ def test_a_list_shows_the_help_of_the_real_commands() -> None:
 
 
 def test_a_listed_command_is_loaded_when_the_line_reaches_it() -> None:
-    for line, expected in ((f"quota get --ui{TAB}", "--uid"), ("-- file -- info", "Missing argument")):
+    for line, expected in ((f"quota get --us{TAB}", "--user"), ("-- file -- info", "Missing argument")):
         words, variables = typed(line)
         assert expected in CliRunner().invoke(make_app(words), words, env=variables).output
 

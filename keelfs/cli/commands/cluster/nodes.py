@@ -9,7 +9,6 @@ import typer
 from keelfs.base.console import command, emit_fields, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import DataOption, NodeAccess, NodeAddresses, asked_as, settings_given
 from keelfs.cli.commands.shared_options import GroupOption, GroupsOption
@@ -32,25 +31,15 @@ def add(
     *,
     server_admin: Annotated[str, typer.Option(help="Address for administration of SERVER, if it is not its port + 1.")] = "",
     access: Group[NodeAccess],
-    promote: Annotated[
-        bool, typer.Option("--promote", help="Wait until the node runs and has caught up, then make it a voter.")
-    ] = False,
-    timeout: Annotated[str, typer.Option(help="How long --promote waits while the node makes no progress.")] = "10m",
 ) -> None:
     """Add a node to a cluster. It receives the data, and has no vote until it is promoted."""
-    from keelfs.admin.node import groups, joining
+    from keelfs.admin.node import joining
 
-    timeout_s = parse_duration(timeout)
     made = settings_given(at, access, server_admin_addresses(server, server_admin))
     with asked_as(made, server, server_admin) as client:
         joining.add(client, data, made)
         say(f"node {at.name} is a learner of the cluster; start it with: {command('server', '--data', data)}")
-        if promote:
-            joining.promote(client, at.name, timeout_s, say)
-            groups.await_nodes(client, timeout_s, say, node=at.name)
-            say(f"node {at.name} is a voter")
-        else:
-            say(f"it will serve mounts. If it should vote too, run: {command('cluster', 'promote', at.name, server)}")
+        say(f"it will serve mounts. If it should vote too, run: {command('cluster', 'promote', at.name, server)}")
 
 
 def waive(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -16,6 +16,9 @@ from keelfs.config.settings import settings
 from keelfs.csi.node import control_groups
 from keelfs.objects.key_source import forbid_core_dumps
 
+#: For the Secrets of mounts. The chart puts it in memory.
+_KEY_DIR: Final = Path("/run/keelfs-csi")
+
 
 def node(
     name: Annotated[str, typer.Option("--node", help="Name of this node in Kubernetes.")],
@@ -24,7 +27,6 @@ def node(
     kubelet_dir: Annotated[Path, typer.Option(help="The kubelet's root directory.")] = Path("/var/lib/kubelet"),
     kubelet_host: Annotated[str, typer.Option(help="Address of the kubelet. Default: ask the API server for pods.")] = "",
     kubelet_port: Annotated[int, typer.Option(help="Port of the kubelet.", min=1, max=65535)] = 10250,
-    key_dir: Annotated[Path, typer.Option(help="Directory in memory for the Secrets of mounts.")] = Path("/run/keelfs-csi"),
     topology_keys: Annotated[
         list[str] | None, typer.Option("--topology-key", help="Label that says where this node is. Repeat it for more.")
     ] = None,
@@ -47,7 +49,7 @@ def node(
             client = Api.connect("node")
             stack.push_async_callback(client.close)
             cluster = Cluster(client, name, kubelet_host and f"https://{Address(kubelet_host, kubelet_port)}")
-            host = Host(name, kubelet_dir.resolve(), key_dir, settings_file, cluster)
+            host = Host(name, kubelet_dir.resolve(), _KEY_DIR, settings_file, cluster)
             await stack.enter_async_context(running(host, topology_keys or (), metrics, pod_uid))
             await until_stopped()
 

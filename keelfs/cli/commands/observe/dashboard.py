@@ -46,7 +46,7 @@ def dashboard(
     kubernetes: Annotated[
         bool, typer.Option("--kubernetes", help="Show pods and claims, with this pod's service account or $KUBECONFIG.")
     ] = False,
-    driver_namespace: Annotated[str, typer.Option(help="Namespace of the Kubernetes driver.")] = NAMESPACE,
+    namespace: Annotated[str, typer.Option(help="Namespace of the Kubernetes driver.")] = NAMESPACE,
     metrics: MetricsOption = "",
     admin_at: AdminOption = "",
     behind: Annotated[Path | None, typer.Option("--socket", hidden=True)] = None,
@@ -74,7 +74,7 @@ def dashboard(
         return
     host, port = _address(address, tls, cert, key)
     _require_role(clients)
-    observer = _observer(driver_namespace) if kubernetes else None
+    observer = _observer(namespace) if kubernetes else None
     made = Dashboard(clients, DashboardOptions(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
     with web_server.on_port(host, port) as listening, contextlib.closing(clients):
         shown = socket.gethostname() if host in ("0.0.0.0", "::") else host

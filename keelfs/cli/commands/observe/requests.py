@@ -114,7 +114,7 @@ def profile(
     by: Annotated[
         list[By] | None, typer.Option(help="Group by this. May be repeated.", show_default="operation, process, user, path")
     ] = None,
-    top: Annotated[int, typer.Option(help="Rows of each table.", min=1)] = 10,
+    top: Annotated[int, typer.Option("--limit", help="Rows of each table.", min=1)] = 10,
     as_json: JsonOption = False,
 ) -> None:
     """Show where the time of a mount's recent operations went."""

@@ -53,7 +53,7 @@ spec:
             - dashboard
             - $(SERVERS)
             - --kubernetes
-            - --driver-namespace={{ .Release.Namespace }}
+            - --namespace={{ .Release.Namespace }}
             {{- if $dashboard.allowActions }}
             - --allow-actions
             {{- end }}

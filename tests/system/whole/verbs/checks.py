@@ -77,7 +77,7 @@ def compare_mirror(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=0.3)
 def fsck(step: Step) -> None:
-    step.command("fsck", "--deep", f"keel://{step.world.cluster.address}", "--processes", 1)
+    step.command("fsck", "--deep", f"keel://{step.world.cluster.address}", "--jobs", 1)
 
 
 #: The verbs that `final_check` includes.

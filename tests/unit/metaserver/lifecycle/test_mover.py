@@ -346,7 +346,7 @@ async def test_gc_beside_a_move_takes_only_the_copy_of_a_deleted_block(
                 await until(lambda: not classes(s3) and not list(site.harness.server.store.scan(keys.DELETE_QUEUE)))
                 # A copy that has read its source before the deletion brings the object back.
                 s3.bucket.answer("PUT", f"/bucket/{key}", {"x-amz-storage-class": "GLACIER"}, DATA[BLOCK:])
-            options = "--delete", "--older-than=0s", "--processes=1", "--insecure", f"--admin={site.harness.admin}"
+            options = "--delete", "--older-than=0s", "--jobs=1", "--insecure", f"--admin={site.harness.admin}"
             await asyncio.to_thread(keelfs, "gc", site.files.url, *options)
         await site.settled()
         assert classes(s3) == ([] if is_removed else ["GLACIER"] * 2)
