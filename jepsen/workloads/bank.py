@@ -33,7 +33,7 @@ class BankWorkload:
     def prepare(self, root: Path) -> None:
         for account in ACCOUNTS:
             (root / account).mkdir()
-            command = [sys.executable, "-m", "keelfs", "quota", "set", str(root / account), "--bytes", str(LIMIT_BYTES)]
+            command = [sys.executable, "-m", "keelfs", "quota", "set", str(root / account), "--bytes", f"{LIMIT_BYTES}B"]
             subprocess.run(command, check=True, capture_output=True, timeout=60)
         for number in range(COINS):
             (root / ACCOUNTS[number % len(ACCOUNTS)] / f"c{number}").write_bytes(b"." * COIN_BYTES)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypedDict, cast
 
 from keelfs.api.errors import OsErrors
-from keelfs.base.quantity import parse_size
+from keelfs.base.quantity import parse_large_size
 from keelfs.client.assembly import CONSISTENCY, ClientConfig
 from keelfs.client.blocks.cache_settings import SEPARATOR
 from keelfs.client.group.settings import GroupSettings
@@ -74,14 +74,14 @@ def config_of(url: str, options: Options) -> Config:
             raise ValueError(f"consistency {site.consistency!r} is not one of {', '.join(CONSISTENCY)}")
         if site.squash not in WHO:
             raise ValueError(f"the setting squash {site.squash!r} is not one of {', '.join(WHO)}")
-        cache = site.cache(parse_size(site.cache_size, ValueError))
+        cache = site.cache(parse_large_size(site.cache_size, ValueError))
         if not site.cache_dir and not _is_writable(cache.directories[0]):
             cache = replace(cache, limit_bytes=0)
         return Config(
             url=parsed,
             cache=cache,
             group=_group(options, cache.limit_bytes),
-            buffer_bytes=parse_size(site.buffer_size, ValueError),
+            buffer_bytes=parse_large_size(site.buffer_size, ValueError),
             store=site.store_limits(),
             prefetch=options.get("prefetch", True),
             consistency=site.consistency,

@@ -12,6 +12,8 @@ _NUMBER_MAX: Final = (1 << 63) - 1
 _DIGITS_MAX: Final = 100
 #: Longer than any limit of time, and still a time that timers take.
 _DURATION_MAX_S: Final = float((1 << 32) - 1)
+#: Other tools count in MiB, GiB or megabits, so a smaller number without a unit hardly means bytes.
+_BARE_BYTES_MIN: Final = 1_000_000
 
 _SIZE: Final = re.compile(r"^\s*(\d+(?:\.\d+)?)\s*([kmgtp]?)(i?b?)\s*$", re.IGNORECASE)
 _POWER: Final = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
@@ -32,6 +34,14 @@ def parse_size(text: str, error: Callable[[str], Exception] = _usage_error) -> i
     if match is None:
         raise error(f"{text!r} is not a size; write for example 4MiB, 300M or 0")
     return _whole(text, match[1], 1024 ** _POWER[match[2].lower()], error)
+
+
+def parse_large_size(text: str, error: Callable[[str], Exception] = _usage_error) -> int:
+    """Parse a size for which a few bytes make no sense, such as a quota, a cache or a rate. Raises a usage error."""
+    size, number = parse_size(text, error), text.strip()
+    if number[-1].isdigit() and 0 < Fraction(number) < _BARE_BYTES_MIN:
+        raise error(f"{number} would be bytes; add a unit, as in {number}MiB, {number}GiB or {number}B")
+    return size
 
 
 def parse_count(text: str, error: Callable[[str], Exception] = _usage_error) -> int:

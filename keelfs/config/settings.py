@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.base.quantity import parse_duration, parse_large_size
 from keelfs.client.blocks.cache_settings import CacheSettings, parse_directories, parse_free_share
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TOKEN_VARIABLE, TokenSource, token_in
@@ -46,8 +46,6 @@ def config_file() -> Path | None:
     return None
 
 
-#: Other tools count megabits. As bytes a second, such a number would make every read seem to hang.
-_BARE_RATE_MIN: Final = 100_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,9 +111,7 @@ class Settings:
             raise wrong("store_timeout")("it must be above 0; write for example 30s or 10m")
 
         def rate(name: str, text: str) -> int:
-            if text.isdecimal() and 0 < int(text) < _BARE_RATE_MIN:
-                raise wrong(name)(f"{text} would be bytes a second; add a unit, as in {text}MiB")
-            return parse_size(text, wrong(name))
+            return parse_large_size(text, wrong(name))
 
         return StoreLimits(timeout_s, rate("upload_limit", self.upload_limit), rate("download_limit", self.download_limit))
 

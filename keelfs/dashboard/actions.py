@@ -17,7 +17,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.console import counted, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_count, parse_size
+from keelfs.base.quantity import parse_count, parse_large_size
 from keelfs.core.access.grant import Role
 from keelfs.dashboard.snapshots import AdminDirectory
 from keelfs.dashboard.visit import FormFields, Visit, place_text, url
@@ -47,7 +47,7 @@ def _set_quota(client: AdminClient, query: FormFields, form: FormFields) -> str:
         raise ClientError("give a size, a number of inodes, or both", exit_code=ExitCode.USAGE)
     usage_error = partial(ClientError, exit_code=ExitCode.USAGE)
     if form.text("bytes"):
-        request.bytes = parse_size(form.text("bytes"), usage_error)
+        request.bytes = parse_large_size(form.text("bytes"), usage_error)
     if form.text("inodes"):
         request.inodes = parse_count(form.text("inodes"), usage_error)
     limits = client.set_quota(request).limits

@@ -20,7 +20,7 @@ import typer
 
 from keelfs.base.console import emit_json, emit_table
 from keelfs.base.errors import ClientError, failing_as
-from keelfs.base.quantity import parse_size
+from keelfs.base.quantity import parse_large_size, parse_size
 from keelfs.base.terminal import progress
 
 _PIECE: Final = 1 << 20
@@ -146,7 +146,7 @@ def bench(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Measure how fast a directory is. It may be on any file system."""
-    plan = BenchPlan(directory, parse_size(big), files, threads, parse_size(small))
+    plan = BenchPlan(directory, parse_large_size(big), files, threads, parse_size(small))
     with progress("benchmark", plan.steps) as update:
         rows = measure(plan, lambda: update(advance=1))
     if as_json:

@@ -10,7 +10,7 @@ from keelfs.base.background import ReadyPipe
 from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_size
+from keelfs.base.quantity import parse_large_size
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cache_options import CacheOptions
 from keelfs.cli.commands.mount import reporting
@@ -38,7 +38,7 @@ def cache(
         volume, group = VolumeUrl.parse(url), options.group()
         if group is None or not options.limit_bytes():
             raise ClientError("give --cache-group NAME, and a --cache-size above 0", exit_code=ExitCode.USAGE)
-        access, buffer_bytes = defaults.access(volume.addresses), parse_size(buffer_size or defaults.buffer_size)
+        access, buffer_bytes = defaults.access(volume.addresses), parse_large_size(buffer_size or defaults.buffer_size)
         config = CacheConfig(volume, group, options.cache(), access, defaults.store_limits(), buffer_bytes)
         pool_freed_buffers(buffer_bytes)
         uvloop.run(serve(config, ready.tell))

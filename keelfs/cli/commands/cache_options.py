@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 
 import typer
 
-from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.base.quantity import parse_duration, parse_large_size
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.group.settings import GroupSettings
 from keelfs.config.settings import settings
@@ -68,7 +68,7 @@ class CacheOptions:
         return site.cache(self.limit_bytes())
 
     def limit_bytes(self) -> int:
-        return parse_size(self.cache_size or settings().cache_size)
+        return parse_large_size(self.cache_size or settings().cache_size)
 
     def group(self) -> GroupSettings | None:
         timeout_s, is_encrypted = parse_duration(self.group_timeout), not self.no_group_encryption

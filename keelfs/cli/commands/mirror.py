@@ -16,7 +16,7 @@ from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_t
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.base.quantity import parse_size
+from keelfs.base.quantity import parse_large_size
 from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
 from keelfs.cli.commands import watch
@@ -235,7 +235,7 @@ def copy(
     from keelfs.objects.object_store import store_errors
 
     configure_logs("info" if follow else "warning", settings().log_format)
-    pace = Pace(parse_size(copy_rate))
+    pace = Pace(parse_large_size(copy_rate))
 
     def once(client: AdminClient) -> Copied:
         worker = MirrorCopier(client, pace=pace, threads=threads, patient=follow, deep=deep)

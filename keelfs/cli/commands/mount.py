@@ -20,7 +20,7 @@ from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_duration, parse_size
+from keelfs.base.quantity import parse_duration, parse_large_size
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cache_options import CacheOptions
 from keelfs.cli.commands.shared_options import LogOptions, MetricsOption
@@ -216,11 +216,11 @@ def mount(
             options=_mount_options(options),
             cache=cache.cache(),
             group=cache.group(),
-            buffer_bytes=parse_size(reads.buffer_size or defaults.buffer_size),
+            buffer_bytes=parse_large_size(reads.buffer_size or defaults.buffer_size),
             store=defaults.store_limits(),
             prefetch=not reads.no_prefetch,
-            passthrough_bytes=parse_size(reads.passthrough or defaults.passthrough),
-            direct_read_bytes=parse_size(reads.direct_reads),
+            passthrough_bytes=parse_large_size(reads.passthrough or defaults.passthrough),
+            direct_read_bytes=parse_large_size(reads.direct_reads),
             attr_ttl_s=parse_duration(reads.attr_cache or defaults.attr_cache),
             entry_ttl_s=parse_duration(reads.entry_cache or defaults.entry_cache),
             consistency=reads.consistency or defaults.consistency,

@@ -15,7 +15,7 @@ from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.base.quantity import parse_count, parse_duration, parse_large_size
 from keelfs.cli.command import Group
 from keelfs.cli.commands.shared_options import DashboardOption, LogOptions, MetricsOption
 from keelfs.client.volume_url import parse_address
@@ -91,7 +91,7 @@ class LimitOptions:
             session_ttl_s=parse_duration(self.session_ttl or site.session_ttl),
             sessions_max=parse_count(self.max_sessions or site.max_sessions),
             delete_delay_s=parse_duration(self.delete_delay or site.delete_delay),
-            changelog_bytes=parse_size(self.changelog_size),
+            changelog_bytes=parse_large_size(self.changelog_size),
             changelog_keep_s=parse_duration(self.changelog_keep),
             mirror_retention_s=parse_duration(self.mirror_retention),
             log_segment_bytes=self.log_segment,
@@ -194,7 +194,7 @@ def _tell_clients(config: ServerConfig, addresses: ServedAddresses) -> None:
 
 def copy_command(rate: str) -> tuple[str, ...]:
     """The command that fills a mirror's own store. Raises ClientError."""
-    parse_size(rate)
+    parse_large_size(rate)
     return (*_KEELFS, "mirror", "copy", "--follow", "--copy-rate", rate)
 
 

@@ -27,7 +27,7 @@ from keelfs.base.console import (
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.base.quantity import parse_count, parse_duration, parse_large_size, parse_size
 from keelfs.cli.commands.junction import warn_if_attached
 from keelfs.cli.commands.shared_options import (
     AdminOption,
@@ -138,7 +138,7 @@ def format_volume(
         "store": store,
         "block_bytes": parse_size(block_size),
         "inline_bytes": parse_size(inline),
-        "capacity_bytes": parse_size(capacity),
+        "capacity_bytes": parse_large_size(capacity),
         "capacity_inodes": inodes,
         "acl": acl,
         "trash_days": trash_days,
@@ -252,7 +252,7 @@ def set_volume(
 
     wanted = {
         "acl": acl,
-        "capacity_bytes": parse_size(capacity) if capacity else None,
+        "capacity_bytes": parse_large_size(capacity) if capacity else None,
         "capacity_inodes": parse_count(inodes) if inodes else None,
         "backup_interval_s": int(parse_duration(backup_interval)) if backup_interval else None,
         "backup_count": backups,

@@ -67,7 +67,7 @@ def test_a_wrong_value_is_named(name: str, value: object) -> None:
 
 
 def test_a_limit_in_megabits_is_not_taken_for_bytes() -> None:
-    with pytest.raises(ValueError, match="download_limit: 800 would be bytes a second"):
+    with pytest.raises(ValueError, match="download_limit: 800 would be bytes; add a unit"):
         config_of(URL, {"download_limit": "800"})
     assert config_of(URL, {"store_timeout": 90, "upload_limit": 1 << 20, "download_limit": 2 << 20}).store == LIMITS
 

@@ -146,7 +146,7 @@ def exceed_quota(step: Step) -> None:
     step.world.sync(MOUNTS)
     used = json.loads(step.command("quota", "get", area, "--json"))["bytes_used"]
     limit = used + step.pick([1, 8192, 100_000])
-    step.command("quota", "set", area, "--bytes", limit, "--trash-bytes", "100GiB", "--trash-inodes", "1M", is_told=False)
+    step.command("quota", "set", area, "--bytes", f"{limit}B", "--trash-bytes", "100GiB", "--trash-inodes", "1M", is_told=False)
     step.tell(f"{len(data)} bytes at {offset} of {file}")
     try:
         written = files.write(step.top / file, data, offset)
