@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import zip_longest
@@ -11,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 from rich.cells import cell_len
 from rich.console import Console
 from rich.segment import Segment, Segments
-from rich.table import Table
 from rich.text import Text
 
 from keelfs.base.printable import plain
@@ -21,7 +21,8 @@ if TYPE_CHECKING:  # slow to import, and most commands show no bar
 
 #: How wide a table may be that goes into a file or a pipe: nothing is wrapped there.
 TABLE_COLUMNS: Final = 10_000
-_ROWS_MAX: Final = 500  # rich takes a millisecond to lay a row out
+_GAP: Final = "  "
+_INDENT: Final = "    "
 
 out = Console(highlight=False, soft_wrap=True, emoji=False)
 err = Console(stderr=True, highlight=False, soft_wrap=True, emoji=False)
@@ -33,29 +34,42 @@ def table_width() -> int:
 
 
 def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    cells = list(rows)
-    if len(cells) > _ROWS_MAX:
-        _print_long_table(title, columns, cells)
-        return
-    table = Table(
-        title=Text(plain(title)) if title else None, title_justify="left", box=None, header_style="bold", pad_edge=False
-    )
-    for column in columns:
-        table.add_column(column, overflow="fold")
-    for row in cells:
-        table.add_row(*[Text(plain(str(cell))) for cell in row])
-    options = out.options.update(width=table_width(), no_wrap=True, overflow="ignore")  # `print` can only narrow the console
-    out.print(Segments(out.render(table, options)))
-
-
-def _print_long_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    """Print a table without wrapping any cell."""
-    padded = map(_padded, zip_longest(columns, *rows, fillvalue=""))
-    heading, *lines = ["  ".join(row).rstrip() for row in zip(*padded, strict=True)]
+    """Print a table. The cells of a row that do not fit the terminal follow below it, each with its heading."""
+    headings, *cells = zip(*map(_padded, zip_longest(columns, *rows, fillvalue="")), strict=True)
+    if out.is_terminal:
+        width = out.width
+        shown = headings[: _fitting(headings, width)]
+        lines = [line for row in cells for line in _folded(headings, row, _fitting(row[: len(shown)], width), width)]
+    else:
+        shown, lines = headings, list(map(_line, cells))
     if title:
         out.print(Text(plain(title)))
-    out.print(Text(heading, "bold"))
+    out.print(Text(_line(shown), "bold"))
     out.print(Segments([Segment("\n".join([*lines, ""]))]))
+
+
+def _line(cells: Sequence[str]) -> str:
+    return _GAP.join(cells).rstrip()
+
+
+def _fitting(cells: Sequence[str], width: int) -> int:
+    """Count the cells that fit on a line, from the left. The first one always counts."""
+    return next((count for count in range(len(cells), 1, -1) if cell_len(_line(cells[:count])) <= width), 1)
+
+
+def _folded(headings: Sequence[str], row: Sequence[str], count: int, width: int) -> list[str]:
+    """Lay out a row with `count` cells in their columns. Only a cell that is longer than a line is wrapped, at its spaces."""
+    below: list[str] = []
+    for heading, cell in zip(headings[count:], row[count:], strict=True):
+        if not cell.strip():
+            continue
+        text = f"{heading.strip()}: {cell.rstrip()}".removeprefix(": ")
+        if below and cell_len(below[-1] + _GAP + text) <= width:
+            below[-1] += _GAP + text
+        else:
+            parts = textwrap.wrap(text, max(width - len(_INDENT), 1), break_long_words=False, break_on_hyphens=False)
+            below += [(_INDENT if cell_len(_INDENT + part) <= width else "") + part for part in parts]
+    return [_line(row[:count]), *below]
 
 
 def _padded(column: Sequence[object]) -> list[str]:
