@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import ExitStack
 from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar, get_type_hints
@@ -38,6 +39,7 @@ class Command(TyperCommand):
 
     setting_options: ClassVar[tuple[type[SettingOptions], ...]] = ()
     usage_code: ClassVar[int] = ExitCode.USAGE
+    sets_up: ClassVar[bool] = False
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
@@ -82,7 +84,11 @@ class Command(TyperCommand):
             return super().invoke(ctx)
         from keelfs.cli.data_owner import kept_for_owner
 
-        with kept_for_owner(Path(ctx.params["data"])):
+        with kept_for_owner(data := Path(ctx.params["data"])), ExitStack() as stack:
+            if self.sets_up:
+                from keelfs.admin.node.node_directory import setting_up
+
+                stack.enter_context(setting_up(data))
             return super().invoke(ctx)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:

@@ -19,6 +19,7 @@ class CommandEntry(NamedTuple):
     function: str
     setting_options: tuple[type[SettingOptions], ...] = ()
     usage_code: int = ExitCode.USAGE
+    sets_up: bool = False  # it prepares the directory of --data, where no server may start if it fails
 
 
 class Lists(NamedTuple):
@@ -115,8 +116,8 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
     "Run servers": {
         "server": CommandEntry("server.server"),
         "cluster": Lists("Create, change and repair a cluster; its certificates and dashboard."),
-        "cluster init": CommandEntry("cluster.nodes.init"),
-        "cluster add": CommandEntry("cluster.nodes.add"),
+        "cluster init": CommandEntry("cluster.nodes.init", sets_up=True),
+        "cluster add": CommandEntry("cluster.nodes.add", sets_up=True),
         "cluster promote": CommandEntry("cluster.members.promote", _TLS),
         "cluster remove": CommandEntry("cluster.members.remove", _TLS),
         "cluster transfer": CommandEntry("cluster.members.transfer", _TLS),
@@ -146,10 +147,10 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "backup run": CommandEntry("backup.run", _TLS),
         "backup list": CommandEntry("backup.list_backups", _TLS),
         "backup verify": CommandEntry("backup.verify", _TLS),
-        "backup restore": CommandEntry("backup.restore"),
+        "backup restore": CommandEntry("backup.restore", sets_up=True),
         "backup delete": CommandEntry("backup.delete", _TLS),
         "mirror": Lists("Create and manage mirrors of a cluster."),
-        "mirror create": CommandEntry("mirror.create"),
+        "mirror create": CommandEntry("mirror.create", sets_up=True),
         "mirror status": CommandEntry("mirror.status", _TLS),
         "mirror store": CommandEntry("mirror.set_store", _TLS),
         "mirror copy": CommandEntry("mirror.copy", _TLS),

@@ -82,7 +82,7 @@ def make_app(words: Sequence[str] | None = None) -> typer.Typer:
                 groups[above].add_typer(groups[name], name=last, rich_help_panel=panel)
             elif is_loaded and isinstance(row, CommandEntry):
                 module, function = _place_of(row)
-                kind = type("Command", (Command,), {"setting_options": row.setting_options, "usage_code": row.usage_code})
+                kind = type("Command", (Command,), row._asdict())
                 groups[above].command(last, cls=kind, rich_help_panel=panel)(getattr(import_module(module), function))
             elif above == asked:
                 text, hidden = row if isinstance(row, Lists) else (_docstring(*_place_of(row)), False)

@@ -59,7 +59,7 @@ _INSTEAD: Final = (
     "Stop it for good first. To rehearse, use `keelfs backup verify`; to get files back, restore one volume into a running "
     "cluster. --force goes on anyway, and makes the other cluster read-only"
 )
-_OF_OTHERS: Final = frozenset({group_directory.GROUPS, group_directory.STARTED, "lost+found"})
+_OF_OTHERS: Final = frozenset({group_directory.GROUPS, group_directory.STARTED, *node_directory.NO_DATA})
 
 
 @dataclass(frozen=True, slots=True)

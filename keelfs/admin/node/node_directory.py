@@ -4,7 +4,7 @@ raft (founding.py, survivor.py) and the store perform the steps. This module ord
 repeated after a crash or a refusal, and turns errors into messages for users.
 
 - `node.json` is written before the step that makes the directory a node's, and removed when that step is refused.
-- A file marks an unfinished restore, and nothing starts on it.
+- A file marks an unfinished restore, and another one an unfinished set-up of a new directory. Nothing starts on either.
 """
 
 from __future__ import annotations
@@ -53,11 +53,49 @@ from keelfs.tls.certificates import CertificateError
 from keelfs.tls.contexts import own_principal, server_context
 
 UNFINISHED_NAME: Final = "restore.unfinished"
+SETUP_NAME: Final = "setup.unfinished"
+#: A directory with only these names counts as empty.
+NO_DATA: Final = frozenset({SETUP_NAME, "server.log", "lost+found"})
 
 
 def is_node(directory: Path) -> bool:
     """Whether the directory belongs to a node of a cluster."""
     return os.path.exists(directory / BASE_NAME)
+
+
+def _is_new(directory: Path) -> bool:
+    return not is_node(directory) and not os.path.exists(directory / STATE_NAME)
+
+
+@contextlib.contextmanager
+def setting_up(directory: Path) -> Iterator[None]:
+    """Mark a new directory until the body has filled it. Otherwise a server would start there with an empty file system."""
+    marker = directory / SETUP_NAME
+    if _is_new(directory):
+        with contextlib.suppress(OSError):  # the body explains why it cannot use the directory
+            RealDisk().make_directory(os.fspath(directory))
+            marker.touch(exist_ok=False)  # follows no link
+    try:
+        yield
+    finally:
+        if not _is_new(directory):
+            with contextlib.suppress(OSError):  # it means nothing any more
+                marker.unlink()
+
+
+def require_finished(directory: Path) -> None:
+    """Raise ClientError if a restore or a set-up has begun here and not succeeded."""
+    if os.path.exists(directory / UNFINISHED_NAME):
+        raise ClientError(
+            f"{directory} holds a restore that has not ended; repeat 'keelfs backup restore', or use an empty directory"
+        )
+    if os.path.exists(directory / SETUP_NAME) and _is_new(directory):
+        raise ClientError(
+            f"the set-up of {directory} has not succeeded, so the server would start without any data. Repeat the command "
+            "that failed: cluster init, cluster add, mirror create or backup restore. For a new, empty single server, "
+            f"remove {directory / SETUP_NAME}",
+            exit_code=ExitCode.USAGE,
+        )
 
 
 def check_settings(directory: Path, made: NodeSettings) -> None:
@@ -321,7 +359,7 @@ def _require_no_node(directory: Path) -> None:
 
 def _require_empty(directory: Path) -> None:
     try:
-        if directory.exists() and {path.name for path in directory.iterdir()} - {"lost+found"}:
+        if directory.exists() and {path.name for path in directory.iterdir()} - NO_DATA:
             raise ClientError(f"{directory} is not empty; a restore needs an empty directory")
     except NotADirectoryError:
         raise ClientError(f"{directory} is not a directory", exit_code=ExitCode.USAGE) from None

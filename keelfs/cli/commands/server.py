@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -238,12 +237,9 @@ def configured(data: Path, given: dict[str, str], insecure: bool | None) -> Serv
     `given`: the flags by their names in node.json, "" = not given. Raises ClientError.
     """
     from keelfs.admin.node import node_settings
-    from keelfs.admin.node.node_directory import UNFINISHED_NAME, config_of
+    from keelfs.admin.node.node_directory import config_of, require_finished
 
-    if os.path.exists(data / UNFINISHED_NAME):  # if the directory cannot be read, the server reports it
-        raise ClientError(
-            f"{data} holds a restore that has not ended; repeat 'keelfs backup restore', or use an empty directory"
-        )
+    require_finished(data)
     known = node_settings.read(data)
     site = settings()
     if known is None:

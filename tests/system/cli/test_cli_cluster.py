@@ -111,7 +111,7 @@ def test_a_lost_disk_is_replaced(well: LocalCluster) -> None:
     place = ("--data", data, "--name", name, "--listen", lost["client"], "--certs", well.directory / "certs")
     any_node = next(node["client"] for node in well.status()["nodes"] if node["answers"])
     well.refused(2, "remove it first", "cluster", "add", any_node, *place)
-    assert list(data.iterdir()) == []
+    assert [one.name for one in data.iterdir()] == ["setup.unfinished"]
     well.ok("cluster", "remove", name)
     well.ok("cluster", "add", any_node, *place)
     assert [node["voter"] for node in well.status()["nodes"] if node["name"] == name] == [False]
