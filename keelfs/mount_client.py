@@ -80,11 +80,11 @@ def calls_for(target: str, admin_at: str = "") -> FileCalls:
     return client_for(targets.server_admin_addresses(target, admin_at), target=target)
 
 
-def location_for(client: FileCalls, place: InodeLocation, target: str, below: str = "") -> InodeLocation:
+def location_for(client: FileCalls, place: InodeLocation, target: str) -> InodeLocation:
     """The result of `place_of`, in the form that this client needs: through a mount, files have only paths."""
     if not isinstance(client, MountCalls):
         return place
-    return InodeLocation(place.volume, client.path_of(targets.located(os.path.join(target, below.strip("/")))), 0)
+    return InodeLocation(place.volume, client.path_of(targets.located(target)), 0)
 
 
 class MountChannel:

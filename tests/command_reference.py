@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections import defaultdict
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
@@ -26,9 +26,13 @@ from keelfs.cli.main import make_app
 PAGE: Final = Path(__file__).resolve().parent.parent / "docs/reference/commands.md"
 _NOTES: Final = "<!-- notes -->"
 _GENERATED: Final = re.compile(r"^## Commands\n.*?(?=^## Symbolic links\n)", re.MULTILINE | re.DOTALL)
-#: The arguments and options that "Conventions" explains once.
+#: The arguments that "Conventions" explains once, by their names and by their help.
 _KNOWN: Final = ("SERVER", "URL")
-_CONVENTIONS: Final = ("admin_at", "as_json")
+_PLACE: Final = re.compile(r"(A path on a mount|A directory on a mount|keel://\S+), or (keel://\S+|a path on a mount)\.")
+#: Most commands have these options, so the page names the others.
+_USUAL: Final = "Connection"
+_COMMON: Final = "Common"
+_COMMON_FROM: Final = 3
 
 
 def _command(root: Any, name: str) -> Any:
@@ -52,26 +56,24 @@ def _options(command: Any) -> list[Any]:
 
 
 def _text(help_text: str) -> str:
-    return " ".join(help_text.split()).replace("|", "\\|")
+    return " ".join(help_text.split())
 
 
 def _row(option: Any) -> str:
     default = option.default if option.default not in (None, "", False, [], -1) or option.default is True else ""
-    default = "required" if option.required else option.show_default if isinstance(option.show_default, str) else default
+    default = option.show_default if isinstance(option.show_default, str) else getattr(default, "value", default)
+    default = "on" if default is True else ", ".join(default) if isinstance(default, list) else default
+    remark = " (required)" if option.required else f" (default: {default})" if default else ""
     flags = ", ".join(f"`{flag}`" for flag in (*option.opts, *option.secondary_opts))
-    listed = re.search(r"[\w-]+(\|[\w-]+)+", option.get_help_record(typer.Context(_ROOT))[0])
+    listed = re.search(r"[a-z\d-]+(\|[a-z\d-]+)+", option.get_help_record(typer.Context(_ROOT))[0])
     choices = ", ".join(f"`{choice}`" for choice in listed[0].split("|")) if listed else ""
     meaning = _text(option.help) + (f" One of {choices}." if choices else "")
-    return f"| {flags} | {'on' if default is True else getattr(default, 'value', default)} | {meaning} |"
-
-
-def _table(rows: tuple[str, ...]) -> str:
-    return "\n".join(("| option | default | meaning |", "|---|---|---|", *rows))
+    return f"- {flags}{remark}: {meaning}"
 
 
 def _groups(command: Any) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Each heading of `--help`, with the rows of its options."""
-    own = [one for one in _options(command) if one.name not in _CONVENTIONS]
+    own = [one for one in _options(command) if one.name not in ("admin_at", "as_json")]
     order = list(dict.fromkeys(map(heading_of, own)))
     for heading, group in groupby(sorted(own, key=lambda one: order.index(heading_of(one))), heading_of):
         yield heading, tuple(map(_row, group))
@@ -88,25 +90,57 @@ def _anchor(heading: str) -> str:
     return "#" + heading.lower().replace(" ", "-")
 
 
-def _section(name: str, shared: dict[tuple[str, ...], str], notes: str) -> str:
+def _common() -> list[str]:
+    """The rows of the single options that several commands have. Of two with one name, the more frequent is common."""
+    rows = Counter(row for one in COMMANDS.values() for heading, group in _groups(one) if heading == "Options" for row in group)
+    repeated = [row for row, count in reversed(rows.most_common()) if count >= _COMMON_FROM and "(required)" not in row]
+    return sorted({_flag(row): row for row in repeated}.values())
+
+
+def _flag(row: str) -> str:
+    return "--" + row.partition("`--")[2].partition("`")[0]
+
+
+def _section(name: str, shared: dict[tuple[str, ...], str], common: list[str], notes: str) -> str:
     command, groups = COMMANDS[name], list(_groups(COMMANDS[name]))
-    arguments = [one for one in command.params if one.param_type_name == "argument"]
-    words = [metavars.of_argument(one) for one in arguments]
-    usage = " ".join((name, *metavars.usage(command)))
+    arguments = {metavars.of_argument(one): one.help for one in command.params if one.param_type_name == "argument"}
+    usage = " ".join((*metavars.usage(command), *["[--json]"] * ("--json" in options(name))))
     told = [
-        f"- `{word}`: {_text(one.help)}" for word, one in zip(words, arguments, strict=True) if one.help and word not in _KNOWN
+        f"- `{word}`: {_text(text)}"
+        for word, text in arguments.items()
+        if text and word not in _KNOWN and not _PLACE.fullmatch(text)
     ]
-    rows = tuple(row for _, group in groups if group not in shared for row in group)
-    also = [f"`{one.opts[0]}`" for one in _options(command) if one.name in _CONVENTIONS]
-    also += [f"[{heading.lower()}]({_anchor(f'{heading} options')})" for heading, group in groups if group in shared]
+    rows = [row for _, group in groups if group not in shared for row in group]
+    also = [f"[`{_flag(row)}`]({_anchor(f'{_COMMON} options')})" for row in rows if row in common]
+    also += [
+        f"[{title.lower()}]({_anchor(f'{title} options')})" for title, group in groups if group in shared and title != _USUAL
+    ]
     parts = (
-        f"### {name}\n`{usage}`: {_text(command.help)}",
-        "\n".join(told),
-        rows and _table(rows),
+        f"### {name}\n{f'`{usage}`: ' if usage else ''}{_text(command.help)}",
+        f"```sh\n{command.epilog}\n```",
+        "\n".join(row for row in (*told, *rows) if row not in common),
         also and f"Also: {', '.join(also)}.",
         notes and f"{_NOTES}\n{notes}",
     )
     return "\n\n".join(part for part in parts if part)
+
+
+def _named(commands: set[str]) -> str:
+    """List commands. A group's name stands for all of its commands."""
+    whole = [name for name in TABLE if {one for one in COMMANDS if f"{one} ".startswith(f"keelfs {name} ")} <= commands]
+    return ", ".join(f"`{name}`" for name in whole if name.rpartition(" ")[0] not in whole)
+
+
+def _shared_section(heading: str, rows: Iterable[str]) -> str:
+    text = "\n".join((f"### {heading} options\n", *rows))
+    if heading != _USUAL:
+        return text
+    users = {name for name, command in COMMANDS.items() if heading in dict(_groups(command))}
+    return (
+        f"{text}\n- `--admin`: The server's administration address, if it is not its port + 1.\n\n"
+        f"All commands have these options, except {_named(COMMANDS.keys() - users)}.\n"
+        f"These lack only `--admin`: {_named({name for name in users if '--admin' not in options(name)})}."
+    )
 
 
 def page(old: str) -> str:
@@ -114,16 +148,17 @@ def page(old: str) -> str:
     (before,) = _GENERATED.findall(old)
     found = re.findall(r"^### (keelfs [^\n]*)\n(.*?)(?=^###? |\Z)", before, re.MULTILINE | re.DOTALL)
     notes = {name: text.partition(_NOTES)[2].strip() for name, text in found}
-    shared = _shared()
+    shared, common = _shared(), _common()
     index = [
         f"| {heading} | {' · '.join(_link(name) for name in rows if ' ' not in name)} |" for heading, rows in SECTIONS.items()
     ]
     parts = (
         "## Commands\n<!-- `python -m tests.command_reference` writes this section and the next. Edit only the notes. -->",
         "\n".join(("| | commands |", "|---|---|", *index)),
-        *(_section(name, shared, notes.get(name, "")) for name in COMMANDS),
+        *(_section(name, shared, common, notes.get(name, "")) for name in COMMANDS),
         "## Shared options",
-        *(f"### {heading} options\n\n{_table(rows)}" for rows, heading in shared.items()),
+        _shared_section(_COMMON, common),
+        *(_shared_section(heading, rows) for rows, heading in shared.items()),
     )
     return old.replace(before, "\n\n".join(parts) + "\n\n")
 

@@ -98,6 +98,12 @@ class Command(TyperCommand):
         shown = [(one, (_term(one, row[0]), row[1])) for one in self.get_params(ctx) if (row := one.get_help_record(ctx))]
         _write_sections(formatter, ((heading_of(one), row) for one, row in shown), first=("Arguments", "Options"))
 
+    def format_epilog(self, ctx: Any, formatter: Any) -> None:
+        """Write the examples. They are not wrapped, so that they can be pasted."""
+        if self.epilog:
+            with formatter.section("Examples"):
+                formatter.write("".join(f"  {line}\n" for line in self.epilog.splitlines()))
+
 
 class CommandList(TyperGroup):
     """Lists commands under their headings, each with its whole first sentence. The base class cuts that off at one line."""

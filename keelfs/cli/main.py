@@ -26,7 +26,7 @@ from keelfs import __version__
 from keelfs.base.console import fail, fail_by_bug
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.cli import completions
+from keelfs.cli import completions, examples
 from keelfs.cli.command import Command, CommandList
 from keelfs.cli.command_table import COMMANDS, SECTIONS, CommandEntry, Lists
 from keelfs.cli.outage_notice import reporting_outages
@@ -43,6 +43,10 @@ class _CommandList(CommandList):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
         """Find a command, and load it if it was only listed. The Tab key's words are not in the program's arguments."""
+        if args[0] not in self.commands and not args[0].startswith("-") and not ctx.resilient_parsing:
+            from keelfs.cli.near_misses import refusal
+
+            ctx.fail(refusal(self.words_of(ctx), args))
         found: Any
         name, found, rest = super().resolve_command(ctx, args)
         if isinstance(found, _Listed):
@@ -83,7 +87,8 @@ def make_app(words: Sequence[str] | None = None) -> typer.Typer:
             elif is_loaded and isinstance(row, CommandEntry):
                 module, function = _place_of(row)
                 kind = type("Command", (Command,), row._asdict())
-                groups[above].command(last, cls=kind, rich_help_panel=panel)(getattr(import_module(module), function))
+                register = groups[above].command(last, cls=kind, epilog=examples.of(name), rich_help_panel=panel)
+                register(getattr(import_module(module), function))
             elif above == asked:
                 text, hidden = row if isinstance(row, Lists) else (_docstring(*_place_of(row)), False)
                 groups[above].command(last, cls=_Listed, help=text, hidden=hidden, rich_help_panel=panel)(lambda: None)
@@ -96,6 +101,17 @@ def _command_in(words: Sequence[str]) -> str:
     while count < len(words) and " ".join(words[: count + 1]) in COMMANDS:
         count += 1
     return " ".join(words[:count])
+
+
+def _with_options_for_words(words: list[str]) -> list[str]:
+    """Turn `version` and `help` into their options, where they stand in the place of a command."""
+    if words[:1] in (["version"], ["-V"]):
+        return ["--version", *words[1:]]
+    name = _command_in(words)
+    at = len(name.split())
+    if words[at : at + 1] == ["help"] and not isinstance(COMMANDS.get(name), CommandEntry):
+        return _with_options_for_words([*words[:at], *words[at + 1 :], "--help"])
+    return words
 
 
 def _place_of(row: CommandEntry) -> tuple[str, str]:
@@ -159,7 +175,7 @@ def main() -> None:
     try:
         try:
             with reporting_outages(sys.argv[1:]):
-                _run(sys.argv[1:])
+                _run(_with_options_for_words(sys.argv[1:]))
         finally:
             if sys.stdout is not None:  # it was closed by the caller
                 sys.stdout.flush()  # here, where a failure gets its message

@@ -46,8 +46,6 @@ def config_file() -> Path | None:
     return None
 
 
-
-
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The site's settings. Values other than switches are text as on the command line; the command that uses one parses it."""

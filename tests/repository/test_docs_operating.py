@@ -36,7 +36,7 @@ from keelfs.objects import garbage
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.protos.attr_layout import ATTR_BYTES
 from keelfs.tls.certificates import make_ca
-from tests.command_reference import COMMANDS, PAGE, page
+from tests.command_reference import COMMANDS, PAGE, options, page
 from tests.kit.operating_docs import DOCS, codes, documented, section, tables
 from tests.kit.servers.fake_admin import FakeCluster, FakeNode, admin_of
 
@@ -70,11 +70,22 @@ def test_documents_and_messages_name_only_commands_that_exist() -> None:
     assert sorted(line for line in lines if not _starts_with_a_command(line.split())) == []
 
 
+def test_documents_give_commands_only_options_that_they_have() -> None:
+    wrong = []
+    for path in (DOCS.parent / "README.md", *DOCS.rglob("*.md")):
+        for line in re.findall(r"(?:^|\$ |(?<!<!-- )`)(keelfs [^`|&;#(\n]*)", path.read_text(), re.MULTILINE):
+            if name := next((one for one in COMMANDS if line.startswith(f"{one} ")), ""):
+                unknown = set(re.findall(r" (--[a-z-]+)", line)) - options(name) - {"--help"}
+                hidden = {one.opts[0] for one in COMMANDS[name].params if one.hidden}
+                wrong += [f"{path.name}: {name} {flag}" for flag in unknown - hidden]
+    assert wrong == []
+
+
 def _starts_with_a_command(words: list[str]) -> bool:
     for count in range(1, len(words) + 1):
         row = TABLE.get(" ".join(words[:count]))
         if row is None or isinstance(row, CommandEntry):
-            return row is not None or words[count - 1].startswith("-")
+            return row is not None or words[count - 1].startswith("-") or words[0] in ("help", "version")
     return True
 
 
@@ -128,9 +139,9 @@ def test_the_json_of_a_cluster() -> None:
 def test_the_json_of_backups() -> None:
     assert documented("### keelfs backup list --json") == list(backup.describe(admin_pb2.Backup()))
     assert sorted(documented("### keelfs backup verify --json")) == sorted(asdict(Rehearsed(1)))
-    row = next(row for row in tables(section("### keelfs status --json"))[0] if row[0] == "`backups`")
-    assert sorted(codes(row[2])) == sorted(one.name for one in fields(VolumeProtection))
-    rows = {codes(row[0])[0]: row[2] for row in tables(section("#### server"))[0]}
+    row = next(row for row in tables(section("### keelfs status --json"))[0] if codes(row[0]) == ["backups"])
+    assert sorted(codes(row[1])) == sorted(one.name for one in fields(VolumeProtection))
+    rows = {codes(row[0])[0]: row[1] for row in tables(section("#### server"))[0]}
     for key, message in {"backup": admin_pb2.BackupStatus, "backups": admin_pb2.VolumeBackup}.items():
         assert sorted(codes(rows[key])) == sorted(message.DESCRIPTOR.fields_by_name)
 
@@ -167,8 +178,8 @@ def test_the_json_of_a_volume() -> None:
     assert sorted(documented("### keelfs volume show --json")) == sorted(
         volume.describe(admin_pb2.Volume(settings_json='{"store": "file:///x"}'))
     )
-    row = next(row for row in tables(section("### keelfs volume show --json"))[0] if row[0] == "`settings`")
-    assert sorted(codes(row[2])) == sorted(json.loads(fill('{"store": "file:///x"}', "u")))
+    row = next(row for row in tables(section("### keelfs volume show --json"))[0] if codes(row[0]) == ["settings"])
+    assert sorted(codes(row[1])) == sorted(json.loads(fill('{"store": "file:///x"}', "u")))
 
 
 def test_the_json_of_an_inode() -> None:
@@ -178,14 +189,14 @@ def test_the_json_of_an_inode() -> None:
     assert sorted(documented("### keelfs file info --json")) == sorted(facts)
     last = tables(section("### keelfs file info --json"))[0][-1]
     chunk = facts["chunks"][0]
-    assert codes(last[2]) == [*chunk, *chunk["extents"][0]]
+    assert codes(last[1]) == [*chunk, *chunk["extents"][0]]
 
 
 def test_the_json_of_quotas_and_summaries() -> None:
     found = admin_pb2.Quota(limits=admin_pb2.Limits(bytes=1))
     assert sorted(documented("### keelfs quota get --json")) == sorted(quota.describe(found))
-    row = next(row for row in tables(section("### keelfs quota get --json"))[0] if row[0] == "`limits`")
-    assert codes(row[2]) == list(quota.describe(found)["limits"])
+    row = next(row for row in tables(section("### keelfs quota get --json"))[0] if codes(row[0]) == ["limits"])
+    assert codes(row[1]) == list(quota.describe(found)["limits"])
     assert documented("### keelfs quota check --json") == list(QuotaRecount(1, 0, ()).describe())
     tree = summary.describe(admin_pb2.SummaryReply(nodes=[admin_pb2.SummaryNode(type=4)]))
     assert documented("### keelfs file summary --json") == list(tree)

@@ -132,7 +132,9 @@ def fsck(
     cache: Annotated[Path | None, typer.Option("--cache-dir", help="Also check the blocks in this cache directory.")] = None,
     repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --repair: make the changes.")] = False,
-    processes: Annotated[int, typer.Option("-j", "--jobs", min=0, help="How many processes work at once; 0 = one for each core, up to 8.")] = 0,
+    processes: Annotated[
+        int, typer.Option("-j", "--jobs", min=0, help="How many processes work at once; 0 = one for each core, up to 8.")
+    ] = 0,
     resume: ResumeOption = None,
     group: GroupOption = None,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",

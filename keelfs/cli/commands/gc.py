@@ -46,7 +46,9 @@ def gc(
     target: Annotated[str, typer.Argument(metavar="TARGET", help="A path on a mount, or keel://host[:port]/volume.")],
     delete: Annotated[bool, typer.Option("--delete", help="Delete leaked objects. Without it, only report them.")] = False,
     older_than: Annotated[str, typer.Option(help="Ignore objects that are younger.")] = "1h",
-    processes: Annotated[int, typer.Option("-j", "--jobs", min=0, help="How many processes list at once; 0 = one for each core, up to 8.")] = 0,
+    processes: Annotated[
+        int, typer.Option("-j", "--jobs", min=0, help="How many processes list at once; 0 = one for each core, up to 8.")
+    ] = 0,
     resume: ResumeOption = None,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,

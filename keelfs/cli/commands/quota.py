@@ -244,7 +244,7 @@ def get_quota(
     with closing(calls_for(target, admin_at)) as client:
         if not account.kind:
             place = InodeLocation(account.volume, account.path, account.number)
-            _, account.path, account.number = location_for(client, place, target, whose.path)
+            _, account.path, account.number = location_for(client, place, target)
         found = client.quota(account)
     if as_json:
         emit_json(describe(found))

@@ -67,7 +67,9 @@ def _rows(reply: admin_pb2.SummaryReply, target: str) -> list[tuple[object, ...]
 def summary(
     target: Annotated[str, typer.Argument(metavar="PATH", help="A path on a mount, or keel://host[:port]/volume[/path].")],
     depth: Annotated[int, typer.Option(min=0, max=16, help="Levels to show; 0 = only the total.")] = 1,
-    entries: Annotated[int, typer.Option("--limit", min=0, max=1000, help="Entries to show for each directory, largest first.")] = 10,
+    entries: Annotated[
+        int, typer.Option("--limit", min=0, max=1000, help="Entries to show for each directory, largest first.")
+    ] = 10,
     cross: CrossOption = False,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,

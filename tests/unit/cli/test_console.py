@@ -136,7 +136,11 @@ def test_a_terminal_shows_the_progress_of_an_unknown_total(monkeypatch: pytest.M
 
 @pytest.mark.parametrize("count", [1, 501])
 def test_a_table_breaks_no_value_at_80_columns(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    monkeypatch.setattr(terminal, "out", Console(file=(shown := io.StringIO()), force_terminal=True, width=80, height=24, color_system=None, soft_wrap=True))
+    monkeypatch.setattr(
+        terminal,
+        "out",
+        Console(file=(shown := io.StringIO()), force_terminal=True, width=80, height=24, color_system=None, soft_wrap=True),
+    )
     store, when = "s3://lab-data/" + "x" * 50, "2026-12-30 17:45:00 UTC"
     rows = [("main", store, "1.5 GiB", when, "does not answer"), ("b", "-", "0 B", "", "")]
     console.emit_table("", ("name", "store", "used", "created", "note"), rows * count)

@@ -180,7 +180,7 @@ def test_the_limit_of_descriptors_is_the_one_that_a_server_needs(tmp_path):
 
 
 def test_the_reference_lists_every_check_and_key():
-    rows = tables(section("### keelfs doctor"))[1]
+    rows = tables(section("### keelfs doctor"))[0]
     assert [row[:2] for row in rows] == [[check.area, f"`{check.name}`"] for check in checks.CHECKS]
     document = judged(FUSE)
     assert documented("### keelfs doctor --json") == list(document)

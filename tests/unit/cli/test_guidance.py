@@ -1,0 +1,117 @@
+"""How the command line guides a newcomer: examples, help, suggestions, and refusals of likely mistakes."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from keelfs import __version__
+from keelfs.admin.node import node_directory
+from keelfs.base.quantity import parse_large_size
+from keelfs.cli import examples, main
+from keelfs.cli.commands import server
+from tests.command_reference import COMMANDS
+
+Run = Callable[[str], tuple[object, str]]
+
+
+@pytest.fixture
+def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> Run:
+    """Runs a command line in this process, and returns its exit code and output. A server ends at once, with 0."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(main, "_load", main.make_app)
+    monkeypatch.setattr(server, "_serve", lambda *_: 0)
+    monkeypatch.setattr(server.LogOptions, "configure", lambda *_: None)
+
+    def run(line: str) -> tuple[object, str]:
+        monkeypatch.setattr(sys, "argv", ["keelfs", *line.split()])
+        with pytest.raises(SystemExit) as ended:
+            main.main()
+        return ended.value.code, "".join(capsys.readouterr())
+
+    return run
+
+
+def test_every_command_shows_examples_that_it_accepts() -> None:
+    for name, command in COMMANDS.items():
+        assert command.epilog, name
+        for line in command.epilog.splitlines():
+            context = command.make_context(name, shlex.split(line.removeprefix(name)))
+            assert f"  {line}" in command.get_help(context).splitlines()
+    assert [line for one in COMMANDS.values() for line in one.epilog.splitlines()] == examples.LINES
+
+
+@pytest.mark.parametrize("line", ["help", "help help", "help mount", "help quota set", "quota help", "quota help set"])
+def test_help_is_a_command(run: Run, line: str) -> None:
+    assert run(line) == (0, run(line.replace("help", "") + " --help")[1])
+
+
+def test_a_file_may_be_called_help(run: Run) -> None:
+    assert "Usage" not in run("cluster certs show help")[1]
+
+
+def test_version_is_a_command(run: Run) -> None:
+    assert run("version") == run("-V") == (0, f"keelfs {__version__}\n")
+
+
+@pytest.mark.parametrize(
+    ("line", "meant"),
+    [
+        ("mont", "mount"),
+        ("unmount mnt", "umount"),
+        ("help stauts", "status"),
+        ("info mnt", "file info"),
+        ("certs init", "cluster certs init"),
+        ("snapshots list", "snapshot list"),
+        ("snapshot rm", "snapshot delete"),
+        ("quota show", "quota get"),
+        ("volume create", "format"),
+        ("cluster status", "status"),
+    ],
+)
+def test_a_near_miss_names_the_command(run: Run, line: str, meant: str) -> None:
+    code, said = run(line)
+    assert (code, f"Did you mean:\n  keelfs {meant}\n" in said) == (2, True), said
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "quota set keel://127.0.0.1:1/main --bytes 10",
+        "volume set keel://127.0.0.1:1/main --capacity 0.5",
+        "server --data d --insecure --changelog-size 102400",
+    ],
+)
+def test_a_small_size_needs_a_unit(run: Run, line: str) -> None:
+    code, said = run(line)
+    assert (code, "add a unit" in said) == (2, True), said
+
+
+def test_zero_and_sizes_that_programs_compute_need_no_unit() -> None:
+    assert [*map(parse_large_size, ("0", "10B", "1k", "1048576"))] == [0, 10, 1024, 1 << 20]
+
+
+@pytest.mark.parametrize("words", ["cluster init", "cluster add host", "mirror create --source host", "backup restore host"])
+def test_no_server_starts_where_a_set_up_has_failed(run: Run, words: str) -> None:
+    node = "--data d --name n1 --listen 127.0.0.1:1"
+    assert run(f"{words} {node} --certs missing")[0]
+    code, said = run("server --data d --insecure")
+    assert (code, "the set-up of d has not succeeded" in said) == (2, True)
+    assert run(f"cluster init {node} --insecure")[0] == run("server --data d")[0] == 0
+    assert not Path("d", node_directory.SETUP_NAME).exists()
+
+
+def test_a_restore_can_follow_a_failed_one_and_a_refused_server(run: Run) -> None:
+    assert run("backup restore host --data d")[0]
+    Path("d/server.log").touch()
+    assert node_directory.begin_restore(Path("d"))
+
+
+def test_a_failed_set_up_leaves_a_single_server_usable(run: Run) -> None:
+    Path("d/state").mkdir(parents=True)
+    assert run("cluster init --data d --name N_1 --listen 127.0.0.1:1 --insecure")[0]
+    assert run("server --data d --insecure")[0] == 0
