@@ -169,7 +169,7 @@ def test_what_is_refused(well: LocalCluster) -> None:
     well.refused(10, "has no backups", "backup", "list", f"file://{well.directory}/certs")
     well.refused(2, "is not a directory of", "down", well.home)
     well.ok("cluster", "promote", "n2")  # it is a voter, which is what was asked for
-    assert not (well.home / "new").exists()
+    assert [one.name for one in (well.home / "new").iterdir()] == ["setup.unfinished"]
 
 
 def test_the_loss_of_a_majority(well: LocalCluster) -> None:
