@@ -71,7 +71,7 @@ def test_a_node_whose_certificate_is_not_trusted_is_refused_before_anything_chan
             for access in (("--certs", foreign), ("--insecure",)):
                 done = keelfs(*words, cluster.address, *node, *access, env=as_admin, check=False)
                 assert (done.returncode, "keelfs cluster certs node far" in done.stderr) == (12, True), done.stderr
-        assert not (tmp_path / "far").exists()
+        assert os.listdir(tmp_path / "far") == ["setup.unfinished"]
         assert "node:far" not in keelfs("grant", "list", cluster.address).stdout
 
 
