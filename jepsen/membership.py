@@ -14,6 +14,7 @@ from jepsen.founding import start_and_join
 from jepsen.network import run
 from jepsen.programs import KEELFS
 from keelfs.admin.node import groups, joining
+from keelfs.admin.node.node_directory import SETUP_NAME
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
@@ -68,8 +69,8 @@ def restore(cluster: Cluster) -> None:
 
 
 def is_lost(cluster: Cluster) -> bool:
-    """Whether the disks of all nodes are empty."""
-    return not any(any(cluster.data(name).iterdir()) for name in cluster.nodes)
+    """Whether the disks of all nodes are empty, but for the mark of a refused restore."""
+    return all(path.name == SETUP_NAME for name in cluster.nodes for path in cluster.data(name).iterdir())
 
 
 def rebuild(cluster: Cluster) -> None:
