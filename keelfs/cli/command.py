@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import ExitStack
 from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar, get_type_hints
@@ -38,6 +39,7 @@ class Command(TyperCommand):
 
     setting_options: ClassVar[tuple[type[SettingOptions], ...]] = ()
     usage_code: ClassVar[int] = ExitCode.USAGE
+    sets_up: ClassVar[bool] = False
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
         super().__init__(*arguments, **named)
@@ -82,7 +84,11 @@ class Command(TyperCommand):
             return super().invoke(ctx)
         from keelfs.cli.data_owner import kept_for_owner
 
-        with kept_for_owner(Path(ctx.params["data"])):
+        with kept_for_owner(data := Path(ctx.params["data"])), ExitStack() as stack:
+            if self.sets_up:
+                from keelfs.admin.node.node_directory import setting_up
+
+                stack.enter_context(setting_up(data))
             return super().invoke(ctx)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
@@ -91,6 +97,12 @@ class Command(TyperCommand):
     def format_options(self, ctx: Any, formatter: Any) -> None:
         shown = [(one, (_term(one, row[0]), row[1])) for one in self.get_params(ctx) if (row := one.get_help_record(ctx))]
         _write_sections(formatter, ((heading_of(one), row) for one, row in shown), first=("Arguments", "Options"))
+
+    def format_epilog(self, ctx: Any, formatter: Any) -> None:
+        """Write the examples. They are not wrapped, so that they can be pasted."""
+        if self.epilog:
+            with formatter.section("Examples"):
+                formatter.write("".join(f"  {line}\n" for line in self.epilog.splitlines()))
 
 
 class CommandList(TyperGroup):

@@ -129,10 +129,12 @@ def fsck(
     deep: Annotated[bool, typer.Option("--deep", help="Read every object; verify its checksums and its digest.")] = False,
     part: Annotated[str, typer.Option(metavar="I/N", help="With --deep: read only part I of N of the objects, from 0.")] = "",
     metadata_only: Annotated[bool, typer.Option("--metadata-only", help="Do not check the object store.")] = False,
-    cache: Annotated[Path | None, typer.Option("--cache", help="Also check the blocks in this cache directory.")] = None,
+    cache: Annotated[Path | None, typer.Option("--cache-dir", help="Also check the blocks in this cache directory.")] = None,
     repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --repair: make the changes.")] = False,
-    processes: Annotated[int, typer.Option(min=0, help="How many work at once. 0: one for each core, up to 8.")] = 0,
+    processes: Annotated[
+        int, typer.Option("-j", "--jobs", min=0, help="How many processes work at once; 0 = one for each core, up to 8.")
+    ] = 0,
     resume: ResumeOption = None,
     group: GroupOption = None,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -15,7 +14,7 @@ from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.base.quantity import parse_count, parse_duration, parse_large_size
 from keelfs.cli.command import Group
 from keelfs.cli.commands.shared_options import DashboardOption, LogOptions, MetricsOption
 from keelfs.client.volume_url import parse_address
@@ -91,7 +90,7 @@ class LimitOptions:
             session_ttl_s=parse_duration(self.session_ttl or site.session_ttl),
             sessions_max=parse_count(self.max_sessions or site.max_sessions),
             delete_delay_s=parse_duration(self.delete_delay or site.delete_delay),
-            changelog_bytes=parse_size(self.changelog_size),
+            changelog_bytes=parse_large_size(self.changelog_size),
             changelog_keep_s=parse_duration(self.changelog_keep),
             mirror_retention_s=parse_duration(self.mirror_retention),
             log_segment_bytes=self.log_segment,
@@ -194,8 +193,8 @@ def _tell_clients(config: ServerConfig, addresses: ServedAddresses) -> None:
 
 def copy_command(rate: str) -> tuple[str, ...]:
     """The command that fills a mirror's own store. Raises ClientError."""
-    parse_size(rate)
-    return (*_KEELFS, "mirror", "copy", "--follow", "--rate", rate)
+    parse_large_size(rate)
+    return (*_KEELFS, "mirror", "copy", "--follow", "--copy-rate", rate)
 
 
 def _metrics(address: str, is_missed: Callable[[], bool]) -> Metrics:
@@ -238,12 +237,9 @@ def configured(data: Path, given: dict[str, str], insecure: bool | None) -> Serv
     `given`: the flags by their names in node.json, "" = not given. Raises ClientError.
     """
     from keelfs.admin.node import node_settings
-    from keelfs.admin.node.node_directory import UNFINISHED_NAME, config_of
+    from keelfs.admin.node.node_directory import config_of, require_finished
 
-    if os.path.exists(data / UNFINISHED_NAME):  # if the directory cannot be read, the server reports it
-        raise ClientError(
-            f"{data} holds a restore that has not ended; repeat 'keelfs backup restore', or use an empty directory"
-        )
+    require_finished(data)
     known = node_settings.read(data)
     site = settings()
     if known is None:

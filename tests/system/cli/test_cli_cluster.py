@@ -111,7 +111,7 @@ def test_a_lost_disk_is_replaced(well: LocalCluster) -> None:
     place = ("--data", data, "--name", name, "--listen", lost["client"], "--certs", well.directory / "certs")
     any_node = next(node["client"] for node in well.status()["nodes"] if node["answers"])
     well.refused(2, "remove it first", "cluster", "add", any_node, *place)
-    assert list(data.iterdir()) == []
+    assert [one.name for one in data.iterdir()] == ["setup.unfinished"]
     well.ok("cluster", "remove", name)
     well.ok("cluster", "add", any_node, *place)
     assert [node["voter"] for node in well.status()["nodes"] if node["name"] == name] == [False]
@@ -169,7 +169,7 @@ def test_what_is_refused(well: LocalCluster) -> None:
     well.refused(10, "has no backups", "backup", "list", f"file://{well.directory}/certs")
     well.refused(2, "is not a directory of", "down", well.home)
     well.ok("cluster", "promote", "n2")  # it is a voter, which is what was asked for
-    assert not (well.home / "new").exists()
+    assert [one.name for one in (well.home / "new").iterdir()] == ["setup.unfinished"]
 
 
 def test_the_loss_of_a_majority(well: LocalCluster) -> None:
