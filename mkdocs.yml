@@ -112,9 +112,12 @@ nav:
           - concepts/passthrough.md
       - Platforms:
           - concepts/kubernetes.md
+          - concepts/sidecars.md
   - Operations:
       - Run:
+          - operations/production.md
           - operations/clusters.md
+          - operations/change-the-addresses.md
           - operations/groups.md
           - operations/sizing.md
           - operations/move-a-volume.md
@@ -132,6 +135,8 @@ nav:
           - operations/troubleshooting.md
           - operations/runbook/README.md
           - operations/recover.md
+          - operations/lost-majority.md
+          - operations/promote-a-mirror.md
           - operations/dumps.md
           - operations/fsck.md
   - Reference:
@@ -142,6 +147,11 @@ nav:
       - reference/gateway.md
       - reference/changelog.md
       - reference/json.md
+      - reference/trash.md
+      - reference/fsck.md
+      - reference/nodes.md
+      - reference/messages.md
+      - reference/credentials.md
       - reference/metrics.md
       - reference/compatibility.md
       - reference/glossary.md

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-TEXTS = [path.read_text() for path in (DOCS / "operations/clusters.md", *sorted((DOCS / "reference").glob("*.md")))]
+TEXTS = [path.read_text() for path in sorted((DOCS / "reference").glob("*.md"))]
 _CODE = re.compile(r"`([^`]+)`")
 
 

@@ -1,4 +1,4 @@
-"""docs/reference/ and docs/operations/clusters.md say what the program does: their tables are compared with the command line,
+"""docs/reference/ says what the program does: its tables are compared with the command line,
 the settings, the exit codes and the JSON documents. Nothing may be missing and nothing invented."""
 
 from __future__ import annotations

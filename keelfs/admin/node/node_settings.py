@@ -193,4 +193,4 @@ def _after(client: Address, offset: int, option: str) -> Address:
 
 
 def _wrong(path: Path, why: str) -> ClientError:
-    return ClientError(f"{path} cannot be used: {why}. docs/operations/clusters.md describes it", exit_code=ExitCode.USAGE)
+    return ClientError(f"{path} cannot be used: {why}. docs/reference/nodes.md describes it", exit_code=ExitCode.USAGE)

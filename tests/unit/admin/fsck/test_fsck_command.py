@@ -1,4 +1,4 @@
-"""The command line of `keelfs fsck`: exit codes, refusals, and what docs/operations/fsck.md says of them."""
+"""The command line of `keelfs fsck`: exit codes, refusals, and what docs/reference/fsck.md says of them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from keelfs.config.target import MountTableEntry
 from keelfs.core import keys
 from tests.kit.servers.fsck_scene import Editor, Scene, build
 
-TEXT = (Path(__file__).parents[4] / "docs/operations/fsck.md").read_text()
+TEXT = (Path(__file__).parents[4] / "docs/reference/fsck.md").read_text()
 
 
 def fsck(*arguments: object) -> Result:
@@ -127,7 +127,7 @@ OBJECT_FAULTS = {
 
 
 def test_the_document() -> None:
-    codes = {row[1].strip("`"): int(row[0]) for row in rows("Exit codes")[2:]}
+    codes = {row[1].strip("`"): int(row[0]) for row in rows("Exit codes of fsck")[2:]}
     assert codes == {"OK": 0, **{code.name: code.value for code in FsckExitCode}}
     assert {row[0]: row[1] for row in rows("Numbers of objects")[2:]} == OBJECT_FAULTS
     described = Findings().describe()
