@@ -298,11 +298,14 @@ class Holder:
         is_busy = self._predecessor is not None or self._successor is not None
         watched = [*([] if self._fd is None else [giving]), *([] if is_busy else [control]), *more]
         readable = select.select(watched, [], [], seconds)[0]
-        if giving in readable and self._fd is not None:
-            descriptors.give(giving, self._fd)
+        if giving in readable and self._fd is not None and not descriptors.give(giving, self._fd):
+            time.sleep(descriptors.ACCEPT_PAUSE_S)
         if control in readable:
-            with contextlib.suppress(OSError), control.accept()[0] as line:
-                self._answer(line)
+            try:
+                with control.accept()[0] as line, contextlib.suppress(OSError):
+                    self._answer(line)
+            except OSError:
+                time.sleep(descriptors.ACCEPT_PAUSE_S)
         return any(one in readable for one in more)
 
     def _answer(self, line: socket.socket) -> None:

@@ -91,7 +91,7 @@ def promote(
             raise ClientError(f"there is no node {name!r} in the cluster", exit_code=ExitCode.USAGE)
         if member.voter:
             return
-        waits = f"node {name} is not connected; start its server"
+        waits = f"node {name} is not connected yet; start its server if it is not running"
         if member.reachable:
             waits = f"node {name} lacks {member.lag} entries"
             if member.lag <= CLOSE:

@@ -82,6 +82,10 @@ def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings
 def _check_cluster(target: str, admin_at: str, only: int | None, resume: Path | None, options: FsckOptions) -> Findings:
     """Check the volume's Raft group, or one group after the other."""
     with asked(target, admin_at) as client:
+        if options.volume and not target.startswith(SCHEME):
+            # For this call, a leader collects the mounts' journals. An fsync would use up a program's report of lost writes.
+            with contextlib.suppress(ClientError):  # the check must also run on a volume that is too damaged to describe
+                client.volume(options.volume)
         if only is not None:
             return _check_group(client.of_group(only), target, resume, options)
         groups = client.each_group()

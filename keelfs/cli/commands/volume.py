@@ -75,7 +75,8 @@ def describe(volume: admin_pb2.Volume) -> dict[str, Any]:
     }
 
 
-def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
+def _show(volume: admin_pb2.Volume, as_json: bool, only: Sequence[str] = ()) -> None:
+    """Print a volume. `only` selects the rows for people; JSON has all fields."""
     facts = describe(volume)
     if as_json:
         emit_json(facts)
@@ -97,6 +98,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
     flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
+    flat = {name: value for name, value in flat.items() if not only or name in only}
     emit_fields((name, size_text(value) if name in sizes and isinstance(value, int) else value) for name, value in flat.items())
 
 
@@ -282,7 +284,8 @@ def set_volume(
         say(f"volume {changed.name} is changed{later}")
         if remove_source:
             say(f"files that still use a removed source give EIO until you add it again; see: {command('fsck', target)}")
-    _show(changed, as_json)
+    implied = {"store": store, "capacity_inodes": capacity}
+    _show(changed, as_json, ["name", *changes, *filter(implied.get, implied)])
 
 
 def _prices(volume: admin_pb2.Volume, given: list[str]) -> dict[str, float]:

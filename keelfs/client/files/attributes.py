@@ -310,11 +310,17 @@ class Attributes:
                 return virtual
         return None
 
+    async def _number_for_command(self, ino: int) -> bytes:
+        """Return the inode's number once the servers know the inode, because a command passes the number to them."""
+        if self._meta.connected and (sent := self._meta.drained()) is not None:
+            await sent
+        return b"%d" % ino
+
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> bytes | Awaitable[bytes]:
         if (virtual := self.virtual_of(name)) is not None:
             return virtual.answer(ino, name, caller)
         if name == INODE:
-            return b"%d" % ino
+            return self._number_for_command(ino)
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
         if name.startswith(_VIRTUAL):

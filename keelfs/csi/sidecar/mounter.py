@@ -141,5 +141,5 @@ def _or_exit(mount: ClaimMount, stop: threading.Event) -> bool:
 
 
 def _give(listener: socket.socket, fd: int, wait_s: float) -> None:
-    if select.select([listener], [], [], wait_s)[0]:
-        descriptors.give(listener, fd)
+    if select.select([listener], [], [], wait_s)[0] and not descriptors.give(listener, fd):
+        time.sleep(descriptors.ACCEPT_PAUSE_S)

@@ -168,6 +168,11 @@ def test_status(document: Callable[..., Any], cluster: Cluster) -> None:
         assert session["connected"]
 
 
+def test_volume_set_shows_only_the_settings_that_it_was_given(cluster: Cluster) -> None:
+    shown = keelfs("volume", "set", cluster.url, "--backups", "24").stdout
+    assert [line.split()[0] for line in shown.splitlines()] == ["name", "backup_count"]
+
+
 def test_volumes(document: Callable[..., Any], cluster: Cluster, home: Path) -> None:
     (listed,) = document("volume", "list", cluster.address)
     shown = document("volume", "show", cluster.url)

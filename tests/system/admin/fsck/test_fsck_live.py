@@ -6,6 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from keelfs.admin.fsck.run import FsckOptions
+from keelfs.cli.commands.fsck import _check_cluster, volume_of
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.waiting import wait_for
 from tests.system.admin.fsck.damage import damage
@@ -18,6 +20,14 @@ def fsck(*arguments: object) -> tuple[int, dict[str, Any]]:
     done = keelfs("fsck", *arguments, "--json", check=False)
     assert done.stdout, done.stderr
     return done.returncode, json.loads(done.stdout)
+
+
+def test_fsck_of_a_mountpoint_sees_a_file_that_was_just_closed(cluster: Cluster) -> None:
+    (top := cluster.mountpoint / "unsynced").mkdir()
+    (top / "first").touch()
+    before = _check_cluster(str(top), "", None, None, options := FsckOptions(volume_of(str(top))))
+    (top / "second").write_bytes(bytes(100_000))
+    assert _check_cluster(str(top), "", None, None, options).inodes == before.inodes + 1
 
 
 def test_a_healthy_volume_under_load_is_clean(cluster: Cluster) -> None:

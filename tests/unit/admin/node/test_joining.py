@@ -121,7 +121,10 @@ def test_a_learner_is_promoted_when_it_has_started_and_caught_up() -> None:
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.silent, cluster.lags = {"n2"}, {"n2": 40_000}
     told = promoted(cluster, {2: cluster.silent.clear, 4: lambda: cluster.lags.update(n2=100)})
-    assert told == ["waiting: node n2 is not connected; start its server", "waiting: node n2 lacks 40000 entries"]
+    assert told == [
+        "waiting: node n2 is not connected yet; start its server if it is not running",
+        "waiting: node n2 lacks 40000 entries",
+    ]
     assert cluster.membership.voters == {"n1", "n2"}
 
 

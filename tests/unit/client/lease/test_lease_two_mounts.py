@@ -20,6 +20,7 @@ from keelfs.client.operations import FATTR_CTIME, FATTR_MODE, LockRange
 from keelfs.client.session.events import RECONNECTED
 from keelfs.core import footprint, reads
 from keelfs.core.entry import SetAttrValid
+from keelfs.core.inode.junctions import INODE
 from keelfs.core.tree import inode_creation
 from keelfs.metaserver.lease import headroom
 from keelfs.metaserver.session.endings import MOVED
@@ -361,3 +362,14 @@ async def test_a_holder_makes_no_change_that_the_service_could_refuse_for_its_de
     assert refusal.value.errno == errno.ENAMETOOLONG
     assert [await both.one.holds(path) for path in (paths[2], paths[6])] == [True, False]
     assert await both.two.find(paths[-2])
+
+
+async def test_a_command_gets_an_inode_number_only_when_the_servers_know_it(both: Scene) -> None:
+    """`keelfs compact` and `keelfs file clone` use the number in a session of their own."""
+    await both.one.mkdir("new")
+    await both.one.sync()
+    for name in ("first", "second"):  # the first may have to wait for inode numbers
+        await both.one.mkdir(f"new/{name}")
+        ino = await both.one.ino(f"new/{name}")
+        assert await answer(both.one.fs.attributes.getxattr(ino, INODE, USER)) == b"%d" % ino
+        assert name.encode() in both.at_server("new")

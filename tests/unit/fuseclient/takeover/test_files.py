@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
+import socket
 import threading
+import time
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from keelfs.base.errors import ClientError
+from keelfs.csi.sidecar import mounter
 from keelfs.fuseclient.takeover import descriptors, kinds, slots
 from keelfs.fuseclient.takeover.holder import Holder, HolderPlan
 from keelfs.fuseclient.takeover.records import RECORDS_FILE, open_records
@@ -130,3 +135,20 @@ def test_a_state_directory_that_another_user_can_write_is_refused(
     with pytest.raises(ClientError, match="other users can write"):
         Holder(HolderPlan(tmp_path, unused, tmp_path / "mnt", "1"), unused).run()
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize("asked", ["holder", "control", "mounter"])
+def test_a_listener_pauses_when_it_has_no_descriptor_for_a_client(tmp_path: Path, asked: str) -> None:
+    unused: Any = None
+    holder = Holder(HolderPlan(tmp_path, unused, tmp_path / "mnt", "1"), unused)
+    with contextlib.ExitStack() as stack:
+        giving, control, spare = (
+            stack.enter_context(descriptors.listen(tmp_path / name)) for name in ("holder", "control", "mounter")
+        )
+        holder._fd, holder._listeners = 0, [giving, control]
+        stack.enter_context(descriptors.connect(tmp_path / asked, 60))
+        stack.enter_context(mock.patch.object(socket.socket, "accept", side_effect=OSError(errno.EMFILE, "no descriptors")))
+        began_s = time.monotonic()
+        holder._wait(0)
+        mounter._give(spare, 0, 0)
+        assert time.monotonic() - began_s >= descriptors.ACCEPT_PAUSE_S
