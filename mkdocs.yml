@@ -137,6 +137,7 @@ nav:
   - Reference:
       - reference/commands.md
       - reference/filesystem.md
+      - reference/limits.md
       - reference/python.md
       - reference/kubernetes.md
       - reference/gateway.md

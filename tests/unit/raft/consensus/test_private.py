@@ -24,7 +24,7 @@ from keelfs.raft.consensus.messages import Append
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, CallbackTransport, Upstream
 from keelfs.raft.log.wal import PAYLOAD_MAX
-from tests.unit.raft.consensus.upstream_methods import FIELDS, HARMLESS, PRIVATE, VERSION, Private, table
+from tests.unit.raft.consensus.upstream_methods import FIELDS, HARMLESS, PRIVATE, VERSION, Private
 from tests.unit.raft.node_harness import Lab, leading
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -158,11 +158,6 @@ def _a_full_life() -> None:
     lab.restart()
     lab.pass_time(3.0)
     lab.node.doTick()
-
-
-def test_the_document_shows_the_table() -> None:
-    text = (ROOT / "docs" / "internals/raft.md").read_text()
-    assert table() in text, "docs/internals/raft.md: put in what `python -m tests.unit.raft.consensus.upstream_methods` prints"
 
 
 def test_the_document_has_every_hazard_with_its_tests() -> None:

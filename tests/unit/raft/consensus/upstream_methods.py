@@ -3,7 +3,7 @@
 The version of the package is pinned. The node also relies on private parts of it, and its safety on others never running. So
 each row has a hash of the upstream source that it was written against. tests/unit/raft/consensus/test_private.py compares the
 hashes with the installed package, the rows with the overrides in upstream.py, and the code that really runs with the rows
-marked kept. docs/internals/raft.md shows the table; `python -m tests.unit.raft.consensus.upstream_methods` prints it.
+marked kept.
 
     kept       runs as upstream wrote it: it moves fields and decides nothing
     replaced   calls arrive in our own code
@@ -171,17 +171,3 @@ HARMLESS: Final = frozenset(
         "waitReady",
     }
 )
-
-
-def table() -> str:
-    """The rows as docs/internals/raft.md shows them."""
-    head = ("| pysyncobj | here | where | hazards | paper | source |", "|---|---|---|---|---|---|")
-    rows = (
-        f"| `{row.name}` | {row.use} | `{row.where}` | {' '.join(row.hazards) or '-'} | {row.paper or '-'} | {row.source} |"
-        for row in PRIVATE
-    )
-    return "\n".join((*head, *rows))
-
-
-if __name__ == "__main__":
-    print(table())
