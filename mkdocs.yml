@@ -114,9 +114,12 @@ nav:
           - concepts/passthrough.md
       - Platforms:
           - concepts/kubernetes.md
+          - concepts/sidecars.md
   - Operations:
       - Run:
+          - operations/production.md
           - operations/clusters.md
+          - operations/change-the-addresses.md
           - operations/groups.md
           - operations/sizing.md
           - operations/move-a-volume.md
@@ -134,16 +137,24 @@ nav:
           - operations/troubleshooting.md
           - operations/runbook/README.md
           - operations/recover.md
+          - operations/lost-majority.md
+          - operations/promote-a-mirror.md
           - operations/dumps.md
           - operations/fsck.md
   - Reference:
       - reference/commands.md
       - reference/filesystem.md
+      - reference/limits.md
       - reference/python.md
       - reference/kubernetes.md
       - reference/gateway.md
       - reference/changelog.md
       - reference/json.md
+      - reference/trash.md
+      - reference/fsck.md
+      - reference/nodes.md
+      - reference/messages.md
+      - reference/credentials.md
       - reference/metrics.md
       - reference/compatibility.md
       - reference/package.md

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypedDict, cast
 
 from keelfs.api.errors import OsErrors
-from keelfs.base.quantity import parse_size
+from keelfs.base.quantity import parse_large_size
 from keelfs.client.assembly import CONSISTENCY, ClientConfig
 from keelfs.client.blocks.cache_settings import SEPARATOR
 from keelfs.client.group.settings import GroupSettings
@@ -29,7 +29,7 @@ class Options(TypedDict, total=False):
     """Each has the meaning of the option of `keelfs mount` with that name. Sizes are bytes or text such as "10GiB"; durations
     are seconds or text such as "5m". None counts as left out."""
 
-    read_only: bool
+    read_only: bool  # -o ro
     cache_dir: str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
     cache_size: int | str
     cache_free: str
@@ -74,14 +74,14 @@ def config_of(url: str, options: Options) -> Config:
             raise ValueError(f"consistency {site.consistency!r} is not one of {', '.join(CONSISTENCY)}")
         if site.squash not in WHO:
             raise ValueError(f"the setting squash {site.squash!r} is not one of {', '.join(WHO)}")
-        cache = site.cache(parse_size(site.cache_size, ValueError))
+        cache = site.cache(parse_large_size(site.cache_size, ValueError))
         if not site.cache_dir and not _is_writable(cache.directories[0]):
             cache = replace(cache, limit_bytes=0)
         return Config(
             url=parsed,
             cache=cache,
             group=_group(options, cache.limit_bytes),
-            buffer_bytes=parse_size(site.buffer_size, ValueError),
+            buffer_bytes=parse_large_size(site.buffer_size, ValueError),
             store=site.store_limits(),
             prefetch=options.get("prefetch", True),
             consistency=site.consistency,

@@ -20,7 +20,7 @@ import typer
 
 from keelfs.base.console import emit_json, emit_table
 from keelfs.base.errors import ClientError, failing_as
-from keelfs.base.quantity import parse_size
+from keelfs.base.quantity import parse_large_size, parse_size
 from keelfs.base.terminal import progress
 
 _PIECE: Final = 1 << 20
@@ -141,12 +141,12 @@ def bench(
     ],
     big: Annotated[str, typer.Option(help="Size of the large file.")] = "256MiB",
     files: Annotated[int, typer.Option(min=1, help="Small files per thread.")] = 500,
-    threads: Annotated[int, typer.Option(min=1, max=256, help="Threads for the small files.")] = 4,
+    threads: Annotated[int, typer.Option("-j", "--jobs", min=1, max=256, help="Threads for the small files.")] = 4,
     small: Annotated[str, typer.Option(help="Size of a small file.")] = "4KiB",
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Measure how fast a directory is. It may be on any file system."""
-    plan = BenchPlan(directory, parse_size(big), files, threads, parse_size(small))
+    plan = BenchPlan(directory, parse_large_size(big), files, threads, parse_size(small))
     with progress("benchmark", plan.steps) as update:
         rows = measure(plan, lambda: update(advance=1))
     if as_json:

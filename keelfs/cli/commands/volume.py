@@ -27,7 +27,7 @@ from keelfs.base.console import (
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.base.quantity import parse_count, parse_duration, parse_large_size, parse_size
 from keelfs.cli.commands.junction import warn_if_attached
 from keelfs.cli.commands.shared_options import (
     AdminOption,
@@ -75,7 +75,8 @@ def describe(volume: admin_pb2.Volume) -> dict[str, Any]:
     }
 
 
-def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
+def _show(volume: admin_pb2.Volume, as_json: bool, only: Sequence[str] = ()) -> None:
+    """Print a volume. `only` selects the rows for people; JSON has all fields."""
     facts = describe(volume)
     if as_json:
         emit_json(facts)
@@ -97,6 +98,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
     flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
+    flat = {name: value for name, value in flat.items() if not only or name in only}
     emit_fields((name, size_text(value) if name in sizes and isinstance(value, int) else value) for name, value in flat.items())
 
 
@@ -138,7 +140,7 @@ def format_volume(
         "store": store,
         "block_bytes": parse_size(block_size),
         "inline_bytes": parse_size(inline),
-        "capacity_bytes": parse_size(capacity),
+        "capacity_bytes": parse_large_size(capacity),
         "capacity_inodes": inodes,
         "acl": acl,
         "trash_days": trash_days,
@@ -252,7 +254,7 @@ def set_volume(
 
     wanted = {
         "acl": acl,
-        "capacity_bytes": parse_size(capacity) if capacity else None,
+        "capacity_bytes": parse_large_size(capacity) if capacity else None,
         "capacity_inodes": parse_count(inodes) if inodes else None,
         "backup_interval_s": int(parse_duration(backup_interval)) if backup_interval else None,
         "backup_count": backups,
@@ -282,7 +284,8 @@ def set_volume(
         say(f"volume {changed.name} is changed{later}")
         if remove_source:
             say(f"files that still use a removed source give EIO until you add it again; see: {command('fsck', target)}")
-    _show(changed, as_json)
+    implied = {"store": store, "capacity_inodes": capacity}
+    _show(changed, as_json, ["name", *changes, *filter(implied.get, implied)])
 
 
 def _prices(volume: admin_pb2.Volume, given: list[str]) -> dict[str, float]:
@@ -390,7 +393,7 @@ def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | Non
 def destroy_volume(
     url: UrlArgument,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
-    force: Annotated[bool, typer.Option(help="Even if the volume holds files or is mounted.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Even if the volume holds files or is mounted.")] = False,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
