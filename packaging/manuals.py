@@ -88,7 +88,9 @@ def helper_page(name: str) -> str:
 def write(share: Path) -> None:
     """Write all files below a directory such as /usr/share."""
     files = {f"man/man1/{name}.1.gz": text for name, text in command_pages(typer.main.get_command(make_app()), ("keelfs",))}
-    files |= {f"man/man8/{name}.8.gz": helper_page(name) for name in ("mount.keelfs", "mount.fuse.keelfs", "umount.fuse.keelfs")}
+    files |= {
+        f"man/man8/{name}.8.gz": helper_page(name) for name in ("mount.keelfs", "mount.fuse.keelfs", "umount.fuse.keelfs")
+    }
     for shell, name in _COMPLETIONS.items():
         files[name] = get_completion_script(prog_name="keelfs", complete_var="_KEELFS_COMPLETE", shell=shell) + "\n"
     files[_COMPLETIONS["zsh"]] += "_keelfs_completion\n"  # zsh loads the file at the first Tab, which needs an answer too
