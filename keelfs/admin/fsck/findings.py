@@ -1,6 +1,6 @@
 """The findings of a check and the results of repairs: for people, as JSON, and as an exit code.
 
-Metadata findings are numbered as in docs/internals/invariants.md (I1, ...), objects as in docs/operations/fsck.md (O1, ...).
+Metadata findings are numbered as in docs/internals/invariants.md (I1, ...), objects as in docs/reference/fsck.md (O1, ...).
 Exit codes are those of
 fsck(8).
 """
@@ -66,7 +66,7 @@ class Findings:
         return code
 
     def describe(self) -> dict[str, Any]:
-        """The findings as JSON (schema in docs/operations/fsck.md)."""
+        """The findings as JSON (schema in docs/reference/fsck.md)."""
         return {
             "index": self.index,
             "inodes": self.inodes,

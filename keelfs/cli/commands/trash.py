@@ -219,7 +219,7 @@ def _list(view: TrashView, items: list[Removed], everything: bool, as_json: bool
 
 
 def _describe(view: TrashView, item: Removed) -> dict[str, Any]:
-    """A removed file or directory as JSON (schema in docs/concepts/trash.md)."""
+    """A removed file or directory as JSON (schema in docs/reference/trash.md)."""
     path = view.path(item)
     return {
         "path": os.fsdecode(path if path is not None else b"?/" + item.name),

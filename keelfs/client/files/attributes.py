@@ -66,7 +66,7 @@ _STATFS_S: Final = 1.0
 _STATFS_MAX: Final = 100
 _CUT_OFF_S: Final = 1.0  # wait this long for the service before answering from memory
 _NAMESPACES: Final = (b"user.", b"trusted.", b"security.", b"system.")  # xattr(7)
-#: The server computes these for every directory (docs/concepts/quotas.md); any change below changes them.
+#: The server computes these for every directory (docs/reference/filesystem.md); any change below changes them.
 _VIRTUAL: Final = (b"keel.", ANY_JUNCTIONS)
 _TRUSTED: Final = b"trusted."
 _CAPABILITY: Final = b"security.capability"

@@ -1,4 +1,4 @@
-"""Leased directories of which a mount has only some entries, because they are large (docs/concepts/leases.md).
+"""Leased directories of which a mount has only some entries, because they are large.
 
 The local state decides for a name only if it *knows* the name: it has the entry, the name is resolved, or a filter of names
 rules it out. No unanswered change has touched an unknown name, once the journal has reached `HeldDirectories.live_gate`. So
