@@ -47,7 +47,8 @@ $(DLIO)/.ready: bench/dlio/requirements.txt | $(VENV)/.dev
 	$(DLIO)/bin/python -m pip install -q --disable-pip-version-check --no-deps -r $<
 	touch $@
 
-demo: setup      ## start, format, mount, use, remount and compare, on this machine
+demo: setup      ## a cluster, an ACL, a quota, a mirror and a mount with pyfuse3, on this machine
+	PYTHON="$(PYTHON)" .ci/setup demo
 	$(BIN)/keelfs demo
 
 lint: setup-dev  ## style, types, generated code

@@ -1,4 +1,4 @@
-"""`keelfs demo`: real work on a fresh volume, compared byte by byte with the original, before and after a restart.
+"""`keelfs demo`: a cluster, an ACL, a quota and a mirror, and a tree that is compared with its original after a restart.
 
 The tree is KeelFS's own sources when it runs from a checkout, else Python's standard library. Any difference ends the
 demonstration with an error.
@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import importlib.util
 import os
+import shlex
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -21,10 +24,14 @@ from typing import Annotated, Final
 import typer
 
 from keelfs.admin.node import local_plan
+from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin.node.processes import stop_child
 from keelfs.admin.node.supervisor import Supervisor
-from keelfs.base.console import say, size_text
+from keelfs.base.background import spawn
+from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
 from keelfs.base.terminal import out
+from keelfs.protos.referral import PORTS
 
 _SKIP: Final = {
     ".git",
@@ -36,6 +43,7 @@ _SKIP: Final = {
     ".ruff_cache",
     ".pytest_cache",
     ".hypothesis",
+    "dist",
     "peers-state",
     "site-packages",
     "test",
@@ -47,7 +55,7 @@ def demo(
         Path | None, typer.Option("--dir", help="Working directory, which is kept. Default: a temporary directory.")
     ] = None,
 ) -> None:
-    """Show KeelFS at work on this machine. Builds a source tree on a volume, restarts everything, and compares checksums."""
+    """Show KeelFS at work on this machine. Runs a cluster with an ACL, a quota and a mirror, and restarts it."""
     if os.geteuid() != 0 and not Path("/dev/fuse").exists():
         raise ClientError("/dev/fuse is missing; load the kernel module (modprobe fuse), or run the demonstration as root")
     with contextlib.ExitStack() as stack:
@@ -63,27 +71,98 @@ def _demonstrate(directory: Path) -> None:
     source = directory / "original"
     if source.exists():
         raise ClientError(f"{directory} holds an earlier demonstration; remove it, or choose another directory")
-    with step(f"copy {source_tree()}, to compare with later"):
+    with step("copy a source tree, to compare with later"):
         unpack(source_tree(), source)  # somebody may be working on the tree itself
-    with Supervisor(local_plan.plan(directory / "keelfs"), mountpoint, say) as running:
-        with step("start a metadata server, create a volume, mount it"):
-            running.start()
-        tree = mountpoint / "tree"
-        with step("unpack it onto the mount"):
-            count = unpack(source, tree)
-        with step(f"compare the checksums of {count} files with the original"):
-            compare(source, tree)
-        with step("build on the mount: byte-compile every module"):
-            call([sys.executable, "-P", "-m", "compileall", "-q", str(tree)])
-        with step("sqlite on the mount: 1,000 rows in WAL mode"):
-            sqlite_rows(mountpoint / "demo.db")
-        with step("unmount, stop the server, start both again"):
-            running.stop()
-            running.start()
-        with step("compare again"):
-            compare(source, tree)
-            sqlite_check(mountpoint / "demo.db")
-        show_status(running)
+    plan = local_plan.plan(directory / "cluster", 3)
+    os.environ.update(plan.client_env)  # this machine's settings may name the certificates of a real cluster
+    with contextlib.chdir(directory), Supervisor(plan, mountpoint, say) as running:
+        _heading("1. Run a cluster")
+        running.start()
+        _run("keelfs status --check mnt")
+        _work(source, mountpoint)
+        _show_acl()
+        _heading("3. Set a quota")
+        _run("keelfs quota set mnt/team --bytes 8MiB")
+        _run("dd if=/dev/zero of=mnt/team/big bs=1M count=9 status=none", refusal="quota exceeded")
+        _show_mirror(running.plan.url)
+        _show_restart(running, source, mountpoint)
+
+
+def _work(source: Path, mountpoint: Path) -> None:
+    tree = mountpoint / "tree"
+    with step("unpack the tree onto the mount"):
+        count = unpack(source, tree)
+    with step(f"compare the checksums of {count} files with the original"):
+        compare(source, tree)
+    with step("build on the mount: byte-compile every module"):
+        call([sys.executable, "-P", "-m", "compileall", "-q", str(tree)])
+    with step("sqlite on the mount: 1,000 rows in WAL mode"):
+        sqlite_rows(mountpoint / "demo.db")
+
+
+def _show_acl() -> None:
+    _heading("2. Mount with ACLs")
+    _run("mkdir -m 700 mnt/team")
+    if not shutil.which("setfacl"):
+        say("skipped: setfacl is missing; install the package acl")
+        return
+    _run("setfacl -m user:1001:rwx mnt/team")
+    _run("getfacl -cn mnt/team")
+    if os.geteuid() == 0 and shutil.which("setpriv"):  # only root can act as other users
+        _run("env -C mnt setpriv --reuid 1001 touch team/allowed")
+        _run("env -C mnt setpriv --reuid 1002 touch team/refused", refusal="Permission denied")
+
+
+def _show_mirror(url: str) -> None:
+    _heading("4. Follow with a mirror")
+    address = f"127.0.0.1:{free_ports(1, PORTS)[0]}"
+    _run(f"keelfs mirror create --source {url} --data far --name m1 --listen {address}")
+    _run("mkdir away")
+    with _running("server", "--data", "far"), _running("mount", f"keel://{address}/{local_plan.VOLUME}", "away"):
+        _run("sh -c 'echo hello from the mirror > away/greeting'")
+        _run("grep hello mnt/greeting")
+
+
+def _show_restart(running: Supervisor, source: Path, mountpoint: Path) -> None:
+    _heading("Restart everything, and mount with pyfuse3")
+    with step("unmount, stop the servers, and start them again"):
+        running.stop()
+        running.start_servers()
+    driver = ["--driver", "pyfuse3"] if importlib.util.find_spec("pyfuse3") else []
+    if not driver:
+        say("the extra pyfuse3 is not installed, so this mount uses the default driver")
+    with _running("mount", running.plan.url, "mnt", *driver), step("compare the tree and the database again"):
+        compare(source, mountpoint / "tree")
+        sqlite_check(mountpoint / "demo.db")
+
+
+def _heading(text: str) -> None:
+    out.print(f"\n[bold]{text}[/]")
+
+
+def _run(line: str, refusal: str = "") -> None:
+    """Run a command, and show it with its output. It must succeed, or fail with `refusal` if given. Raises ClientError."""
+    say(f"$ {line}" + ("    # must fail" if refusal else ""))
+    words = shlex.split(line)
+    if words[0] == "keelfs":
+        words = [sys.executable, "-P", "-m", *words]
+    english = {**os.environ, "LC_ALL": "C"}
+    done = subprocess.run(words, env=english, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    for shown in done.stdout.rstrip().splitlines():
+        say(f"  {shown}")
+    if bool(done.returncode) != bool(refusal) or refusal not in done.stdout:
+        raise ClientError(f"`{line}` had an unexpected result (exit code {done.returncode}); --dir keeps the logs")
+
+
+@contextlib.contextmanager
+def _running(*arguments: str) -> Iterator[None]:
+    """Show a command that starts a server or a mount, and run it until the context ends."""
+    say(f"$ {command(*arguments)} &")
+    child = spawn(arguments, Path(f"{arguments[0]}.log"))
+    try:
+        yield
+    finally:
+        stop_child(child)
 
 
 @contextlib.contextmanager
@@ -157,17 +236,8 @@ def sqlite_check(path: Path) -> None:
         raise ClientError(f"the database is damaged: {state}, sum {total}")
 
 
-def call(command: list[str], stdin: object = None) -> None:
+def call(words: list[str], stdin: object = None) -> None:
     """Run a program; its failure is ours."""
-    done = subprocess.run(command, stdin=stdin, capture_output=True, text=True, check=False)  # type: ignore[call-overload]
+    done = subprocess.run(words, stdin=stdin, capture_output=True, text=True, check=False)  # type: ignore[call-overload]
     if done.returncode:
-        raise ClientError(f"{command[0]} failed with {done.returncode}: {done.stderr.strip()[-500:]}")
-
-
-def show_status(running: Supervisor) -> None:
-    """What `keelfs status` would say, in three lines."""
-    with running.admin() as client:
-        status = client.status()
-        (volume,) = client.volumes()
-    out.print(f"  {running.plan.url}: {volume.inodes_used} inodes, {size_text(volume.bytes_used)}")
-    out.print(f"  server: {status.role}, log index {status.index_applied}, {size_text(status.rss_bytes)} of memory")
+        raise ClientError(f"{words[0]} failed with {done.returncode}: {done.stderr.strip()[-500:]}")

@@ -6,4 +6,5 @@ from keelfs.cli.commands import demo
 
 
 def patch() -> None:
-    vars(demo)["_SKIP"] |= {"bench", "docs", "jepsen", "site", "tests", "admin", "csi", "fuseclient", "metaserver", "raft"}
+    part = demo.source_tree() / "keelfs/base"
+    vars(demo)["source_tree"] = lambda: part
