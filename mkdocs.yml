@@ -12,8 +12,8 @@ validation:
 theme:
   name: material
   font: false  # no requests to a font server
-  icon:
-    logo: material/sail-boat
+  logo: images/logo.svg  # a link to the dashboard's
+  favicon: images/logo.svg
   features:
     - content.code.copy
     - navigation.footer
@@ -54,7 +54,8 @@ not_in_nav: |
 
 nav:
   - Home:
-      - index.md
+      - Overview: index.md
+      - faq.md
       - benchmarks.md
       - scale.md
   - Guides:
@@ -62,9 +63,6 @@ nav:
           - guides/install.md
           - guides/clouds.md
           - guides/share-a-directory.md
-          - guides/junctions.md
-          - guides/usage.md
-          - guides/policies.md
           - guides/three-nodes.md
           - guides/mount-at-boot.md
           - guides/kubernetes.md
@@ -74,6 +72,10 @@ nav:
       - Access:
           - guides/give-access.md
           - guides/encrypt-a-volume.md
+      - Space:
+          - guides/junctions.md
+          - guides/usage.md
+          - guides/policies.md
       - Machine learning:
           - guides/train-a-model.md
           - guides/snapshots.md
@@ -138,7 +140,14 @@ nav:
       - reference/commands.md
       - reference/filesystem.md
       - reference/python.md
+      - reference/fsspec.md
       - reference/kubernetes.md
+      - reference/kubernetes-install.md
+      - reference/slurm.md
+      - reference/stores.md
+      - reference/import-and-export.md
+      - reference/training.md
+      - reference/usage.md
       - reference/gateway.md
       - reference/changelog.md
       - reference/json.md
