@@ -1,4 +1,4 @@
-"""Checks what a bucket would do to KeelFS's objects by itself, and who else may reach them (docs/guides/clouds.md).
+"""Checks what a bucket would do to KeelFS's objects by itself, and who else may reach them (docs/reference/stores.md).
 
 Objects never change, so a file needs its objects however old they are. A lifecycle rule that deletes or archives them destroys
 the volume, and is fatal. Everything else is a warning. What cannot be read is reported as unknown, never as good.
