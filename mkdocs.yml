@@ -21,6 +21,7 @@ theme:
     - navigation.tabs
     - search.highlight
   palette:
+    - media: "(prefers-color-scheme)"  # or the scheme of the first visit would stay for ever
     - media: "(prefers-color-scheme: light)"
       scheme: default
     - media: "(prefers-color-scheme: dark)"
