@@ -82,6 +82,10 @@ def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings
 def _check_cluster(target: str, admin_at: str, only: int | None, resume: Path | None, options: FsckOptions) -> Findings:
     """Check the volume's Raft group, or one group after the other."""
     with asked(target, admin_at) as client:
+        if options.volume and not target.startswith(SCHEME):
+            # For this call, a leader collects the mounts' journals. An fsync would use up a program's report of lost writes.
+            with contextlib.suppress(ClientError):  # the check must also run on a volume that is too damaged to describe
+                client.volume(options.volume)
         if only is not None:
             return _check_group(client.of_group(only), target, resume, options)
         groups = client.each_group()
@@ -129,10 +133,12 @@ def fsck(
     deep: Annotated[bool, typer.Option("--deep", help="Read every object; verify its checksums and its digest.")] = False,
     part: Annotated[str, typer.Option(metavar="I/N", help="With --deep: read only part I of N of the objects, from 0.")] = "",
     metadata_only: Annotated[bool, typer.Option("--metadata-only", help="Do not check the object store.")] = False,
-    cache: Annotated[Path | None, typer.Option("--cache", help="Also check the blocks in this cache directory.")] = None,
+    cache: Annotated[Path | None, typer.Option("--cache-dir", help="Also check the blocks in this cache directory.")] = None,
     repair: Annotated[bool, typer.Option("--repair", help="Show what a repair would change; with --yes, repair.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="With --repair: make the changes.")] = False,
-    processes: Annotated[int, typer.Option(min=0, help="How many work at once. 0: one for each core, up to 8.")] = 0,
+    processes: Annotated[
+        int, typer.Option("-j", "--jobs", min=0, help="How many processes work at once; 0 = one for each core, up to 8.")
+    ] = 0,
     resume: ResumeOption = None,
     group: GroupOption = None,
     admin_at: Annotated[str, typer.Option("--admin", help="Administration address, if it is not the server's port + 1.")] = "",

@@ -168,6 +168,11 @@ def test_status(document: Callable[..., Any], cluster: Cluster) -> None:
         assert session["connected"]
 
 
+def test_volume_set_shows_only_the_settings_that_it_was_given(cluster: Cluster) -> None:
+    shown = keelfs("volume", "set", cluster.url, "--backups", "24").stdout
+    assert [line.split()[0] for line in shown.splitlines()] == ["name", "backup_count"]
+
+
 def test_volumes(document: Callable[..., Any], cluster: Cluster, home: Path) -> None:
     (listed,) = document("volume", "list", cluster.address)
     shown = document("volume", "show", cluster.url)
@@ -254,7 +259,7 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
 
 
 def test_version_and_bench(document: Callable[..., Any], here: Path) -> None:
-    rows = document("client", "bench", here, "--big", "2MiB", "--files", "3", "--threads", "2")
+    rows = document("client", "bench", here, "--big", "2MiB", "--files", "3", "--jobs", "2")
     for row in rows:
         assert_shape(row, {"what": str, "value": float, "unit": str, "p50_ms": float})
         assert row["value"] > 0
