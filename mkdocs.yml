@@ -12,8 +12,8 @@ validation:
 theme:
   name: material
   font: false  # no requests to a font server
-  icon:
-    logo: material/sail-boat
+  logo: images/logo.svg  # a link to the dashboard's
+  favicon: images/logo.svg
   features:
     - content.code.copy
     - navigation.footer
@@ -21,6 +21,7 @@ theme:
     - navigation.tabs
     - search.highlight
   palette:
+    - media: "(prefers-color-scheme)"  # or the scheme of the first visit would stay for ever
     - media: "(prefers-color-scheme: light)"
       scheme: default
     - media: "(prefers-color-scheme: dark)"
@@ -54,7 +55,8 @@ not_in_nav: |
 
 nav:
   - Home:
-      - index.md
+      - Overview: index.md
+      - faq.md
       - benchmarks.md
       - scale.md
   - Guides:
@@ -62,9 +64,6 @@ nav:
           - guides/install.md
           - guides/clouds.md
           - guides/share-a-directory.md
-          - guides/junctions.md
-          - guides/usage.md
-          - guides/policies.md
           - guides/three-nodes.md
           - guides/mount-at-boot.md
           - guides/kubernetes.md
@@ -74,6 +73,10 @@ nav:
       - Access:
           - guides/give-access.md
           - guides/encrypt-a-volume.md
+      - Space:
+          - guides/junctions.md
+          - guides/usage.md
+          - guides/policies.md
       - Machine learning:
           - guides/train-a-model.md
           - guides/snapshots.md
@@ -144,7 +147,14 @@ nav:
       - reference/filesystem.md
       - reference/limits.md
       - reference/python.md
+      - reference/fsspec.md
       - reference/kubernetes.md
+      - reference/kubernetes-install.md
+      - reference/slurm.md
+      - reference/stores.md
+      - reference/import-and-export.md
+      - reference/training.md
+      - reference/usage.md
       - reference/gateway.md
       - reference/changelog.md
       - reference/json.md
