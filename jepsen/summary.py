@@ -68,7 +68,7 @@ def p99_ms(done: Sequence[Operation], begin: float, end: float) -> float | None:
 
 
 def summarize(history: History, judgement: Judgement) -> dict[str, Any]:
-    """As JSON (docs/internals/jepsen.md has the keys)."""
+    """Return the contents of summary.json."""
     faults = around(history)
     kinds = Counter(operation.kind for operation in history.operations)
     return {

@@ -1,5 +1,4 @@
-"""Limits of presigned URLs and of the requests for them, which servers and mounts must agree on
-(docs/internals/client-protocol.md)."""
+"""Limits of presigned URLs and of the requests for them, which servers and mounts must agree on."""
 
 from typing import Final
 

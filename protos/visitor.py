@@ -1,4 +1,4 @@
-"""The gRPC metadata with which a dashboard makes a call of the admin port for a visitor (docs/internals/client-protocol.md)."""
+"""The gRPC metadata with which a dashboard makes a call of the admin port for a visitor."""
 
 from typing import Final
 

@@ -1,6 +1,6 @@
 """What the services of the admin port have in common: who may answer, and how refusals are reported.
 
-AdminError and the exceptions of lower layers become a gRPC status with trailers, which docs/internals/client-protocol.md lists.
+AdminError and the exceptions of lower layers become a gRPC status with trailers (docs/internals/client-protocol.md).
 """
 
 from __future__ import annotations

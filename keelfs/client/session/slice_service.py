@@ -21,7 +21,7 @@ from keelfs.objects.slices import ZEROS, ChunkMap, SliceExtent, SliceToCommit
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import is_checkable
 
-#: Below docs/internals/client-protocol.md's limits for one request.
+#: Within the servers' limits for one request.
 COMMIT_SLICES_MAX: Final = 1024
 COMMIT_BYTES_MAX: Final = 64 << 10
 

@@ -1,4 +1,4 @@
-"""What the tables of the harness refer to exists, and docs/internals/jepsen.md describes all of it."""
+"""What the tables of the harness refer to exists, and docs/internals/jepsen.md describes all workloads."""
 
 from __future__ import annotations
 
