@@ -1,4 +1,4 @@
-"""Serves a mount whose root is in a snapshot, so that a cached file costs no request (docs/guides/snapshots.md).
+"""Serves a mount whose root is in a snapshot, so that a cached file costs no request (docs/reference/training.md).
 
 Nothing in a snapshot changes. So the kernel keeps all answers without a limit, and the mount keeps its own caches when it loses
 its connection. OPEN, OPENDIR and FLUSH get ENOSYS: the kernel then stops sending them, and keeps pages and listings. Reads come
