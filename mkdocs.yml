@@ -66,6 +66,8 @@ nav:
           - guides/share-a-directory.md
           - guides/three-nodes.md
           - guides/mount-at-boot.md
+          - guides/ansible.md
+          - guides/learners.md
           - guides/kubernetes.md
       - Slurm:
           - guides/slurm.md
@@ -165,6 +167,7 @@ nav:
       - reference/credentials.md
       - reference/metrics.md
       - reference/compatibility.md
+      - reference/package.md
       - reference/glossary.md
   - Internals:
       - Design:
