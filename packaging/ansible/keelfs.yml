@@ -291,7 +291,17 @@
           ansible.builtin.command: "{{ as_admin }} grant add {{ client }} keel://{{ servers }}/{{ item.volume }}"
           delegate_to: localhost
           loop: &mounts "{{ keelfs_mounts | default([]) }}"
-          when: item.volume not in grants.stdout | from_json | selectattr('name', 'eq', client) | map(attribute='volume')
+          when:
+            - (secrets ~ '/' ~ client ~ '@' ~ item.volume ~ '.granted') is not exists
+            - item.volume not in grants.stdout | from_json | selectattr('name', 'eq', client) | map(attribute='volume')
+
+        - name: Note the grant
+          ansible.builtin.copy:
+            dest: "{{ secrets }}/{{ client }}@{{ item.volume }}.granted"
+            mode: "0600"
+            content: "While this file exists, the playbook does not add this grant again, so a revocation holds.\n"
+          delegate_to: localhost
+          loop: *mounts
 
         - name: Add the mounts to fstab
           ansible.builtin.lineinfile:

@@ -145,5 +145,7 @@ def test_the_playbook_sets_up_a_cluster_and_upgrades_it_under_load(hosts: Hosts)
 
     # The first server of the inventory must not found a second cluster.
     hosts.run("n1", "systemctl stop keelfs-meta@n1; rm -r /var/lib/keelfs/n1")
+    hosts.run("desk", f"{admin} grant revoke mount-n1 10.0.0.2")
     hosts.run("desk", f"{admin} cluster remove n1 10.0.0.2; {_PLAY} --limit n1")
+    assert "mount-n1" not in hosts.run("desk", f"{admin} grant list 10.0.0.2"), "the playbook has undone a revocation"
     assert "3 of 3 voters" in hosts.run("desk", f"{admin} status --check 10.0.0.1")
