@@ -15,14 +15,15 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 
 from jepsen.clock import Clock
-from tests.kit.examples.blocks import ROOT, blocks_of, pages_with
-from tests.kit.examples.reader import follow
+from tests.kit.examples.blocks import ROOT, Step, blocks_of, pages_with
+from tests.kit.examples.reader import REFRESH, follow
 from tests.kit.real.cluster import SUITE_SETTINGS
 from tests.kit.real.zygote import Zygote, zygote
 
@@ -107,14 +108,34 @@ def test_the_guides_policies_clean_up_as_a_month_passes(tmp_path: Path) -> None:
     assert cold == dict.fromkeys(re.findall(r"main/chunks/\S+", seen["finished"]), "GLACIER_IR")
 
 
+@pytest.mark.fuse
+@pytest.mark.timeout(_TIMEOUT_S + 30)
+def test_a_reader_can_run_three_nodes_and_mount_from_fstab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One machine plays all hosts. Only tests/packages, which has real ssh and systemd, may rewrite these pages."""
+    monkeypatch.delenv(REFRESH, raising=False)
+    stand_ins = Path(__file__).with_name("hosts_guides.sh")
+    source = shlex.join(["source", str(stand_ins), str(Path(sys.executable).with_name("keelfs"))])
+    *blocks, last = blocks_of("docs/guides/three-nodes.md", "hosts") + blocks_of("docs/guides/mount-at-boot.md", "hosts")
+    follow(
+        [*blocks, replace(last, steps=(*last.steps, Step("umount /mnt/team")))],
+        machine(tmp_path, zygote().run_script, f"{source}\n{_PREPARE}"),
+        {"https://s3.example.org": _S3, "/root": "/home/alice", "/mnt/team": "/home/alice/team"},
+    )
+
+
 def follow_page(page: str, tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str]], first: str = "") -> None:
     """Run the page's blocks in a shell that `start` starts, after the script `first`."""
+    follow(blocks_of(page), machine(tmp_path, start, _PREPARE + first), {"https://s3.example.org": _S3})
+
+
+def machine(tmp_path: Path, start: Callable[..., subprocess.CompletedProcess[str]], prepare: str) -> Callable[[str], str]:
+    """Return a function that runs `prepare` and then a script in namespaces of their own, and returns the output."""
     (tmp_path / "home/alice").mkdir(parents=True)
     (tmp_path / "home/alice/packaging").symlink_to(ROOT / "packaging")
 
     def run(script: str) -> str:
         return start(
-            [*_MACHINE, "bash", "-e", "-c", _PREPARE + (_START_S3 if _S3 in script else "") + first + script],
+            [*_MACHINE, "bash", "-e", "-c", prepare + (_START_S3 if _S3 in script else "") + script],
             cwd=tmp_path,
             env={
                 "PATH": f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -129,4 +150,4 @@ def follow_page(page: str, tmp_path: Path, start: Callable[..., subprocess.Compl
             timeout=_TIMEOUT_S,
         ).stdout
 
-    follow(blocks_of(page), run, {"https://s3.example.org": _S3})
+    return run
