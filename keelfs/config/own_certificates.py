@@ -25,6 +25,7 @@ from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.local_files import locked_directory
 from keelfs.client.session.tls import ClientTlsFiles
+from keelfs.config.user_home import user_home
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -131,7 +132,7 @@ def remembered(addresses: Iterable[str]) -> ClientTlsFiles | None:
 
 
 def _home() -> Path:
-    return Path.home() / ".config/keelfs"
+    return user_home() / ".config/keelfs"
 
 
 def _locked() -> contextlib.AbstractContextManager[int]:

@@ -23,6 +23,7 @@ from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TOKEN_VARIABLE, TokenSource, token_in
 from keelfs.config import own_certificates
 from keelfs.config.cache_dir import ROOT_CACHE_DIR, default_cache_dir
+from keelfs.config.user_home import user_home
 from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ def config_file() -> Path | None:
     named = os.environ.get("KEELFS_CONFIG")
     if named:
         return Path(named)
-    for candidate in (Path.home() / ".config/keelfs/keelfs.toml", Path("/etc/keelfs/keelfs.toml")):
+    for candidate in (user_home() / ".config/keelfs/keelfs.toml", Path("/etc/keelfs/keelfs.toml")):
         if os.path.isfile(candidate):  # also False if the home is another user's
             return candidate
     return None

@@ -41,6 +41,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 from keelfs.config.mounted import log_path
 from keelfs.config.settings import settings
+from keelfs.config.user_home import user_home
 from keelfs.objects.object_store import KEYS_FOLDERS, KEYS_VARIABLE
 
 CONTAINS: Final = (
@@ -132,7 +133,7 @@ def _secrets_of_others(pids: list[int]) -> set[str]:
             lines += os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
     named = (("AWS_SHARED_CREDENTIALS_FILE", "credentials"), ("AWS_CONFIG_FILE", "config"), (KEYS_VARIABLE, ""))
     of_buckets = [path for folder in KEYS_FOLDERS for path in glob.glob(f"{os.path.expanduser(folder)}/*.env")]
-    for path in (*(os.environ.get(variable) or Path.home() / ".aws" / name for variable, name in named), *of_buckets):
+    for path in (*(os.environ.get(variable) or user_home() / ".aws" / name for variable, name in named), *of_buckets):
         with contextlib.suppress(OSError), open(path, "rb") as file:
             lines += os.fsdecode(file.read(_AWS_FILE_BYTES_MAX)).splitlines()
     return secrets_in(line.partition("=")[::2] for line in lines)

@@ -58,11 +58,14 @@ def demo(
     """Show KeelFS at work on this machine. Runs a cluster with an ACL, a quota and a mirror, and restarts it."""
     if os.geteuid() != 0 and not Path("/dev/fuse").exists():
         raise ClientError("/dev/fuse is missing; load the kernel module (modprobe fuse), or run the demonstration as root")
-    with contextlib.ExitStack() as stack:
-        if directory is None:
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="keelfs-demo-")))
-        directory = directory.absolute()
-        _demonstrate(directory)
+    home = (directory or Path(tempfile.mkdtemp(prefix="keelfs-demo-"))).absolute()
+    try:
+        _demonstrate(home)
+    except BaseException:
+        say(f"the demonstration's files and logs stay in {home}")
+        raise
+    if directory is None:
+        shutil.rmtree(home)
     out.print("[bold green]All files are unchanged.[/]")
 
 
@@ -151,7 +154,7 @@ def _run(line: str, refusal: str = "") -> None:
     for shown in done.stdout.rstrip().splitlines():
         say(f"  {shown}")
     if bool(done.returncode) != bool(refusal) or refusal not in done.stdout:
-        raise ClientError(f"`{line}` had an unexpected result (exit code {done.returncode}); --dir keeps the logs")
+        raise ClientError(f"`{line}` had an unexpected result (exit code {done.returncode})")
 
 
 @contextlib.contextmanager
