@@ -95,6 +95,7 @@ class MountRecord:
         with contextlib.suppress(OSError):  # a hint only
             pid = os.getpid()
             record = {"pid": pid, "started": _started(pid), "url": url, "mountpoint": str(self._mountpoint)}
+            record["pid_namespace"] = os.readlink("/proc/self/ns/pid")
             if cache is not None:
                 record |= {"cache_dirs": [*map(os.path.abspath, cache.directories)], "cache_free": cache.free_share}
             if state_dir is not None:
@@ -128,8 +129,8 @@ class MountRecord:
             return None
 
     def is_abandoned(self) -> bool:
-        """Whether the process that served the mountpoint is dead or dying."""
-        return self._path.exists() and self.pid() is None
+        """Whether the process that served the mountpoint is dead or dying. Only its own PID namespace can tell."""
+        return self._read().get("pid_namespace") == os.readlink("/proc/self/ns/pid") and self.pid() is None
 
     def is_left_by(self, pid: int) -> bool:
         """Whether this process has ended without removing its record: it was killed, or could not store everything."""

@@ -38,7 +38,7 @@ _MACHINE = ("unshare", "--net", "--uts", "--mount", "--propagation=private", "--
 #: What a fresh machine has and ours may not have as the guides expect it.
 _PREPARE = """
 # Copies of other tests' mounts: their unmounts would wait for this example.
-awk '$3 == "fuse.keelfs" { print $2 }' /proc/mounts | xargs -r umount --lazy --no-canonicalize --no-mtab 2>/dev/null || true
+awk '$3 == "fuse.keelfs" { print $2 }' /proc/mounts | xargs -r umount -i --lazy --no-canonicalize --no-mtab 2>/dev/null || true
 ip link set lo up
 for number in 1 2 3 4; do ip address add 10.0.0.$number/32 dev lo; done
 for directory in /etc/keelfs /etc/prometheus /var/lib/keelfs /var/cache/keelfs /run/keelfs; do

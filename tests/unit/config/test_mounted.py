@@ -31,3 +31,12 @@ def test_a_mount_is_recognised_by_when_it_started(tmp_path: Path, monkeypatch: p
         assert record.pid() is None
         assert record.is_abandoned()
         other.communicate(b"\n")
+
+
+def test_a_mount_of_another_pid_namespace_is_not_taken_for_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`umount` in a container aborted the mount of the whole host, because it could not see its process."""
+    monkeypatch.setattr(mounted, "runtime_dir", lambda: tmp_path)
+    (record := MountRecord(tmp_path / "mnt")).write("keel://here/volume", ConnectionSecurity())
+    [path] = tmp_path.glob("*.json")
+    path.write_text(json.dumps({**json.loads(path.read_text()), "pid": 0, "pid_namespace": "pid:[1]"}))
+    assert not record.is_abandoned()
