@@ -90,3 +90,13 @@ def test_without_systemd_nothing_happens(tmp_path: Path, monkeypatch: pytest.Mon
     ReadyPipe(-1).tell()
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "nobody"))
     ReadyPipe(-1).tell()
+
+
+def test_a_server_may_ask_which_pages_are_in_memory() -> None:
+    """@system-service lacks mincore, so systemd killed a server after its first major page fault."""
+    assert "mincore" in " ".join(settings("keelfs-meta@.service")["SystemCallFilter"]).split()
+
+
+@pytest.mark.parametrize("name", ["keelfs-meta@.service", "keelfs-gateway@.service"])
+def test_a_filtered_system_call_fails_instead_of_killing_the_service(name: str) -> None:
+    assert settings(name)["SystemCallErrorNumber"] == ["EPERM"]
