@@ -147,7 +147,8 @@ def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
     elif not status.store and group.volumes:
         which = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
         text = f"no backup protects {which} against the loss of the servers"
-        yield "no backups are set up", Problem(ProblemKind.BACKUP_MISSING, "", text, "run `keelfs backup setup --store STORE`")
+        remedy = "run `keelfs backup setup SERVER --store STORE`"
+        yield "no backups are set up", Problem(ProblemKind.BACKUP_MISSING, "", text, remedy)
     age_s = backups.unrehearsed_s(group.now_s, rehearsed_s=status.rehearsed_s, since_s=status.since_s)
     if status.rehearsal_error:
         text = f"the last rehearsal of a restore has failed: {status.rehearsal_error}"
