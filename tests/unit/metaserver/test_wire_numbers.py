@@ -23,6 +23,8 @@ EDGES = [0, 1, 2, 7, 255, 4096, *[(1 << bits) + off for bits in (16, 26, 31, 32,
 
 def _number(rng: random.Random, field: FieldDescriptor, inodes: list[int]) -> int:
     kind = field.type
+    if kind == field.TYPE_ENUM:
+        return min(rng.choice(EDGES), (1 << 31) - 1)
     signed = kind in (field.TYPE_SFIXED64, field.TYPE_SINT64, field.TYPE_INT64)
     wide = kind not in (field.TYPE_UINT32, field.TYPE_FIXED32)
     if field.name.rstrip("2") in ("ino", "parent", "inodes"):
