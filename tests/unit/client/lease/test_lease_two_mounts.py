@@ -91,6 +91,7 @@ async def test_a_snapshot_has_what_a_holder_has_answered_and_leaves_it_its_lease
 async def test_mounts_that_take_turns_do_not_pass_the_lease_back_and_forth(both: Scene) -> None:
     for n in range(200):
         await (both.one, both.two)[n // 10 % 2].write(f"d/{n}")
+        assert not any(mount.meta.router.held.rotation.directory for mount in (both.one, both.two))
     assert both.harness.server.leader_state.leases.recalled <= 4
 
 
