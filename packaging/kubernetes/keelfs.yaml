@@ -168,7 +168,7 @@ data:
       "parameters": {
         "cache": "emptyDir",
         "cacheSize": "2Gi",
-        "mountImage": "localhost/keelfs:0.3.0",
+        "mountImage": "localhost/keelfs:0.4.0",
         "mountMemoryLimit": "2Gi"
       },
       "podOptions": {
@@ -491,7 +491,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
-        image: localhost/keelfs:0.3.0
+        image: localhost/keelfs:0.4.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -587,7 +587,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.uid
-        image: localhost/keelfs:0.3.0
+        image: localhost/keelfs:0.4.0
         imagePullPolicy: IfNotPresent
         name: check
         resources:
@@ -728,7 +728,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: status.podIP
-        image: localhost/keelfs:0.3.0
+        image: localhost/keelfs:0.4.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -965,7 +965,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.3.0
+        image: localhost/keelfs:0.4.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -1051,7 +1051,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.3.0
+        image: localhost/keelfs:0.4.0
         imagePullPolicy: IfNotPresent
         name: join
         resources:
@@ -1164,7 +1164,7 @@ spec:
         envFrom:
         - secretRef:
             name: bucket
-        image: localhost/keelfs:0.3.0
+        image: localhost/keelfs:0.4.0
         imagePullPolicy: IfNotPresent
         name: setup
         resources:
@@ -1229,7 +1229,7 @@ spec:
             envFrom:
             - secretRef:
                 name: bucket
-            image: localhost/keelfs:0.3.0
+            image: localhost/keelfs:0.4.0
             imagePullPolicy: IfNotPresent
             name: setup
             resources:
