@@ -3,6 +3,9 @@
 It rebuilds the latest state, compares it with the live one key by key, and checks it and its objects as fsck does. Of each
 earlier backup, it checks that a base and the log lead to it. Their data is part of the state, as that of snapshots. That of a
 backup without a snapshot, which only a step back in time leaves, is not checked.
+
+Unless the last rehearsal has passed, it also rebuilds the earlier backups. An unusable one fails the rehearsal, so each later
+one finds it again, until it is deleted or works.
 """
 
 from __future__ import annotations
@@ -28,9 +31,10 @@ from keelfs.core import reads
 from keelfs.core.cluster import backups
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.entry import Repair
+from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
-from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, chain
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, chain
 from keelfs.metaserver.store import marks
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.objects import policies
@@ -64,6 +68,7 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
     """Rehearse a group's restore. `live`: its client, if it runs. Raises ClientError or ObjectStoreError if it cannot run."""
     found, target = Rehearsed(group), RecoveryTarget(group)
     reach: dict[Base, int] = {}
+    replayed: Base | None = None
     if live is not None:
         live.flush_backups()
     with (
@@ -74,6 +79,7 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
             bases = bases_for(archive, target)  # first, so that they are older than all marks
             comparison = _Comparison(replay.store, _marks(live) if live is not None else [])
             replay.install(bases[:1])
+            replayed = bases[0]
             comparison.look()
             try:
                 replay.advance(comparison.look)
@@ -91,6 +97,9 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
                 further = replay.further_groups()
                 found.further_groups = further.restored
                 found.errors += further.losses()
+        is_suspect = found.is_damaged or not _has_passed_before(replay.store)
+    if is_suspect:
+        reach |= _replay_earlier(archive, group, replayed, progress)
     if live is None and group == FIRST and (why := why_outdated(archive)):
         found.warnings.append(why)
     _check_earlier(archive, reach, found)
@@ -175,6 +184,35 @@ def _summary(findings: Findings) -> str:
     first = findings.found[0]
     example = f"{first.text}, of {first.paths[0]}" if first.paths else first.text
     return f"{findings.counts.total()} errors in the restored state, such as: {example}; `keelfs fsck` lists them all"
+
+
+def _has_passed_before(txn: ReadTxn) -> bool:
+    """Whether this state records a last rehearsal without errors."""
+    try:
+        last = backups.rehearsal(txn)
+    except CorruptState:
+        return False
+    return bool(last.at_s) and not last.error
+
+
+def _replay_earlier(archive: Archive, group: int, replayed: Base | None, progress: Progress) -> dict[Base, int]:
+    """Rebuild the last earlier backup of each base but `replayed`. Returns the last intact index for each base that fails."""
+    listed, bases = archive.volumes()[1], archive.bases(group)
+    lasts: dict[Base, Earlier] = {}
+    for one in sorted(listed, key=lambda one: one.at):
+        if (base := retention.base_for(bases, one)) is not None and base != replayed:
+            lasts[base] = one
+    reach = {}
+    for base, last in lasts.items():
+        with (
+            tempfile.TemporaryDirectory(prefix="keelfs-verify-") as directory,
+            ArchiveReplay(archive, RecoveryTarget(group, last), Path(directory), progress) as replay,
+        ):
+            try:
+                replay.run()
+            except ArchiveDamaged:
+                reach[base] = replay.intact_at
+    return reach
 
 
 def _check_earlier(archive: Archive, reach: dict[Base, int], found: Rehearsed) -> None:

@@ -336,7 +336,9 @@ async def test_a_forced_promotion_breaks_no_listed_backup_and_the_source_stops_w
         assert bucket.keys() == before
 
 
-async def test_a_rehearsal_notices_a_state_that_differs_from_the_log(bucket: Bucket, tmp_path: Path) -> None:
+async def test_rehearsals_name_the_backups_of_a_state_that_differs_from_the_log_until_they_are_deleted(
+    bucket: Bucket, tmp_path: Path
+) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(peer := await site.peer(), 1)
         sound = await back_up(site)
@@ -347,6 +349,11 @@ async def test_a_rehearsal_notices_a_state_that_differs_from_the_log(bucket: Buc
         assert "gives another result than in the cluster" in latest
         assert lost in earlier
         assert sound not in earlier
+        site.server.store.delete(b"\xfe rot")
+        await new_base(bucket, site)
+        assert (await rehearsed(bucket, site)).errors == [earlier]
+        await ask(site, lambda client: client.delete_backup(next(bucket.archive.describe(bucket.earlier()[1:]))))
+        assert not (await rehearsed(bucket, site)).errors
 
 
 async def rot(site: Harness, key: bytes) -> ops.Repair:
