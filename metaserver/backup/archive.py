@@ -2,6 +2,7 @@
 
     _backups/clusters/ID                                    exists as long as the archive
     _backups/ID/timelines/GROUP/TIMELINE                    a timeline has begun. These are never deleted
+    _backups/ID/writers/GROUP/TIMELINE                      names the leadership that has last begun or continued it
     _backups/ID/ended/TIMELINE                              the cluster of this timeline no longer writes here, and why
     _backups/ID/bases/GROUP/TIMELINE/INDEX_NONCE            describes a base: a state image. Written after its parts
     _backups/ID/parts/GROUP/TIMELINE/INDEX_NONCE/NUMBER     the chunks of that image
@@ -230,6 +231,15 @@ class Archive:
         timeline = timeline_after(self.timelines(group), cluster_id)
         self._put(self._signed(f"timelines/{group}/{timeline}"), about)
         return timeline
+
+    def set_writer(self, group: int, timeline: str, writer: str) -> None:
+        self._put(f"{self._root}writers/{group}/{timeline}", changelog_pb2.ArchiveNote(text=writer))
+
+    def writer(self, group: int, timeline: str) -> str:
+        """Who has last begun or continued a timeline; empty if that is not known."""
+        with suppress(ArchiveDamaged):
+            return self._get(f"{self._root}writers/{group}/{timeline}", changelog_pb2.ArchiveNote).text
+        return ""
 
     # --- bases ---
 

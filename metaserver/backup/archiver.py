@@ -7,6 +7,8 @@ Rules
  - An entry that has met damage, or repairs it, ends the timeline. The base may be older than the damage, and a replay of that
    entry would then give another result. Its record says so, and never gets into that timeline. So the next leader finds it.
  - A cluster that finds a newer timeline than its own has been replaced, and writes nothing more.
+ - A copy of a single server's directory has the same ID, and may continue the same timeline. So each leader names itself as
+   the writer. One that later finds another name there begins a new timeline, which replaces the other server.
  - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is always complete.
  - Only threads wait for the store. No request of a client does.
 """
@@ -17,6 +19,7 @@ import asyncio
 import contextlib
 import enum
 import errno
+import secrets
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -120,6 +123,8 @@ class Archiver:
         self._failures = 0
         self._damaged = 0  # the index of the last entry that has met damage
         self._own_timeline = ("", "")  # the archive and the timeline that this leadership has last begun or continued
+        self._writer = secrets.token_hex(8)
+        self._named_in = ("", "")  # the archive and the timeline in which it has named itself as the writer
         self._wants_base = self._wants_pruning = False
         self._log_error = self._base_error = ""
         self.timeline: Timeline | None = None
@@ -224,11 +229,16 @@ class Archiver:
         if changelog is None:
             raise MetaserverError("the leader keeps no changelog; start it without --changelog-size 0")
         timeline = await self._open(settings, changelog)
+        await self._name_writer(timeline)
         checked_s = self._clock()
         while self.is_on and backups.settings(self._txn) == settings and not self._is_before_damage(timeline.base):
             self._settings, self.timeline, began_s = settings, timeline, self._clock()
             if began_s - checked_s >= CHECK_S:
                 await in_thread(timeline.require_own)
+                if await self._has_other_writer(timeline.archive, timeline.base):
+                    _log.warning("another server writes these backups; if it runs on a copy of this data directory, stop it")
+                    return
+                await self._name_writer(timeline)
                 checked_s = began_s
             if self._needed > self._archived or self._log_error:
                 await self._upload(timeline, changelog)
@@ -237,6 +247,19 @@ class Archiver:
             await self._news.until(lambda: self.timeline is None or self._needed > self._archived, CHECK_S)
             if self.timeline is not timeline:
                 return
+
+    async def _name_writer(self, timeline: Timeline) -> None:
+        """Name this leadership as the timeline's writer, unless it has done so."""
+        archive, base = timeline.archive, timeline.base
+        if self._named_in != (archive.id, base.timeline):
+            with contextlib.suppress(ObjectStoreError):  # the next check repeats it; a full store must still let backups go
+                await in_thread(archive.set_writer, base.group, base.timeline, self._writer)
+                self._named_in = archive.id, base.timeline
+
+    async def _has_other_writer(self, archive: Archive, base: Base) -> bool:
+        """Whether another leader has continued the timeline of this base after this one."""
+        is_named = self._named_in == (archive.id, base.timeline)
+        return is_named and await in_thread(archive.writer, base.group, base.timeline) not in ("", self._writer)
 
     async def _upload(self, timeline: Timeline, changelog: Changelog) -> None:
         """Upload all records that exist now."""
@@ -282,6 +305,8 @@ class Archiver:
             raise
         end = await in_thread(_find_end, archive, self._resources.config.group)
         is_intact = end is not None and end.is_last and await in_thread(_is_in_place, archive, end)
+        if end is not None and await self._has_other_writer(archive, end.base):
+            is_intact = False
         await self._resources.replicator.read_barrier()  # a deposed leader would take its successor's log for another history
         if end is not None:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
@@ -307,8 +332,8 @@ class Archiver:
         *older, newest = await in_thread(archive.timelines, self._resources.config.group) or [""]
         if await self._is_replaced(archive, older, newest):
             raise ArchiveDamaged(
-                "a cluster that was restored, recovered or promoted has taken over these backups. Stop this one; if it must go "
-                f"on too, give it backups of its own with `keelfs backup setup --off`, and then {_SET_UP}"
+                "a cluster that was copied, restored, recovered or promoted has taken over these backups. Stop this one; if it "
+                f"must go on too, give it backups of its own with `keelfs backup setup --off`, and then {_SET_UP}"
             )
         return newest
 

@@ -211,6 +211,28 @@ async def test_an_idle_cluster_notices_its_replacement(bucket: Bucket, tmp_path:
         assert not (await ask(site, lambda client: client.status())).backup.has_state
 
 
+async def test_a_server_and_a_copy_of_its_directory_do_not_go_on_writing_one_timeline(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def upload_nothing(*_: object) -> None:
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 0.02)
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 1)
+    shutil.copytree(tmp_path / "data", tmp_path / "copy")
+    upload = Archiver._upload  # noqa: SLF001
+    monkeypatch.setattr(Archiver, "_upload", upload_nothing)  # so that the copy lacks nothing that the store has
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: archiver(site).timeline, "the original to continue its timeline")
+        async with bucket.served(tmp_path / "copy") as copy:
+            await until(lambda: "has taken over" in archiver(copy).error, "the copy to be replaced")
+            monkeypatch.setattr(Archiver, "_upload", upload)
+            await (await copy.peer()).create(b"file-3")
+            await fill(bucket, site, 2)
+            assert (files_in(await bucket.state()), len(bucket.archive.timelines(1))) == ({1, 2}, 2)
+
+
 async def test_a_restore_that_was_never_started_leaves_the_archive_to_the_next_one(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
