@@ -63,7 +63,7 @@ class Policy:
         self.clock: Final = time.earliest_s
         self.trust: Final = Trust(config.tls, time)
         self.refusals: Final[Counter[str]] = Counter()  # by name
-        self.suspended: Final[set[Grant]] = set()  # this leader could not log their revocation
+        self.suspended: Final[set[Grant | str]] = set()  # grants and IDs of tokens whose revocation this leader could not log
         self._window = 0
         self._logged: Counter[str] = Counter()  # in the window
 
@@ -99,7 +99,8 @@ class Policy:
         return [one for one in self.grants_of_name(caller.name) if one.admits(caller.address)]
 
     def _is_revoked(self, caller: RemoteCaller) -> bool:
-        return bool(caller.token_id) and revoked_tokens.contains(self._txn, caller.token_id)
+        token_id = caller.token_id
+        return bool(token_id) and (token_id in self.suspended or revoked_tokens.contains(self._txn, token_id))
 
     def _is_logged_in(self, visitor: RemoteCaller) -> bool:
         return self.clock() < visitor.expires_s and self.trust.accepts(visitor.certificate)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
@@ -26,6 +27,9 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
 
 _log = get_logger(__name__)
+
+#: With this many unsaved revocations in memory, only administrators may add more. An issuer can make any number of tokens.
+SUSPENDED_MAX: Final = 10_000
 
 
 class GrantAdmin(AdminPortService):
@@ -99,7 +103,7 @@ class GrantAdmin(AdminPortService):
                 why = f"{token.issuer} has too many revoked tokens that have not expired; ask an administrator to revoke it"
                 raise AdminError(errno.E2BIG, "too-many-tokens", f"the token stays valid: {why}, and use a shorter --ttl")
         if not (was_revoked := revoked_tokens.contains(self._txn, token.id)):
-            await self._apply(ops.RevokeToken(token.id, max(token.expires_s, 0), now_s), call)
+            await self._revoke(ops.RevokeToken(token.id, max(token.expires_s, 0), now_s), [token.id], call)
             _log.info("token revoked", identity=token.identity, by=call.identity)
         if why := await self._unconfirmed():
             raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {why}")
@@ -119,21 +123,28 @@ class GrantAdmin(AdminPortService):
             "reach the first group; check them with `keelfs cluster group list`"
         )
 
-    async def _revoke(self, op: ops.RevokeGrant, gone: list[Grant], call: Call) -> None:
-        """Revoke grants. If the log is full, suspend them and fail: a client must not keep its access by filling the log."""
+    async def _revoke(self, op: ops.Op, gone: Sequence[Grant | str], call: Call) -> None:
+        """Revoke grants, or a token by its ID. If the log is full, suspend them and fail: a client must not keep its access by
+        filling the log."""
         try:
             await self._apply(op, call)
         except FsError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            supervision = self._leader_state().supervision
-            self._resources.policy.suspended.update(gone)
-            supervision.review_name(op.name)
+            supervision, suspended = self._leader_state().supervision, self._resources.policy.suspended
+            if call.role is not Role.ADMIN and len(suspended) >= SUSPENDED_MAX:
+                why = f"the token is not revoked: {error.detail}; ask an administrator to revoke it"
+                raise AdminError(errno.ENOSPC, "disk", why) from error
+            suspended.update(gone)
+            for name in {one.name for one in gone if isinstance(one, Grant)}:
+                supervision.review_name(name)
+            for token_id in [one for one in gone if isinstance(one, str)]:
+                supervision.review_token(token_id)
             message = (
                 f"the revocation is in effect at this leader, but could not be saved: {error.detail}. A restart or a new "
                 "leader undoes it, and mirrors do not know it. Free some space, and revoke again"
             )
-            _log.error("grants suspended: the log has no space for their revocation", name=op.name)
+            _log.error("access suspended: the log has no space for a revocation", revocation=repr(op))
             raise AdminError(errno.ENOSPC, "disk", message) from error
 
     async def _require_source(self) -> None:

@@ -54,15 +54,20 @@ class Supervision:
     def _on_grant_changed(self, item: Item, _: Result) -> None:
         """Apply a new or revoked grant, or a revoked token, before the caller gets the answer."""
         if isinstance(item.op, RevokeToken):
-            for session in self._tables.all_sessions():
-                if session.permit is not None and session.permit.caller.token_id == item.op.token:
-                    self.review(session)
+            self._resources.policy.suspended.discard(item.op.token)
+            self.review_token(item.op.token)
             return
         assert isinstance(item.op, AddGrant | RevokeGrant)
         name = item.op.name if isinstance(item.op, RevokeGrant) else grants.decode(item.op.grant_json).name
         if isinstance(item.op, AddGrant):
             self._resources.policy.suspended.discard(grants.decode(item.op.grant_json))
         self.review_name(name)
+
+    def review_token(self, token_id: str) -> None:
+        """Check the sessions that have shown this token."""
+        for session in self._tables.all_sessions():
+            if session.permit is not None and session.permit.caller.token_id == token_id:
+                self.review(session)
 
     def review_name(self, name: str) -> None:
         """Check the sessions that depend on this name's grants."""

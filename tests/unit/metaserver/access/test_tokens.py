@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import errno
@@ -32,6 +33,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import TOKEN_BYTES_MAX
 from keelfs.protos.lease_times import LEASE_S
+from keelfs.raft.errors import Refused
 from keelfs.tls.certificates import make_client, make_missing
 from tests.kit.logs import capture_logs
 from tests.kit.servers.granted import Site, secured
@@ -316,6 +318,26 @@ async def test_a_revoked_token_ends_alone_and_no_other_signature_revives_it(hold
         assert "revoked" in await holder.refusal(text)
     await holder.refusal(token + "==")
     assert ino_of(await kept.create(b"file"))
+
+
+async def test_a_token_ends_when_the_log_has_no_space_for_its_revocation(
+    holder: Holder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.metaserver.admin.grant_admin.SUSPENDED_MAX", 1)
+    full, soon = Refused(errno.ENOSPC, "no space"), asyncio.get_running_loop().call_soon
+    token, other = (signed(holder.certs, jti=one) for one in "ab")
+    site, ended = holder.site, await holder.attach(token)
+    async with line(site.client("team")) as team, line(site.admin) as admin:
+        with monkeypatch.context() as patched:
+            log = site.server.leader_state.writes._replicator  # noqa: SLF001
+            patched.setattr(log, "submit", lambda _payload, _hint, done: soon(done, full))
+            assert "could not be saved" in (await team("Admin.RevokeToken", token=token)).text
+            assert (await ended.ending())[1] == "denied"
+            assert "is not revoked" in (await team("Admin.RevokeToken", token=other)).text
+            assert "in effect at this leader" in (await admin("Admin.RevokeToken", token=other)).text
+        assert "revoked" in await holder.refusal(token)
+        assert not (await team.ok("Admin.RevokeToken", token=token)).was_revoked
+    assert revoked_tokens.contains(site.server.store, tokens.parse(token).id)
 
 
 async def test_revoked_tokens_are_limited_and_forgotten_after_expiry(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
