@@ -83,11 +83,7 @@ def create_volume(
     """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. It is encrypted if this
     process was given a key. `group`: its Raft group; 0 = the least loaded one. Raises ClientError."""
     if find_volume(client, name) is not None:  # first, so that without a server nothing is created in the store
-        raise ClientError(
-            f"volume {name!r} exists already; mount it, or choose another name. "
-            "If an earlier attempt failed, check with `keelfs status` that it has backups",
-            errno=errno.EEXIST,
-        )
+        raise ClientError(f"volume {name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
     if (keys := site_settings().key_source()) is not None:
         settings = settings | {"encryption": Encryption.new(keys.read()[0]).describe()}
     if not check_store(settings["store"], name):

@@ -133,7 +133,7 @@ def format_volume(
 ) -> None:
     """Create a volume. The credentials of its object store come from the environment. With a key, it is encrypted."""
     from keelfs.admin.stores import backup_setup
-    from keelfs.admin.volume.formatting import create_volume
+    from keelfs.admin.volume.formatting import create_volume, find_volume
 
     target = VolumeUrl.parse(url)
     wanted = {
@@ -150,6 +150,9 @@ def format_volume(
     if compression not in (None, Compression.NONE):
         wanted["compression"] = compression
     with asked(url, admin_at) as client:
+        former = find_volume(client, target.volume)
+        if former is not None and VolumeSettings.parse(former.settings_json).store_url == store:
+            backup_setup.set_up_unless_set(client, store, say)  # an interrupted attempt may have left that undone
         made = create_volume(client, target.volume, wanted, group=group)
         backup_setup.set_up_unless_set(client, store, say)
     if as_json:

@@ -17,6 +17,7 @@ from keelfs.admin.stores import backup_setup, moving, store_owner
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
+from keelfs.cli.commands.volume import format_volume
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects import ownership
 from keelfs.objects.object_store import ObjectStoreError
@@ -83,6 +84,19 @@ async def test_the_backups_name_the_present_addresses_and_their_deletion_says_wh
         with pytest.raises(ClientError, match="may still write these backups"):
             await asyncio.to_thread(removal.require_unused, bucket.archive)
     assert "if it still runs elsewhere" in await asyncio.to_thread(removal.require_unused, bucket.archive)
+
+
+async def test_a_repeated_format_sets_up_the_backups_that_an_interrupted_one_has_not(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup_setup, "usual_file", lambda name: tmp_path / name)
+    async with serving(tmp_path / "data", volume=False) as site:
+        await site.make_volume(store=bucket.store.url)
+        for store, expected in ((f"file://{tmp_path}/other", ""), (bucket.store.url, bucket.store.url)):
+            with pytest.raises(ClientError, match="exists already"):
+                await asyncio.to_thread(format_volume, "keel://nowhere/vol", store, admin_at=site.admin)
+            assert (await ask(site, lambda client: client.backup_settings())).store == expected
+        assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == bucket.archive.id
 
 
 async def test_the_ownership_records_name_a_new_archive(bucket: Bucket, tmp_path: Path) -> None:
