@@ -41,10 +41,12 @@ class Watchdog:
         self._ticked_s = self._began_s = 0.0
         self._collected_s = 0.0  # by the garbage collector on the main thread
         self._collecting_s: float | None = None  # when it began
-        gc.callbacks.append(self._on_collection)  # `cpu_s` is also used outside `watching`
 
     def cpu_s(self) -> float:
         """The CPU time of this thread, without the garbage collector's."""
+        # Not on import: Python discards a KeyboardInterrupt in this callback, so a command could miss Ctrl-C.
+        if self._on_collection not in gc.callbacks:
+            gc.callbacks.append(self._on_collection)
         return time.thread_time() - self._collected_s
 
     @contextlib.contextmanager

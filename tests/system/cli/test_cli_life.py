@@ -85,7 +85,8 @@ def test_up_in_the_foreground_until_ctrl_c(up: tuple[Path, Path], home: Path) ->
             [sys.executable, "-m", "keelfs", "up", directory, mountpoint], stdin=subprocess.DEVNULL, stderr=log, stdout=log
         )
     wait_for(lambda: os.path.ismount(mountpoint) or running.poll() is not None, "the mount")
-    wait_for(lambda: "stop it with Ctrl-C" in (home / "log").read_text(), "the word that it is ready")
+    # The last line: if SIGINT arrives in an import before it, Python may end by that signal instead of with our exit code.
+    wait_for(lambda: "stop it with Ctrl-C\nkeel://" in (home / "log").read_text(), "the word that it is ready")
     (mountpoint / "f").write_text("written")
     running.send_signal(signal.SIGINT)
     assert running.wait(DEADLINE_S) == 130

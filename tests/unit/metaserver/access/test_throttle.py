@@ -19,7 +19,7 @@ from keelfs.core import machine
 from keelfs.core.access.grant import Role
 from keelfs.metaserver.limits import throttle, watchdog
 from keelfs.metaserver.limits.throttle import Throttle
-from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
+from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled, Watchdog
 from keelfs.metaserver.replica import stepwise
 from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.session import acknowledgements, budgets, stalls
@@ -269,3 +269,9 @@ def test_neither_a_pause_nor_the_garbage_collector_is_a_stall(monkeypatch: pytes
         burn(0.06)
         with pytest.raises(Stalled):
             burn(60)
+
+
+def test_an_unused_watchdog_has_no_callback_that_could_swallow_ctrl_c() -> None:
+    before = gc.callbacks[:]
+    Watchdog()
+    assert gc.callbacks == before
