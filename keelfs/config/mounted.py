@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from keelfs.base.user_namespace import outer_user
 from keelfs.config.runtime_dir import runtime_dir
+from keelfs.config.user_home import user_home
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.cache_settings import CacheSettings
@@ -50,7 +51,7 @@ def node_note(mountpoint: Path, url: VolumeUrl) -> NodeNote:
     """The mount's note of its cluster's nodes. Unlike the other files, it must outlive a reboot."""
     from keelfs.client.session.node_note import NodeNote  # slow to import
 
-    state = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
+    state = Path(os.environ.get("XDG_STATE_HOME") or user_home() / ".local/state")
     return NodeNote(state / "keelfs/nodes" / f"{_name(mountpoint)}.json", url)
 
 
