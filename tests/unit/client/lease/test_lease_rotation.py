@@ -39,7 +39,6 @@ def join(mount: Mount, ino: int) -> None:
 
 
 async def test_busy_mounts_both_get_the_lease_and_see_all_files(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rotation, "QUANTUM_S", 0.05)
     monkeypatch.setattr(rotations, "PAUSE_S", 0.0)
     ino, holders, written = await both.one.ino("d"), [""], list[tuple[Mount, str]]()
 
