@@ -155,6 +155,7 @@ class Supervisor:
                 f"with: {command('volume', 'set', self.plan.url, '--store', store)}",
                 exit_code=ExitCode.USAGE,
             )
+        backup_setup.set_up_unless_set(client, has, self._remark)  # an interrupted start may have left that undone
         if settings:
             client.set_volume(VOLUME, json.dumps(settings))
 

@@ -8,11 +8,13 @@ import shutil
 import time
 from pathlib import Path
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 
 from keelfs.admin.backup import removal, source, volume_restore
 from keelfs.admin.backup.rehearsal import rehearse
+from keelfs.admin.node import supervisor
 from keelfs.admin.stores import backup_setup, moving, store_owner
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
@@ -97,6 +99,15 @@ async def test_a_repeated_format_sets_up_the_backups_that_an_interrupted_one_has
                 await asyncio.to_thread(format_volume, "keel://nowhere/vol", store, admin_at=site.admin)
             assert (await ask(site, lambda client: client.backup_settings())).store == expected
         assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == bucket.archive.id
+
+
+async def test_a_repeated_up_sets_up_the_backups_too(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(supervisor, "VOLUME", "vol")
+    up = supervisor.Supervisor(Mock(), None, print)
+    async with serving(tmp_path / "data", volume=False) as site:
+        await site.make_volume(store=bucket.store.url)
+        await ask(site, lambda client: up._require_volume(client, "", {}))  # noqa: SLF001
+        assert (await ask(site, lambda client: client.backup_settings())).store == bucket.store.url
 
 
 async def test_the_ownership_records_name_a_new_archive(bucket: Bucket, tmp_path: Path) -> None:
