@@ -78,7 +78,7 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
         command.add_argument("file", type=Path, help="history.jsonl, or the folder of a run")
     table = commands.add_parser(
         "table",
-        help="add the runs to jepsen/recorded.jsonl, and write what all recorded runs have found into docs/internals/jepsen.md",
+        help="add the runs to jepsen/recorded.jsonl, print the tables of all runs, and sum them up in docs/internals/jepsen.md",
     )
     table.add_argument("--docs", type=Path, default=RESULTS.parent.parent / "docs" / "internals/jepsen.md")
     for command in (one, many, table):
@@ -93,7 +93,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         show_list()
         return 0
     if options.command == "table":
-        record.write_table(record.add(options.results), options.docs)
+        found = record.add(options.results)
+        record.write_table(found, options.docs)
+        print(record.render(found), end="")
         return 0
     if options.command in ("check", "report"):
         return judged(options.file, write=options.command == "report")

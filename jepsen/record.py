@@ -1,5 +1,5 @@
 """What all recorded runs have found, in one line of JSON each: `recorded.jsonl`, which is committed, so that runs of several
-machines add up. The tables in docs/internals/jepsen.md are made of it.
+machines add up. The summary in docs/internals/jepsen.md is made of it.
 
 A line is what the tables need of a run's summary.json, and the command that repeats it. `faults`: how many took effect;
 `gap_s`: the time without success around them, in the middle and at most; `p99_ms`: before, during and after them, in the
@@ -66,26 +66,41 @@ def add(results: Path, file: Path = FILE) -> list[dict[str, Any]]:
 
 
 def write_table(found: Sequence[dict[str, Any]], docs: Path) -> None:
-    """Put the tables between their marks."""
+    """Put the summary between its marks."""
     text = docs.read_text()
     before, _, rest = text.partition(BEGIN)
     _, _, after = rest.partition(END)
-    docs.write_text(f"{before}{BEGIN}\n{render(found)}{END}{after}")
+    docs.write_text(f"{before}{BEGIN}\n{render_summary(found)}{END}{after}")
 
 
-def render(found: Sequence[dict[str, Any]]) -> str:
-    """Markdown: how much was run, every pair of workload and nemesis, how available it was, and every defect."""
+def render_summary(found: Sequence[dict[str, Any]]) -> str:
+    """Markdown: how much was run, every run that did not pass, and how many planted defects were found."""
     clean = [one for one in found if not one["defect"]]
+    failed = _grouped((one for one in clean if one["verdict"] != PASS), "workload", "nemesis")
+    lines = [_totals(clean), "", "| workload | nemesis | runs that did not pass |", "|---|---|---|"]
+    lines += [f"| {workload} | {nemesis} | {_result(runs)} |" for (workload, nemesis), runs in failed]
+    planted = [one["defect"] for one in found if one["defect"]]
+    caught = [one["defect"] for one in found if one["defect"] and one["verdict"] == VIOLATION]
+    lines += ["", f"Planted defects found: {len(set(caught))} of {len(set(planted))}, in {len(caught)} of {len(planted)} runs."]
+    return "\n".join(lines) + "\n"
+
+
+def _totals(clean: Sequence[dict[str, Any]]) -> str:
     minutes = sum(one["seconds"] for one in clean) / 60
     operations = sum(one["operations"] for one in clean)
     faults = sum(one["faults"] for one in clean)
     wrong = sum(one["verdict"] != PASS for one in clean)
     mixed = sum(one["seconds"] for one in clean if NEMESES[one["nemesis"]].at_once > 1) / 60
-    lines = [
+    return (
         f"{len(clean)} runs, {minutes:.0f} minutes, {mixed:.0f} of them with several faults at once; "
         f"{operations:,} operations, {faults} faults; {wrong} {'run' if wrong == 1 else 'runs'} did not pass."
-    ]
-    lines += ["", *_pairs(clean)]
+    )
+
+
+def render(found: Sequence[dict[str, Any]]) -> str:
+    """Markdown: how much was run, every pair of workload and nemesis, how available it was, and every defect."""
+    clean = [one for one in found if not one["defect"]]
+    lines = [_totals(clean), "", *_pairs(clean)]
     lines += ["", "| nemesis | faults | time without success, median | longest | p99 before | during | after |"]
     lines += ["|---|---|---|---|---|---|---|"]
     lines += [

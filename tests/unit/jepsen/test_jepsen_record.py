@@ -82,6 +82,17 @@ def test_the_tables() -> None:
     assert "\n| never-syncs | names | kill-leader | 1 | 1 |\n" in text
 
 
+def test_the_summary_hides_no_failure() -> None:
+    broken = {"verdict": "violation", "violations": [{"law": "made is there"}]}
+    runs = [summary(nemesis="none"), summary(**broken), summary(verdict="undecided")]
+    runs += [summary(defect="never-syncs", **broken), summary(defect="never-syncs"), summary(defect="no-quotas")]
+    assert record.render_summary([record.line_of(run) for run in runs]).splitlines()[4:] == [
+        "| names | kill-leader | **1 violated made is there**, 1 undecided |",
+        "",
+        "Planted defects found: 1 of 2, in 1 of 3 runs.",
+    ]
+
+
 def test_the_tables_stay_between_their_marks(tmp_path: Path) -> None:
     docs = tmp_path / "doc.md"
     docs.write_text(f"before\n{BEGIN}\nold\n{END}\nafter\n")
@@ -96,6 +107,6 @@ def test_the_tables_stay_between_their_marks(tmp_path: Path) -> None:
 def test_the_document_says_what_is_recorded() -> None:
     """`python -m jepsen table` writes it."""
     found = record.load()
-    assert record.render(found) == DOCS.read_text().partition(f"{BEGIN}\n")[2].partition(END)[0]
+    assert record.render_summary(found) == DOCS.read_text().partition(f"{BEGIN}\n")[2].partition(END)[0]
     assert {one["workload"] for one in found} <= set(WORKLOADS)
     assert {one["nemesis"] for one in found} <= set(NEMESES)
