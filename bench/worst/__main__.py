@@ -65,11 +65,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     except BenchError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1
-    notes = [f"Depth {options.depth}, {options.links} links, {os.cpu_count()} cores. Without a row of their own:"]
+    conditions = f"Depth {options.depth}, {options.links} links, {os.cpu_count()} cores."
+    notes = [f"{conditions} Without a row of their own:"]
     notes += [f"- {', '.join(f'`{name}`' for name in its)}: {why}." for why, its in WITHOUT_ROW.items()]
     print("", *notes, sep="\n")
     if options.record:
-        record("worst", "\n".join([*lines, "", *notes]))
+        record("worst", "\n".join([*lines, "", f"{conditions} `bench/worst/table.py` says why the others need no row."]))
     return int(longest_s > STEP_MAX_S)
 
 

@@ -4,7 +4,7 @@ import os
 
 
 def turn_off() -> None:
-    """Turn off gRPC's event engine, which saves a quarter of a call's CPU (docs/internals/decisions/0012). Call this before
+    """Turn off gRPC's event engine, which saves a quarter of a call's CPU. Call this before
     gRPC is imported. A user's own setting wins. `import keelfs` does not call it: a program may use gRPC itself."""
     os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_client,-event_engine_listener")
 

@@ -30,7 +30,7 @@ NOATIME_FL: Final = 0x80
 SYNC_FL: Final = 0x08
 #: Either of these forbids most changes.
 FIXED_FL: Final = IMMUTABLE_FL | APPEND_FL
-#: All other flags are refused: they promise behaviour that KeelFS does not have (docs/internals/decisions/0008).
+#: All other flags are refused: they promise behaviour that KeelFS does not have.
 KNOWN_FL: Final = FIXED_FL | NODUMP_FL | NOATIME_FL | SYNC_FL
 
 #: Which attributes a setattr changes, in `AttrChanges.valid` and in meta.proto's SetAttr. From include/uapi/linux/fuse.h.

@@ -1,4 +1,4 @@
-"""What was removed and still takes space, and the budgets that bound it (decision 0020).
+"""What was removed and still takes space, and the budgets that bound it (decision 0017).
 
 A removed inode has left its quotas. Its *removal* record names the accounts that had limits then, and each of them has a
 *budget* record with the sum. So a tenant gains nothing by moving or removing a directory, or by quotas of its own below it.

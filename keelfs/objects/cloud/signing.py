@@ -1,6 +1,6 @@
 """Signs requests with Signature Version 4, which S3 and Google Cloud Storage share.
 
-botocore's own signer is too slow for a server's event loop (docs/internals/decisions/0051-presigned-urls.md). A test compares
+botocore's own signer is too slow for a server's event loop (280 to 490 µs for a URL, against 17 to 36). A test compares
 the two.
 """
 

@@ -71,7 +71,7 @@ def test_a_case_is_as_on_a_local_file_system(stages: Stages, case: str) -> None:
 
 
 #: A lock, and who asks for it. The kernel does not wait for the end of an open file description, so other mounts may still meet
-#: its locks for a moment (docs/internals/decisions/0014-locks-in-the-log.md).
+#: its locks for a moment.
 HOLDS: Final = {"record": ("set", "f", "r", 0, 10), "ofd": ("set", "f", "r", 0, 10, "o"), "flock": ("flock", "f", "x")}
 ASKS: Final = {
     "getlk": ("get", "g", "w", 0, 10),

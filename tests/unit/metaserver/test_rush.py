@@ -1,4 +1,4 @@
-"""The rush after a failover: while a crowd comes back, the new leader saves work (decision 0043)."""
+"""The rush after a failover: while a crowd comes back, the new leader saves work."""
 
 from __future__ import annotations
 
