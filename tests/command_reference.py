@@ -28,11 +28,12 @@ _NOTES: Final = "<!-- notes -->"
 _GENERATED: Final = re.compile(r"^## Commands\n.*?(?=^## Symbolic links\n)", re.MULTILINE | re.DOTALL)
 #: The arguments that "Conventions" explains once, by their names and by their help.
 _KNOWN: Final = ("SERVER", "URL")
-_PLACE: Final = re.compile(r"(A path on a mount|A directory on a mount|keel://\S+), or (keel://\S+|a path on a mount)\.")
+_PLACE: Final = re.compile(r"(A (path|(file or )?directory) on a mount|keel://\S+), or (keel://\S+|a path on a mount)\.")
 #: Most commands have these options, so the page names the others.
 _USUAL: Final = "Connection"
 _COMMON: Final = "Common"
 _COMMON_FROM: Final = 3
+_REQUIRED: Final = " (required)"
 
 
 def _command(root: Any, name: str) -> Any:
@@ -63,7 +64,7 @@ def _row(option: Any) -> str:
     default = option.default if option.default not in (None, "", False, [], -1) or option.default is True else ""
     default = option.show_default if isinstance(option.show_default, str) else getattr(default, "value", default)
     default = "on" if default is True else ", ".join(default) if isinstance(default, list) else default
-    remark = " (required)" if option.required else f" (default: {default})" if default else ""
+    remark = _REQUIRED if option.required else f" (default: {default})" if default else ""
     flags = ", ".join(f"`{flag}`" for flag in (*option.opts, *option.secondary_opts))
     listed = re.search(r"[a-z\d-]+(\|[a-z\d-]+)+", option.get_help_record(typer.Context(_ROOT))[0])
     choices = ", ".join(f"`{choice}`" for choice in listed[0].split("|")) if listed else ""
@@ -93,32 +94,48 @@ def _anchor(heading: str) -> str:
 def _common() -> list[str]:
     """The rows of the single options that several commands have. Of two with one name, the more frequent is common."""
     rows = Counter(row for one in COMMANDS.values() for heading, group in _groups(one) if heading == "Options" for row in group)
-    repeated = [row for row, count in reversed(rows.most_common()) if count >= _COMMON_FROM and "(required)" not in row]
-    return sorted({_flag(row): row for row in repeated}.values())
+    repeated = [row for row, count in reversed(rows.most_common()) if count >= _COMMON_FROM and _REQUIRED not in row]
+    return sorted({_name(row): row for row in repeated}.values())
 
 
-def _flag(row: str) -> str:
-    return "--" + row.partition("`--")[2].partition("`")[0]
+def _name(row: str) -> str:
+    """The argument of a row, or the first long spelling of its option."""
+    names = row.partition(": ")[0].split("`")[1::2]
+    return next((one for one in names if one.startswith("--")), names[0])
 
 
-def _section(name: str, shared: dict[tuple[str, ...], str], common: list[str], notes: str) -> str:
-    command, groups = COMMANDS[name], list(_groups(COMMANDS[name]))
+def _rows(command: Any, shared: dict[tuple[str, ...], str]) -> list[str]:
+    """The rows of a command's arguments, and of its options outside the shared groups."""
     arguments = {metavars.of_argument(one): one.help for one in command.params if one.param_type_name == "argument"}
-    usage = " ".join((*metavars.usage(command), *["[--json]"] * ("--json" in options(name))))
     told = [
         f"- `{word}`: {_text(text)}"
         for word, text in arguments.items()
         if text and word not in _KNOWN and not _PLACE.fullmatch(text)
     ]
-    rows = [row for _, group in groups if group not in shared for row in group]
-    also = [f"[`{_flag(row)}`]({_anchor(f'{_COMMON} options')})" for row in rows if row in common]
+    return told + [row for _, group in _groups(command) if group not in shared for row in group]
+
+
+def _homes(shared: dict[tuple[str, ...], str], common: list[str]) -> dict[str, str]:
+    """For each row, the heading below which the page has it: that of shared options, or else its first command."""
+    homes = {row: name for name, command in reversed(COMMANDS.items()) for row in _rows(command, shared)}
+    homes |= {row: f"{heading} options" for rows, heading in shared.items() for row in rows}
+    return homes | dict.fromkeys(common, f"{_COMMON} options")
+
+
+def _section(name: str, shared: dict[tuple[str, ...], str], homes: dict[str, str], notes: str) -> str:
+    command = COMMANDS[name]
+    groups, rows = _groups(command), _rows(command, shared)
+    usage = " ".join((*metavars.usage(command), *["[--json]"] * ("--json" in options(name))))
+    # An example with one argument and no option only repeats the usage.
+    has_example = len(command.epilog.split()) > len(name.split()) + 1
+    also = [f"[`{_name(row)}`]({_anchor(homes[row])}){_REQUIRED * (_REQUIRED in row)}" for row in rows if homes[row] != name]
     also += [
         f"[{title.lower()}]({_anchor(f'{title} options')})" for title, group in groups if group in shared and title != _USUAL
     ]
     parts = (
         f"### {name}\n{f'`{usage}`: ' if usage else ''}{_text(command.help)}",
-        f"```sh\n{command.epilog}\n```",
-        "\n".join(row for row in (*told, *rows) if row not in common),
+        has_example and f"```sh\n{command.epilog}\n```",
+        "\n".join(row for row in rows if homes[row] == name),
         also and f"Also: {', '.join(also)}.",
         notes and f"{_NOTES}\n{notes}",
     )
@@ -149,13 +166,14 @@ def page(old: str) -> str:
     found = re.findall(r"^### (keelfs [^\n]*)\n(.*?)(?=^###? |\Z)", before, re.MULTILINE | re.DOTALL)
     notes = {name: text.partition(_NOTES)[2].strip() for name, text in found}
     shared, common = _shared(), _common()
+    homes = _homes(shared, common)
     index = [
         f"| {heading} | {' · '.join(_link(name) for name in rows if ' ' not in name)} |" for heading, rows in SECTIONS.items()
     ]
     parts = (
         "## Commands\n<!-- `python -m tests.command_reference` writes this section and the next. Edit only the notes. -->",
         "\n".join(("| | commands |", "|---|---|", *index)),
-        *(_section(name, shared, common, notes.get(name, "")) for name in COMMANDS),
+        *(_section(name, shared, homes, notes.get(name, "")) for name in COMMANDS),
         "## Shared options",
         _shared_section(_COMMON, common),
         *(_shared_section(heading, rows) for rows, heading in shared.items()),

@@ -59,7 +59,21 @@ async def scrape(server: Server) -> Scrape:
 
 
 def documented(*headings: str) -> dict[str, Row]:
-    """The rows below these headings."""
+    """The metrics below these headings. A table describes a metric, and a list names the leader's sums of the mounts' metrics."""
     sections = {one.partition("\n")[0]: one for one in DOCUMENT.read_text().split("\n## ")}
-    rows = re.findall(r"^\| `(\w+)` \| (\w+) \|(.*?)\| (.*) \|$", "\n".join(map(sections.__getitem__, headings)), re.MULTILINE)
-    return {name: Row(kind, frozenset(re.findall(r"`(\w+)`", labels)), meaning) for name, kind, labels, meaning in rows}
+    text = "\n".join(map(sections.__getitem__, headings))
+    rows = re.findall(r"^\| `(\w+)` \|(?:(.*?)\|)? (.*) \|$", text, re.MULTILINE)
+    found = {name: Row(_kind(name), frozenset(re.findall(r"`(\w+)`", labels)), meaning) for name, labels, meaning in rows}
+    return found | {name: _sum(name) for name in re.findall(r"^- `(\w+)`$", text, re.MULTILINE)}
+
+
+def _kind(name: str) -> str:
+    """A metric's type, by the rule that the page states."""
+    if name.endswith("_total"):
+        return "counter"
+    return "histogram" if name.endswith("_duration_seconds") else "gauge"
+
+
+def _sum(name: str) -> Row:
+    row = documented("A mount")[name.replace("_mounts_", "_mount_")]
+    return row._replace(labels=row.labels | {"volume"})
