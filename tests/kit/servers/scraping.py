@@ -59,7 +59,7 @@ async def scrape(server: Server) -> Scrape:
 
 
 def documented(*headings: str) -> dict[str, Row]:
-    """The metrics below these headings. A table describes a metric, and a list names the leader's sums of the mounts' metrics."""
+    """The metrics below these headings. A table describes a metric, and a list names the leader's sums."""
     sections = {one.partition("\n")[0]: one for one in DOCUMENT.read_text().split("\n## ")}
     text = "\n".join(map(sections.__getitem__, headings))
     rows = re.findall(r"^\| `(\w+)` \|(?:(.*?)\|)? (.*) \|$", text, re.MULTILINE)
