@@ -128,14 +128,16 @@ def _section(name: str, shared: dict[tuple[str, ...], str], homes: dict[str, str
     usage = " ".join((*metavars.usage(command), *["[--json]"] * ("--json" in options(name))))
     # An example with one argument and no option only repeats the usage.
     has_example = len(command.epilog.split()) > len(name.split()) + 1
-    also = [f"[`{_name(row)}`]({_anchor(homes[row])}){_REQUIRED * (_REQUIRED in row)}" for row in rows if homes[row] != name]
+    # A reader needs no link to learn the arguments and the required options.
+    own = [row for row in rows if homes[row] == name or _REQUIRED in row or not row.startswith("- `-")]
+    also = [f"[`{_name(row)}`]({_anchor(homes[row])})" for row in rows if row not in own]
     also += [
         f"[{title.lower()}]({_anchor(f'{title} options')})" for title, group in groups if group in shared and title != _USUAL
     ]
     parts = (
         f"### {name}\n{f'`{usage}`: ' if usage else ''}{_text(command.help)}",
         has_example and f"```sh\n{command.epilog}\n```",
-        "\n".join(row for row in rows if homes[row] == name),
+        "\n".join(own),
         also and f"Also: {', '.join(also)}.",
         notes and f"{_NOTES}\n{notes}",
     )

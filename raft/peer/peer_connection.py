@@ -1,4 +1,4 @@
-"""One connection to another node: TLS, frames, the handshake, and its end. docs/internals/peer-protocol.md draws the states.
+"""One connection to another node: TLS, frames, the handshake, and its end (docs/internals/peer-protocol.md).
 
     SECURING -> GREETING -> WELCOMING -> OPEN -> CLOSED
         \\___________\\___________\\_________\\-> LINGERING -^
