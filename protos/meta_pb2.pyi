@@ -1454,7 +1454,7 @@ Global___ResolvePath: _TypeAlias = ResolvePath  # noqa: Y015
 
 @_typing.final
 class StoreOwner(_message.Message):
-    """For volumes with presigned URLs (docs/internals/client-protocol.md). `offset` is any byte of the file's extent of `slice`.
+    """For volumes with presigned URLs (docs/internals/objects.md). `offset` is any byte of the file's extent of `slice`.
     the client has found this foreign record in the volume's store; empty: no longer
     """
 
