@@ -34,6 +34,7 @@ def kept_for_owner(data: Path) -> Iterator[None]:
     if os.geteuid() != 0 or owner.st_uid == 0:
         yield
         return
+    _refuse_links(data)
     advice = f"chown -R {owner.st_uid}:{owner.st_gid} {shlex.quote(os.fspath(data))}"
     before = {path for path, _ in _of_root(data)}  # root may have put secrets there
     since_s = time.time() - _COARSE_S
@@ -48,6 +49,18 @@ def kept_for_owner(data: Path) -> Iterator[None]:
                     os.chown(f"/proc/self/fd/{fd}", owner.st_uid, owner.st_gid)
         except OSError as error:
             raise ClientError(f"new files in {data} still belong to root: {error.strerror}; run: {advice}") from error
+
+
+def _refuse_links(data: Path) -> None:
+    """Raise ClientError if another user has left a symbolic link, through which the command would read or write as root."""
+    for above, directories, files in os.walk(data):
+        for path in (os.path.join(above, name) for name in (*directories, *files)):
+            with contextlib.suppress(FileNotFoundError):  # a server runs there
+                if stat.S_ISLNK((found := os.lstat(path)).st_mode) and found.st_uid != 0:
+                    raise ClientError(
+                        f"{path!r} is another user's symbolic link, which root does not follow. Run the command as the "
+                        "directory's owner. If you made the link yourself, give it to root with 'chown -h'"
+                    )
 
 
 def _of_root(data: Path) -> Iterator[tuple[str, int]]:

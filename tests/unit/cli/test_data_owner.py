@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.base.errors import ClientError
 from keelfs.cli.data_owner import kept_for_owner
 from keelfs.cli.main import make_app
 
@@ -67,3 +68,18 @@ def test_the_owner_gets_no_older_file_by_renaming_it_meanwhile(home: Path) -> No
     with kept_for_owner(home):
         renamed = secret.rename(home / "new")
     assert owners(renamed) == {(0, 0)}
+
+
+@pytest.mark.parametrize(("name", "target"), [("node.json", "admin.key"), ("state/keelfs.lock", "admin.key"), ("wal", ".")])
+def test_root_follows_no_link_that_the_owner_has_left(home: Path, name: str, target: str) -> None:
+    """A failed `cluster init` restored node.json from the link's target, and gave that copy to the owner."""
+    home.with_name("admin.key").write_text("secret")
+    (home / "identity.json").write_text("damaged")
+    (link := home / name).parent.mkdir(exist_ok=True)
+    link.symlink_to(home.parent / target)
+    with kept_for_owner(home):  # root's own link is no obstacle
+        os.lchown(link, USER, GROUP)
+    words = ["cluster", "init", "--name=n1", "--listen=127.0.0.1:7420", "--insecure", f"--data={home}"]
+    with pytest.raises(ClientError, match="symbolic link"):
+        make_app(words)(words, standalone_mode=False)
+    assert link.is_symlink()
