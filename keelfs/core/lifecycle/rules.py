@@ -12,7 +12,7 @@ from functools import lru_cache
 from itertools import combinations
 from typing import Final
 
-from keelfs.base.quantity import parse_age, parse_size
+from keelfs.base.quantity import parse_age, parse_large_size, parse_size
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import xattrs
@@ -114,7 +114,7 @@ def _rule(words: list[str]) -> PolicyRule:
         raise _invalid(f"{' '.join(words)!r} would apply to new files too; add unused=, unmodified= or keep=")
     selection = FileSelection(
         tuple(names),
-        larger=parse_size(given["larger"], _invalid) if "larger" in given else None,
+        larger=parse_large_size(given["larger"], _invalid) if "larger" in given else None,
         smaller=parse_size(given["smaller"], _invalid) if "smaller" in given else None,
         uid=_number(given, "user", 0, _ID_MAX),
         gid=_number(given, "group", 0, _ID_MAX),

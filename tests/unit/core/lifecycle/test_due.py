@@ -197,6 +197,7 @@ def test_a_damaged_record_of_the_clock_delays_expiry_by_one_period(world: AgingW
         "remove name=*",
         "remove unused=30",
         "remove unused=6m",
+        "remove unused=30d larger=100",
         "remove keep=0",
         "remove keep=1 keep=2",
         "purge keep=1",
