@@ -100,3 +100,7 @@ def test_a_server_may_ask_which_pages_are_in_memory() -> None:
 @pytest.mark.parametrize("name", ["keelfs-meta@.service", "keelfs-gateway@.service"])
 def test_a_filtered_system_call_fails_instead_of_killing_the_service(name: str) -> None:
     assert settings(name)["SystemCallErrorNumber"] == ["EPERM"]
+
+
+def test_a_node_whose_disk_is_lost_does_not_start_as_an_empty_server() -> None:
+    assert settings("keelfs-meta@.service")["AssertPathExists"] == ["/var/lib/keelfs/%i/node.json"]
