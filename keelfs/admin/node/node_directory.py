@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import shlex
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -56,11 +57,21 @@ UNFINISHED_NAME: Final = "restore.unfinished"
 SETUP_NAME: Final = "setup.unfinished"
 #: A directory with only these names counts as empty.
 NO_DATA: Final = frozenset({SETUP_NAME, "server.log", "lost+found"})
+#: Where keelfs-meta@.service expects the data directories.
+_UNIT_DIRECTORY: Final = Path("/var/lib/keelfs")
 
 
 def is_node(directory: Path) -> bool:
     """Whether the directory belongs to a node of a cluster."""
     return os.path.exists(directory / BASE_NAME)
+
+
+def how_to_start(directory: Path) -> str:
+    """Name the command that starts the directory's server, for a message."""
+    by_hand, place = command("server", "--data", directory), directory.absolute()
+    if place.parent != _UNIT_DIRECTORY or not is_node(place):
+        return by_hand
+    return f"systemctl enable --now keelfs-meta@{shlex.quote(place.name)} (or by hand: {by_hand})"
 
 
 def _is_new(directory: Path) -> bool:
@@ -353,7 +364,7 @@ def _require_no_node(directory: Path) -> None:
     if is_node(directory):
         raise ClientError(
             f"{directory} belongs to a cluster's node already; start it with: "
-            f"{command('server', '--data', directory)}, or use another directory"
+            f"{how_to_start(directory)}, or use another directory"
         )
 
 

@@ -311,7 +311,7 @@ def _restore_cluster(
     source: OpenedArchive, data: Path, at: NodeAddresses, access: NodeAccess, group: int, until_ns: int, *, force: bool
 ) -> None:
     from keelfs.admin.backup import cluster_restore
-    from keelfs.admin.node import node_settings
+    from keelfs.admin.node import node_directory, node_settings
 
     node = settings_given(at, access) if at.name or at.client else node_settings.read(data)
     if node is None and (at != NO_NODE or access != NodeAccess()):
@@ -324,7 +324,7 @@ def _restore_cluster(
     for text in done.summary():
         say(text)
     more = "; then add the other nodes with `keelfs cluster add`" if node is not None and not group else ""
-    say(f"start it with: {command('server', '--data', data)}{more}")
+    say(f"start it with: {node_directory.how_to_start(data)}{more}")
     for text in done.problems:
         fail(text)
     if done.problems:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_table, fields_of, say, size_text
+from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, fields_of, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
@@ -76,6 +76,7 @@ def create(
 ) -> None:
     """Create a mirror. An empty directory becomes its first node, with a copy of the source's metadata."""
     from keelfs.admin.mirror import mirroring
+    from keelfs.admin.node import node_directory
     from keelfs.admin.stores import mirror_store
 
     if group:
@@ -96,14 +97,16 @@ def create(
     if isinstance(done, mirroring.Renewed):
         _say_renewed(data, made, done)
     else:
-        start = f"start it with: {command('server', '--data', data)}"
+        start = f"start it with: {node_directory.how_to_start(data)}"
         say(f"{data} is node {made.name}, the first of a mirror that begins at index {done}; {start}")
 
 
 def _say_renewed(data: Path, made: NodeSettings, renewed: Any) -> None:
+    from keelfs.admin.node import node_directory
+
     say(
         f"{data} is node {made.name}, the first of a mirror that begins at index {renewed.index}; what was there is in "
-        f"{renewed.aside}, for you to remove; start the mirror with: {command('server', '--data', data)}"
+        f"{renewed.aside}, for you to remove; start the mirror with: {node_directory.how_to_start(data)}"
     )
 
 

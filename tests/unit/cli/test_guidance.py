@@ -115,3 +115,10 @@ def test_a_failed_set_up_leaves_a_single_server_usable(run: Run) -> None:
     Path("d/state").mkdir(parents=True)
     assert run("cluster init --data d --name N_1 --listen 127.0.0.1:1 --insecure")[0]
     assert run("server --data d --insecure")[0] == 0
+
+
+def test_a_node_in_the_units_directory_is_started_by_systemd(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node_directory, "_UNIT_DIRECTORY", Path.cwd() / "lib", raising=False)
+    init = "cluster init --name n1 --listen 127.0.0.1:1 --insecure --data"
+    assert "start it with: systemctl enable --now keelfs-meta@d " in run(f"{init} lib/d")[1]
+    assert "start it with: keelfs server --data d\n" in run(f"{init} d")[1]

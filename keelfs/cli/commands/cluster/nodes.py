@@ -21,7 +21,7 @@ def init(data: DataOption, at: Group[NodeAddresses], access: Group[NodeAccess], 
 
     node_directory.found(data, settings_given(at, access))
     group_directory.want(data, groups)
-    say(f"{data} is node {at.name}, the first of a new cluster; start it with: {command('server', '--data', data)}")
+    say(f"{data} is node {at.name}, the first of a new cluster; start it with: {node_directory.how_to_start(data)}")
 
 
 def add(
@@ -33,12 +33,12 @@ def add(
     access: Group[NodeAccess],
 ) -> None:
     """Add a node to a cluster. It receives the data, and has no vote until it is promoted."""
-    from keelfs.admin.node import joining
+    from keelfs.admin.node import joining, node_directory
 
     made = settings_given(at, access, server_admin_addresses(server, server_admin))
     with asked_as(made, server, server_admin) as client:
         joining.add(client, data, made)
-        say(f"node {at.name} is a learner of the cluster; start it with: {command('server', '--data', data)}")
+        say(f"node {at.name} is a learner of the cluster; start it with: {node_directory.how_to_start(data)}")
         say(f"it will serve mounts. If it should vote too, run: {command('cluster', 'promote', at.name, server)}")
 
 
@@ -92,7 +92,7 @@ def recover(
         was, now = node_directory.go_alone(place)
         say(
             f"{place} is now a cluster of its own: node {now.name}, cluster {now.identity.cluster_id}, with everything up to "
-            f"index {was.last_index} of term {was.last_term}. Start it with: {command('server', '--data', data)}"
+            f"index {was.last_index} of term {was.last_term}. Start it with: {node_directory.how_to_start(data)}"
         )
     if others := ", ".join(member.name for member in was.membership.members if member.name != was.name):
         then = "add these nodes again with 'keelfs cluster add'" if 1 in places else "start them, and they join again"
