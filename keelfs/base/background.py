@@ -19,6 +19,8 @@ from typing import Final
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 
+#: Starts another Python. It imports nothing from the working directory, and ignores PYTHONPATH if this process does.
+PYTHON: Final = (sys.executable, "-I" if sys.flags.isolated else "-P")
 READY: Final = b"ready\n"
 _FLAGS: Final = ("-d", "--background")
 _MESSAGE_MAX: Final = 64 << 10
@@ -76,7 +78,7 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | No
     read_end, write_end = os.pipe()
     try:
         child = subprocess.Popen(
-            [sys.executable, "-P", "-m", "keelfs", *arguments, "--ready-fd", str(write_end)],
+            [*PYTHON, "-m", "keelfs", *arguments, "--ready-fd", str(write_end)],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,

@@ -11,13 +11,13 @@ import contextlib
 import errno
 import json
 import os
-import sys
 import uuid
 from collections.abc import AsyncGenerator
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.background import PYTHON
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import reads
@@ -155,7 +155,7 @@ async def reader_output(resources: ServerResources, what: str, module: str, *arg
     """What a process of replica/state_reader.py writes. Raises ReaderFailed, and AdminError if it or the client stalls."""
     await resources.pressure.checkpoint_now()  # the process reads the state from disk
     state = str(resources.config.data_dir / "state")
-    command = (sys.executable, "-P", "-m", f"keelfs.metaserver.{module}", state, *arguments)
+    command = (*PYTHON, "-m", f"keelfs.metaserver.{module}", state, *arguments)
     try:
         async with asyncio.timeout(STALL_S) as stall, child_process.running(command, piped=True) as process:
             while data := await process.read(PIECE_BYTES):

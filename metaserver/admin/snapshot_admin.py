@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import errno
 import os
-import sys
 from dataclasses import replace
 from typing import Final
 from urllib.parse import quote_from_bytes
 
 from google.protobuf.message import DecodeError
 
+from keelfs.base.background import PYTHON
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.errors import FsError
@@ -87,7 +87,7 @@ async def restore(resources: ServerResources, volume: str, path: bytes, name: by
     if not name or b"\0" in name:
         raise FsError(errno.EINVAL, "name a snapshot")
     url = f"keel://{resources.clients()}/{volume}/{quote_from_bytes(path.strip(b'/'))}"
-    command = (sys.executable, "-P", "-m", "keelfs", "snapshot", "restore", "--json", "--as-root", "--", url, os.fsdecode(name))
+    command = (*PYTHON, "-m", "keelfs", "snapshot", "restore", "--json", "--as-root", "--", url, os.fsdecode(name))
     async with child_process.running(command, env=child_process.environment(resources.config), piped=True) as process:
         if await process.wait():  # its few lines of output fit into the pipes
             raise FsError(errno.EIO, (await process.complaint()).removeprefix("keelfs: "))

@@ -7,7 +7,7 @@ import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from keelfs.base.background import tell_systemd
+from keelfs.base.background import PYTHON, tell_systemd
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.config.settings import token_environment
@@ -70,7 +70,7 @@ class HeldMount:
         passed = [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in (ready_fd, fuse_fd) if fd >= 0]
         # The arguments may have relative paths.
         shell = ["/bin/sh", "-c", 'cd -P "$0"; exec "$@"', self._started_in]
-        os.posix_spawn(shell[0], [*shell, sys.executable, "-P", "-m", "keelfs", *words], self._environment, file_actions=passed)
+        os.posix_spawn(shell[0], [*shell, *PYTHON, "-m", "keelfs", *words], self._environment, file_actions=passed)
 
     def replaced_by(self, pid: int) -> None:
         tell_systemd(self._environment.get("NOTIFY_SOCKET", ""), f"MAINPID={pid}")

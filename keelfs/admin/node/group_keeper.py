@@ -13,7 +13,6 @@ Each node adds and promotes itself. The node that leads the group removes others
 from __future__ import annotations
 
 import subprocess
-import sys
 import threading
 import time
 from contextlib import closing, suppress
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.admin.node import group_directory, group_rules, joining, node_directory
 from keelfs.admin_client import AdminClient
+from keelfs.base.background import PYTHON
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
@@ -232,9 +232,7 @@ class GroupKeeper(threading.Thread):
         self.is_starting = False
         words = ["mirror", "create", "--data", str(self._first.data), "--group", str(self._group)]
         _log.info("copying a Raft group of the source", group=self._group)
-        with subprocess.Popen(
-            [sys.executable, "-P", "-m", "keelfs", *words], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
-        ) as child:
+        with subprocess.Popen([*PYTHON, "-m", "keelfs", *words], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as child:
             while child.poll() is None and not self._ending.wait(_HURRY_S):
                 pass
             child.terminate()

@@ -13,7 +13,6 @@ import os
 import shlex
 import shutil
 import subprocess
-import sys
 import sysconfig
 import tempfile
 import time
@@ -27,7 +26,7 @@ from keelfs.admin.node import local_plan
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.processes import stop_child
 from keelfs.admin.node.supervisor import Supervisor
-from keelfs.base.background import spawn
+from keelfs.base.background import PYTHON, spawn
 from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
 from keelfs.base.terminal import out
@@ -98,7 +97,7 @@ def _work(source: Path, mountpoint: Path) -> None:
     with step(f"compare the checksums of {count} files with the original"):
         compare(source, tree)
     with step("build on the mount: byte-compile every module"):
-        call([sys.executable, "-P", "-m", "compileall", "-q", str(tree)])
+        call([*PYTHON, "-m", "compileall", "-q", str(tree)])
     with step("sqlite on the mount: 1,000 rows in WAL mode"):
         sqlite_rows(mountpoint / "demo.db")
 
@@ -148,7 +147,7 @@ def _run(line: str, refusal: str = "") -> None:
     say(f"$ {line}" + ("    # must fail" if refusal else ""))
     words = shlex.split(line)
     if words[0] == "keelfs":
-        words = [sys.executable, "-P", "-m", *words]
+        words = [*PYTHON, "-m", *words]
     english = {**os.environ, "LC_ALL": "C"}
     done = subprocess.run(words, env=english, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     for shown in done.stdout.rstrip().splitlines():

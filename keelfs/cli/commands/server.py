@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
 import typer
 
-from keelfs.base.background import ReadyPipe, start_in_background
+from keelfs.base.background import PYTHON, ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.server import Metrics, Server
 
 
-_KEELFS: Final = (sys.executable, "-P", "-m", "keelfs")
+_KEELFS: Final = (*PYTHON, "-m", "keelfs")
 
 BackgroundOption = Annotated[
     bool, typer.Option("-d", "--background", help="Run in the background. Return when the server answers.")
