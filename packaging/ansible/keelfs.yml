@@ -6,7 +6,8 @@
   gather_facts: false
   any_errors_fatal: true
   vars: &shared
-    secrets: "{{ keelfs_secrets | default(inventory_dir ~ '/secrets') }}"
+    # Absolute, because `is exists` reads other paths differently from the modules that write the notes.
+    secrets: "{{ keelfs_secrets | default(inventory_dir ~ '/secrets') | expanduser | realpath }}"
     is_server: "{{ 'keelfs_servers' in group_names }}"
     is_client: "{{ 'keelfs_clients' in group_names }}"
     node: "{{ inventory_hostname }}"
