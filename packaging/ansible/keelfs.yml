@@ -136,6 +136,12 @@
           ansible.builtin.systemd: &started {name: "{{ unit }}", state: started, enabled: true}
           when: is_server and keelfs_data.stat.exists
 
+        # In a cluster that was set up by hand, the nodes' names may differ from the inventory's.
+        - name: Look for nodes of any name
+          ansible.builtin.command: find -L /var/lib/keelfs -maxdepth 2 -name node.json
+          register: any_node
+          changed_when: false
+
         - name: Note that the cluster exists
           ansible.builtin.copy: &noted
             dest: "{{ secrets }}/cluster-exists"
@@ -143,7 +149,7 @@
             content: "While this file exists, the playbook creates no new cluster, even if all servers are empty.\n"
           become: false
           delegate_to: localhost
-          when: is_server and keelfs_data.stat.exists
+          when: is_server and any_node.stdout != ''
 
 - name: Add the new nodes, one at a time
   hosts: keelfs_servers

@@ -149,3 +149,8 @@ def test_the_playbook_sets_up_a_cluster_and_upgrades_it_under_load(hosts: Hosts)
     hosts.run("desk", f"{admin} cluster remove n1 10.0.0.2; {_PLAY} --limit n1")
     assert "mount-n1" not in hosts.run("desk", f"{admin} grant list 10.0.0.2"), "the playbook has undone a revocation"
     assert "3 of 3 voters" in hosts.run("desk", f"{admin} status --check 10.0.0.1")
+
+    # Nor must a server whose node has another name, as in a cluster that was set up by hand.
+    renamed = "sed '/ n[23]:/d; / n1:$/d; s/ n1: {/ one: {ansible_host: n1, /' -i inventory.yml; rm secrets/cluster-exists"
+    hosts.attempt("desk", f"{renamed}; {_PLAY} --limit one")
+    hosts.run("n1", "test -e /etc/keelfs/one.crt; test ! -e /var/lib/keelfs/one/node.json")
