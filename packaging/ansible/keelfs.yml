@@ -42,6 +42,19 @@
         msg: A server cannot be called {{ node }}. Rename it in the inventory.
       when: is_server and node is match('(ca|admin|mount-.*)$')
 
+    # systemd would call the path active, and users would write to the wrong file system.
+    - name: Refuse mountpoints that have something else
+      ansible.builtin.shell: |
+        path={{ item.path | quote }}
+        if findmnt -Cno SOURCE -t noautofs -M "$path" | grep -vx 'keel://[^/]*/'{{ item.volume | quote }} ||
+          findmnt --fstab -Cno SOURCE -M "$path" | grep -v ^keel://; then
+          echo "$path has another file system or volume. Unmount it, and remove it from /etc/fstab." >&2
+          exit 1
+        fi
+      loop: &mounts "{{ keelfs_mounts | default([]) }}"
+      changed_when: false
+      when: is_client
+
     - name: Create the cluster's secrets
       delegate_to: localhost
       run_once: true
@@ -297,7 +310,7 @@
         - name: Allow the client to mount
           ansible.builtin.command: "{{ as_admin }} grant add {{ client }} keel://{{ servers }}/{{ item.volume }}"
           delegate_to: localhost
-          loop: &mounts "{{ keelfs_mounts | default([]) }}"
+          loop: *mounts
           when:
             - (secrets ~ '/' ~ client ~ '@' ~ item.volume ~ '.granted') is not exists
             - item.volume not in grants.stdout | from_json | selectattr('name', 'eq', client) | map(attribute='volume')

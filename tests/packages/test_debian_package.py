@@ -125,6 +125,8 @@ def test_the_playbook_sets_up_a_cluster_and_upgrades_it_under_load(hosts: Hosts)
     hosts.follow("docs/guides/ansible.md")
     assert re.findall(r"changed=(\d+)", hosts.run("desk", f"{_PLAY} -e 'keelfs_secrets=~/secrets'")) == ["0"] * 4
     assert "this cluster's CA" in hosts.run("desk", f"fails {_PLAY} -e keelfs_secrets=/root/other")
+    other_volume = shlex.quote("{keelfs_mounts: [{volume: other, path: /mnt/team}]}")
+    assert '"stderr": "/mnt/team has another' in hosts.run("desk", f"fails {_PLAY} -e {other_volume}")
     assert hosts.run("n2", "find /etc /run /root -name admin.key -o -name ca.key") == ""
     hosts.run("desk", "ls secrets/recovery/*.key; test -z \"$(journalctl -qg 'AWS_SECRET_ACCESS_KE[Y]')\"")
 
