@@ -6,7 +6,8 @@
   gather_facts: false
   any_errors_fatal: true
   vars: &shared
-    secrets: "{{ keelfs_secrets | default(inventory_dir ~ '/secrets') }}"
+    # Absolute, because `is exists` reads other paths differently from the modules that write the notes.
+    secrets: "{{ keelfs_secrets | default(inventory_dir ~ '/secrets') | expanduser | realpath }}"
     is_server: "{{ 'keelfs_servers' in group_names }}"
     is_client: "{{ 'keelfs_clients' in group_names }}"
     node: "{{ inventory_hostname }}"
@@ -40,6 +41,19 @@
       ansible.builtin.fail:
         msg: A server cannot be called {{ node }}. Rename it in the inventory.
       when: is_server and node is match('(ca|admin|mount-.*)$')
+
+    # systemd would call the path active, and users would write to the wrong file system.
+    - name: Refuse mountpoints that have something else
+      ansible.builtin.shell: |
+        path={{ item.path | quote }}
+        if findmnt -Cno SOURCE -t noautofs -M "$path" | grep -vx 'keel://[^/]*/'{{ item.volume | quote }} ||
+          findmnt --fstab -Cno SOURCE -M "$path" | grep -v ^keel://; then
+          echo "$path has another file system or volume. Unmount it, and remove it from /etc/fstab." >&2
+          exit 1
+        fi
+      loop: &mounts "{{ keelfs_mounts | default([]) }}"
+      changed_when: false
+      when: is_client
 
     - name: Create the cluster's secrets
       delegate_to: localhost
@@ -135,6 +149,12 @@
           ansible.builtin.systemd: &started {name: "{{ unit }}", state: started, enabled: true}
           when: is_server and keelfs_data.stat.exists
 
+        # In a cluster that was set up by hand, the nodes' names may differ from the inventory's.
+        - name: Look for nodes of any name
+          ansible.builtin.command: find -L /var/lib/keelfs -maxdepth 2 -name node.json
+          register: any_node
+          changed_when: false
+
         - name: Note that the cluster exists
           ansible.builtin.copy: &noted
             dest: "{{ secrets }}/cluster-exists"
@@ -142,7 +162,7 @@
             content: "While this file exists, the playbook creates no new cluster, even if all servers are empty.\n"
           become: false
           delegate_to: localhost
-          when: is_server and keelfs_data.stat.exists
+          when: is_server and any_node.stdout != ''
 
 - name: Add the new nodes, one at a time
   hosts: keelfs_servers
@@ -290,7 +310,7 @@
         - name: Allow the client to mount
           ansible.builtin.command: "{{ as_admin }} grant add {{ client }} keel://{{ servers }}/{{ item.volume }}"
           delegate_to: localhost
-          loop: &mounts "{{ keelfs_mounts | default([]) }}"
+          loop: *mounts
           when:
             - (secrets ~ '/' ~ client ~ '@' ~ item.volume ~ '.granted') is not exists
             - item.volume not in grants.stdout | from_json | selectattr('name', 'eq', client) | map(attribute='volume')

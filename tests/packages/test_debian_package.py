@@ -123,8 +123,10 @@ def test_the_guides_cluster_survives_reboots_and_a_removal(hosts: Hosts) -> None
 def test_the_playbook_sets_up_a_cluster_and_upgrades_it_under_load(hosts: Hosts) -> None:
     hosts.run("desk", _INSTALL)
     hosts.follow("docs/guides/ansible.md")
-    assert re.findall(r"changed=(\d+)", hosts.run("desk", _PLAY)) == ["0"] * 4
+    assert re.findall(r"changed=(\d+)", hosts.run("desk", f"{_PLAY} -e 'keelfs_secrets=~/secrets'")) == ["0"] * 4
     assert "this cluster's CA" in hosts.run("desk", f"fails {_PLAY} -e keelfs_secrets=/root/other")
+    other_volume = shlex.quote("{keelfs_mounts: [{volume: other, path: /mnt/team}]}")
+    assert '"stderr": "/mnt/team has another' in hosts.run("desk", f"fails {_PLAY} -e {other_volume}")
     assert hosts.run("n2", "find /etc /run /root -name admin.key -o -name ca.key") == ""
     hosts.run("desk", "ls secrets/recovery/*.key; test -z \"$(journalctl -qg 'AWS_SECRET_ACCESS_KE[Y]')\"")
 
@@ -149,3 +151,8 @@ def test_the_playbook_sets_up_a_cluster_and_upgrades_it_under_load(hosts: Hosts)
     hosts.run("desk", f"{admin} cluster remove n1 10.0.0.2; {_PLAY} --limit n1")
     assert "mount-n1" not in hosts.run("desk", f"{admin} grant list 10.0.0.2"), "the playbook has undone a revocation"
     assert "3 of 3 voters" in hosts.run("desk", f"{admin} status --check 10.0.0.1")
+
+    # Nor must a server whose node has another name, as in a cluster that was set up by hand.
+    renamed = "sed '/ n[23]:/d; / n1:$/d; s/ n1: {/ one: {ansible_host: n1, /' -i inventory.yml; rm secrets/cluster-exists"
+    hosts.attempt("desk", f"{renamed}; {_PLAY} --limit one")
+    hosts.run("n1", "test -e /etc/keelfs/one.crt; test ! -e /var/lib/keelfs/one/node.json")
