@@ -71,6 +71,14 @@ def parse_duration(text: str, error: Callable[[str], Exception] = _usage_error) 
     return seconds
 
 
+def parse_long_duration(text: str) -> float:
+    """Parse a duration for which a bare number may mean hours or days, such as a retention. Raises a usage error."""
+    seconds, number = parse_duration(text), text.strip()
+    if seconds and number[-1].isdigit():
+        raise _usage_error(f"{number} would be seconds; add a unit, as in {number}d, {number}h or {number}s")
+    return seconds
+
+
 def parse_age(text: str, error: Callable[[str], Exception] = _usage_error) -> int:
     """Parse the age of files into seconds. Raises a usage error."""
     # Somebody who writes 30 or 6m may mean days or months, and would lose everything that is older than a few minutes.

@@ -17,7 +17,7 @@ from keelfs.base.console import emit_fields, emit_json, emit_table, say, size_te
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Processes
 from keelfs.base.log import configure_logs
-from keelfs.base.quantity import parse_duration
+from keelfs.base.quantity import parse_long_duration
 from keelfs.base.saved_steps import saved_steps
 from keelfs.base.terminal import count_progress, progress
 from keelfs.cli.commands.shared_options import ResumeOption
@@ -62,7 +62,7 @@ def gc(
 
     configure_logs("warning", settings().log_format)
     grpc_engine.ignore_forks()
-    older_than_s = parse_duration(older_than)
+    older_than_s = parse_long_duration(older_than)
     url = volume_of(target)
     with asked(str(url), admin_at, target) as client, ExitStack() as stack:
         volume = client.volume(url.volume)

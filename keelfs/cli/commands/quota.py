@@ -13,7 +13,7 @@ from keelfs.base.console import age_text, emit_fields, emit_json, emit_table, fi
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
-from keelfs.base.quantity import parse_count, parse_duration, parse_large_size
+from keelfs.base.quantity import parse_count, parse_large_size, parse_long_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
@@ -189,7 +189,7 @@ def set_quota(
         if text:
             setattr(request, name, parse_large_size(text) if name in sizes else parse_count(text))
     if grace:
-        request.grace_s = min(int(parse_duration(grace)), 2**32 - 1)
+        request.grace_s = min(int(parse_long_duration(grace)), 2**32 - 1)
     _change(request, target, admin_at, as_json)
 
 

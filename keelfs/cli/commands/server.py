@@ -14,7 +14,7 @@ from keelfs.base.background import PYTHON, ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.quantity import parse_count, parse_duration, parse_large_size
+from keelfs.base.quantity import parse_count, parse_duration, parse_large_size, parse_long_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands.shared_options import DashboardOption, LogOptions, MetricsOption
 from keelfs.client.volume_url import parse_address
@@ -91,8 +91,8 @@ class LimitOptions:
             sessions_max=parse_count(self.max_sessions or site.max_sessions),
             delete_delay_s=parse_duration(self.delete_delay or site.delete_delay),
             changelog_bytes=parse_large_size(self.changelog_size),
-            changelog_keep_s=parse_duration(self.changelog_keep),
-            mirror_retention_s=parse_duration(self.mirror_retention),
+            changelog_keep_s=parse_long_duration(self.changelog_keep),
+            mirror_retention_s=parse_long_duration(self.mirror_retention),
             log_segment_bytes=self.log_segment,
             log_retain_bytes=self.log_retain,
         )

@@ -122,3 +122,16 @@ def test_a_node_in_the_units_directory_is_started_by_systemd(run: Run, monkeypat
     init = "cluster init --name n1 --listen 127.0.0.1:1 --insecure --data"
     assert "start it with: systemctl enable --now keelfs-meta@d " in run(f"{init} lib/d")[1]
     assert "start it with: keelfs server --data d\n" in run(f"{init} d")[1]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "server --data d --insecure --mirror-retention",
+        "server --data d --insecure --changelog-keep",
+        "gc keel://127.0.0.1:1/v --older-than",
+        "quota set keel://127.0.0.1:1/v --grace",
+    ],
+)
+def test_a_number_of_days_is_not_taken_for_seconds(run: Run, words: str) -> None:
+    assert "7 would be seconds; add a unit" in run(f"{words} 7")[1]
