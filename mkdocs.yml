@@ -66,6 +66,7 @@ nav:
           - guides/share-a-directory.md
           - guides/three-nodes.md
           - guides/mount-at-boot.md
+          - guides/add-users.md
           - guides/ansible.md
           - guides/learners.md
           - guides/kubernetes.md

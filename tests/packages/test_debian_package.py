@@ -93,6 +93,7 @@ def test_lintian_finds_no_error() -> None:
 
 @pytest.mark.examples(page="docs/guides/three-nodes.md")
 @pytest.mark.examples(page="docs/guides/mount-at-boot.md")
+@pytest.mark.examples(page="docs/guides/add-users.md")
 def test_the_guides_cluster_survives_reboots_and_a_removal(hosts: Hosts) -> None:
     for host in (*_NODES, "desk"):
         hosts.run(host, _INSTALL)
@@ -101,6 +102,8 @@ def test_the_guides_cluster_survives_reboots_and_a_removal(hosts: Hosts) -> None
     assert hosts.run("desk", f"{tab}; echo $COMPREPLY") == "mount\n"
     hosts.follow("docs/guides/three-nodes.md")
     hosts.follow("docs/guides/mount-at-boot.md")
+    hosts.follow("docs/guides/add-users.md")
+    hosts.run("desk", "test -s /usr/share/doc/keelfs/docs/operations/recover.md")
     assert hosts.run("n1", "ps -o user= $(systemctl show -P MainPID keelfs-meta@n1)") == "keelfs\n"
 
     intact = "soon mountpoint /mnt/team; for n in $(seq 100); do seq ${n}00 | cmp - /mnt/team/$n; done"
