@@ -43,11 +43,10 @@ def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
         raise FsError(errno.EINVAL, "the clone would be inside its source")
     clone_walk.require_readable(txn, top, op.cred)  # before the leader creates a snapshot for it
     cost = cost_of_copy(txn, top)
-    for number, account in above:
+    for _, account in above:
         if not _fits(quotas.headroom(account, now_ns), cost):
-            raise FsError(
-                errno.EDQUOT, f"directory {number} has no quota for {cost.bytes} bytes, {cost.files + cost.dirs} inodes more"
-            )
+            needs = f"{cost.bytes} bytes and {cost.files + cost.dirs} inodes"
+            raise FsError(errno.EDQUOT, f"the clone needs {needs}, which would exceed a quota; see `keelfs quota list`")
     return Admitted(top, not _fits(quotas.headroom_of_volume(txn, volume), cost))
 
 
