@@ -81,7 +81,7 @@ test-fast: setup-dev
 	tests/unit $(addprefix tests/repository/test_,tidy.py docs_architecture.py example_runner.py)
 
 # Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests, unless only tests fail.
-test: needs-root setup-dev ## everything that must pass; 14 to 20 minutes on 2 cores; needs root
+test: needs-root setup-dev ## everything that must pass; about 25 minutes on 2 cores; needs root
 	@mkdir -p build
 	nice -n 19 $(MAKE) -k lint docs >build/lint.log 2>&1 & \
 	$(MAKE) compile-tests && .ci/test; tests=$$?; wait $$!; lint=$$?; \

@@ -140,8 +140,8 @@ def _show(quotas: list[admin_pb2.Quota]) -> None:
     )
     if kept := [one for one in quotas if one.kept_bytes or one.kept_inodes]:
         emit_table(
-            "",
-            ("snapshots and removed open files of", "keep", "count as used", "inodes", "inodes counted"),
+            "kept by snapshots and removed open files",
+            ("whose", "size", "counted as used", "inodes", "inodes counted"),
             (
                 (
                     name_of(one),
