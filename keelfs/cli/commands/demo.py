@@ -30,6 +30,7 @@ from keelfs.base.background import PYTHON, spawn
 from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
 from keelfs.base.terminal import out
+from keelfs.config import settings
 from keelfs.protos.referral import PORTS
 
 _SKIP: Final = {
@@ -77,6 +78,7 @@ def _demonstrate(directory: Path) -> None:
         unpack(source_tree(), source)  # somebody may be working on the tree itself
     plan = local_plan.plan(directory / "cluster", 3)
     os.environ.update(plan.client_env)  # this machine's settings may name the certificates of a real cluster
+    settings.override({"recovery_dir": str(directory / "recovery")})  # not among the keys of real clusters
     with contextlib.chdir(directory), Supervisor(plan, mountpoint, say) as running:
         _heading("1. Run a cluster")
         running.start()

@@ -236,6 +236,7 @@ def test_the_demonstration_runs_to_its_end_and_imports_nothing_from_the_working_
     assert "All files are unchanged." in done.stdout
     for shown in ("3 of 3 voters", "Permission denied", "Disk quota exceeded", "  hello from the mirror", "--driver pyfuse3"):
         assert shown in done.stdout + done.stderr
+    assert list(home.glob("demo/recovery/*.key"))
     assert not os.path.ismount(home / "demo/mnt")
     assert not os.path.ismount(home / "demo/away")
     assert not processes(str(home / "demo"))
