@@ -31,10 +31,11 @@ def kept_for_owner(data: Path) -> Iterator[None]:
     the one above it. command.py does this for every command with a parameter `data`. Raises ClientError."""
     data = data.absolute()
     owner = next(os.stat(one) for one in (data, *data.parents) if os.path.exists(one))
+    if os.geteuid() == 0:
+        _refuse_links(data, owner)
     if os.geteuid() != 0 or owner.st_uid == 0:
         yield
         return
-    _refuse_links(data)
     advice = f"chown -R {owner.st_uid}:{owner.st_gid} {shlex.quote(os.fspath(data))}"
     before = {path for path, _ in _of_root(data)}  # root may have put secrets there
     since_s = time.time() - _COARSE_S
@@ -51,16 +52,23 @@ def kept_for_owner(data: Path) -> Iterator[None]:
             raise ClientError(f"new files in {data} still belong to root: {error.strerror}; run: {advice}") from error
 
 
-def _refuse_links(data: Path) -> None:
+def _refuse_links(data: Path, owner: os.stat_result) -> None:
     """Raise ClientError if another user has left a symbolic link, through which the command would read or write as root."""
-    for above, directories, files in os.walk(data):
-        for path in (os.path.join(above, name) for name in (*directories, *files)):
-            with contextlib.suppress(FileNotFoundError):  # a server runs there
-                if stat.S_ISLNK((found := os.lstat(path)).st_mode) and found.st_uid != 0:
-                    raise ClientError(
-                        f"{path!r} is another user's symbolic link, which root does not follow. Run the command as the "
-                        "directory's owner. If you made the link yourself, give it to root with 'chown -h'"
-                    )
+    for one in (data, *data.parents):  # a user may link to their own directory
+        _refuse_link(os.fspath(one), trusted_uid=owner.st_uid)
+    if owner.st_uid != 0 or owner.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        for above, directories, files in os.walk(data):
+            for name in (*directories, *files):
+                _refuse_link(os.path.join(above, name))
+
+
+def _refuse_link(path: str, trusted_uid: int = 0) -> None:
+    with contextlib.suppress(OSError):  # a server may have removed it; the command reports a path that it cannot use
+        if stat.S_ISLNK((found := os.lstat(path)).st_mode) and found.st_uid not in (0, trusted_uid):
+            raise ClientError(
+                f"{path!r} is another user's symbolic link, which root does not follow. Run the command as the "
+                "directory's owner. If you made the link yourself, give it to root with 'chown -h'"
+            )
 
 
 def _of_root(data: Path) -> Iterator[tuple[str, int]]:

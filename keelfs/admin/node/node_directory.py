@@ -380,7 +380,10 @@ def _require_empty(directory: Path) -> None:
 def _with_settings(directory: Path, made: NodeSettings) -> Iterator[None]:
     """Write node.json, and restore the old one if the body fails."""
     path = directory / node_settings.FILE_NAME
-    before = path.read_bytes() if path.exists() else None
+    before = None
+    # Through a link, root would copy one of its own files for the directory's owner.
+    with contextlib.suppress(FileNotFoundError), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+        before = file.read()
     node_settings.write(directory, made)
     try:
         yield

@@ -83,3 +83,23 @@ def test_root_follows_no_link_that_the_owner_has_left(home: Path, name: str, tar
     with pytest.raises(ClientError, match="symbolic link"):
         make_app(words)(words, standalone_mode=False)
     assert link.is_symlink()
+
+
+@pytest.mark.parametrize("data", ["link", "link/new", "."])
+def test_nor_a_users_link_to_or_in_a_directory_of_root(tmp_path: Path, data: str) -> None:
+    tmp_path.chmod(0o777)
+    (tmp_path / "private").mkdir()
+    (tmp_path / "link").symlink_to("private")
+    os.lchown(tmp_path / "link", USER, GROUP)
+    with pytest.raises(ClientError, match="symbolic link"), kept_for_owner(tmp_path / data):
+        pass
+
+
+def test_a_link_that_appears_after_the_check_is_not_copied(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (secret := home.with_name("admin.key")).write_text("secret")
+    (home / "identity.json").write_text("damaged")
+    monkeypatch.setattr("keelfs.cli.data_owner._refuse_links", lambda *_: (home / "node.json").symlink_to(secret))
+    words = ["cluster", "init", "--name=n1", "--listen=127.0.0.1:7420", "--insecure", f"--data={home}"]
+    with pytest.raises(ClientError):
+        make_app(words)(words, standalone_mode=False)
+    assert (home / "node.json").is_symlink()
