@@ -32,7 +32,8 @@ class Conditions:
     group: int | None = None
 
     def words(self, ages: Ages) -> list[str]:
-        numbers = {"larger": self.larger, "smaller": self.smaller, "user": self.user, "group": self.group}
+        larger = None if self.larger is None else f"{self.larger}B"
+        numbers = {"larger": larger, "smaller": self.smaller, "user": self.user, "group": self.group}
         return [
             f"{UNUSED if self.unused else OLD}={ages.age_s(self.before)}s",
             *(f"name={name}" for name in self.names),
