@@ -1132,7 +1132,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: keelfs-setup-481d264f
+  name: keelfs-setup-b4b9c164
   namespace: keelfs
   labels:
     app.kubernetes.io/name: keelfs
