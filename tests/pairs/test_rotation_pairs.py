@@ -15,7 +15,8 @@ from tests.kit.waiting import let_pass
 from tests.pairs import events, features
 from tests.pairs.place import Place, Stage
 
-pytestmark = pytest.mark.soak
+# Mounts end a rotation that makes them no faster, as it does when their programs get too little CPU time.
+pytestmark = [pytest.mark.soak, pytest.mark.alone]
 
 
 def flood_in(place: Place, name: str) -> Flood:
