@@ -60,7 +60,10 @@ class Tab:
     def log_in(self, name):
         """Without the form, which is faster."""
         form = {"token": token_of(self.scene.certs, name, actions=True)}
-        self.page.request.post(f"{self.origin}/login", form=form, headers={"Origin": self.origin}, max_redirects=0)
+        # The server may be closing the idle connection just now. A browser then tries again by itself.
+        self.page.request.post(
+            f"{self.origin}/login", form=form, headers={"Origin": self.origin}, max_redirects=0, max_retries=1
+        )
         return self
 
     def paste_token(self, name, path):

@@ -61,7 +61,9 @@ def times_s(served, expected):
         for path, text in expected.items():
             page.context.clear_cookies()
             form = {"token": token_of(own_certificates.authority(), "admin")}
-            page.request.post(f"{served.origin}/login", form=form, headers={"Origin": served.origin}, max_redirects=0)
+            page.request.post(
+                f"{served.origin}/login", form=form, headers={"Origin": served.origin}, max_redirects=0, max_retries=1
+            )
             page.goto(f"{served.origin}/static/icon.svg")
             began_s = time.monotonic()
             page.goto(served.origin + path)
