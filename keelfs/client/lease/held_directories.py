@@ -173,10 +173,9 @@ class HeldDirectories:
         """Call this after delivering the answers of the same frame."""
         if notification.HasField("inval_entry"):
             self.demand.changed_elsewhere(notification.inval_entry.parent)
-            if self._remote:  # mounts that only alternate would gain nothing from a rotation
-                self.rotation.changed_elsewhere(notification.inval_entry.parent)
-        elif notification.HasField("inval_directory") and self._remote:
-            self.rotation.changed_elsewhere(notification.inval_directory.ino)
+            self.rotation.changed_elsewhere(notification.inval_entry.parent, overlaps=bool(self._remote))
+        elif notification.HasField("inval_directory"):
+            self.rotation.changed_elsewhere(notification.inval_directory.ino, overlaps=bool(self._remote))
         elif notification.HasField("recall"):  # after the answers' callbacks, which may take the lease
             asyncio.get_running_loop().call_soon(self.recall, notification.recall.ino)
 

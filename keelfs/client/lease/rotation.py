@@ -59,9 +59,12 @@ class Rotation:
         link.events.is_rotating.subscribe(lambda ino: ino == self.directory)
         link.events.session_ended.subscribe(lambda _: self.stop())
 
-    def changed_elsewhere(self, ino: int) -> None:
-        """Note that another mount changes the directory."""
-        if (sample := self._known.get(ino)) is not None:
+    def changed_elsewhere(self, ino: int, *, overlaps: bool) -> None:
+        """Note that another mount changes the directory. `overlaps`: a change of this mount is under way.
+
+        Mounts that only alternate gain nothing from a rotation, so contention begins with an overlap. After that every
+        notification counts, because many arrive between two changes even of a busy mount."""
+        if (sample := self._known.get(ino)) is not None and (overlaps or sample.contended_until_s > -math.inf):
             sample.contended_until_s = self._clock() + QUIET_S
 
     def count_remote_change(self, ino: int, sent_s: float) -> None:

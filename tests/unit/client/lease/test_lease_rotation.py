@@ -35,7 +35,7 @@ def join(mount: Mount, ino: int) -> None:
     own = mount.meta.router.held.rotation
     while not own.directory:
         own.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
-        own.changed_elsewhere(ino)
+        own.changed_elsewhere(ino, overlaps=True)
 
 
 async def test_busy_mounts_both_get_the_lease_and_see_all_files(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,7 +86,7 @@ async def test_a_mount_joins_only_a_contended_directory_without_cached_names(
     for _ in range(2 * rotation.SAMPLE_CHANGES):
         own.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
         if is_contended:
-            own.changed_elsewhere(ino)
+            own.changed_elsewhere(ino, overlaps=True)
     assert bool(own.directory) == (is_contended and not caches_names)
 
 
@@ -119,3 +119,15 @@ async def test_a_create_that_waits_for_a_quantum_stops_nothing_else(both: Scene,
         await ask(both.one, ino, pb.AcquireLease.GIVE_UP if ending == "give up" else pb.AcquireLease.LEAVE)
         await waiting
     assert await both.one.find("d/new")
+
+
+@pytest.mark.parametrize("has_overlapped", [False, True])
+async def test_after_one_overlap_every_notification_counts(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, has_overlapped: bool
+) -> None:
+    ino, own = await both.one.ino("d"), both.one.meta.router.held.rotation
+    for number in range(2 * rotation.SAMPLE_CHANGES):
+        own.count_remote_change(ino, asyncio.get_running_loop().time() - 1)
+        monkeypatch.setattr(rotation, "QUIET_S", DEADLINE_S if number else 0)  # the first notification expires at once
+        own.changed_elsewhere(ino, overlaps=has_overlapped and not number)
+    assert bool(own.directory) == has_overlapped

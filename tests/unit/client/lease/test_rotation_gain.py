@@ -77,7 +77,7 @@ class Job:
                 await self._turn(session)
                 await let_pass_async(REMOTE_S + self._delay_s(self._time.now_s), "the servers decide")
                 state.unanswered = 0
-                own.changed_elsewhere(DIRECTORY)
+                own.changed_elsewhere(DIRECTORY, overlaps=True)
                 own.count_remote_change(DIRECTORY, sent_s)
             self._changed_s.append(self._time.now_s)
 
