@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import os
 import subprocess
+import threading
 from collections.abc import AsyncGenerator, Mapping, Sequence
 
 from keelfs.base.pidfd import pidfd_open
@@ -66,10 +67,14 @@ async def running(
         yield child
     finally:
         process.kill()
-        await child.wait()
-        for pipe in (process.stdout, process.stderr):
-            if pipe is not None:
-                pipe.close()
+        try:
+            await child.wait()
+        finally:
+            for pipe in (process.stdout, process.stderr):
+                if pipe is not None:
+                    pipe.close()
+            if process.returncode is None:  # the wait was cancelled; a hanging disk can delay even a killed process
+                threading.Thread(target=process.wait, name="keelfs-reaper", daemon=True).start()
 
 
 def _start(command: Sequence[str], env: Mapping[str, str] | None, pipe: int | None) -> subprocess.Popen[bytes]:

@@ -11,6 +11,7 @@ import pytest
 import uvloop
 
 from keelfs.metaserver import child_process
+from tests.kit.waiting import until
 
 
 async def test_what_it_writes_and_how_it_ends() -> None:
@@ -59,3 +60,16 @@ def test_nothing_of_this_process_runs_in_the_copy(tmp_path: Path) -> None:
 
 def _children() -> set[int]:
     return {int(pid) for pid in Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()}
+
+
+async def test_a_cancellation_during_the_cleanup_leaves_no_pipe_and_no_zombie():
+    started = []
+
+    async def leave_while_cancelled():
+        async with child_process.running(["sleep", "1000"], piped=True) as process:
+            started.append(process._process)
+            asyncio.current_task().cancel()
+
+    await asyncio.wait([asyncio.create_task(leave_while_cancelled())])
+    assert (started[0].stdout.closed, started[0].stderr.closed) == (True, True)
+    await until(lambda: started[0].returncode == -9)
