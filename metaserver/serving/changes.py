@@ -297,7 +297,7 @@ class LoggedChanges:
         if stream.ending is not None and type(item.op) is AllocateIds:
             return  # the numbers may need a new data key, so the client must attach and ask again
         if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
-            stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))
+            stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode), first=result.first)
         else:
             wire.encode_result(stream.frame, request_id, result)
         if type(item.op) is MkDir and result.inode is not None and not result.again:

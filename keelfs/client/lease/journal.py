@@ -105,7 +105,8 @@ class LateWrites:
     """The versions that late changes have given to their files at the service. A new leader would take these writes for another
     mount's, so a replay names them as `seen`."""
 
-    def __init__(self) -> None:
+    def __init__(self, link: SessionLink) -> None:
+        self._link = link
         self._until = 0  # the last late change
         self._versions: dict[int, int] = {}  # by file
 
@@ -119,11 +120,15 @@ class LateWrites:
             self._versions.clear()
 
     def note(self, change: int, request: pb.Request, response: pb.Response) -> None:
-        """Remember the files that a change has made or overwritten, if it is late."""
+        """Remember the files that a change has made or written, if it is late. An append counts only if it has followed
+        contents that this mount knew, because it also succeeds after another mount's write."""
         if change > self._until:
             return
         kind = request.WhichOneof("op") or ""
-        for ino in footprint.written(kind, getattr(request, kind)):
+        files = footprint.written(kind, getattr(request, kind))
+        if request.commit_slices.append and 0 < response.first <= max(self.seen_by(request), self._link.attachment.leased_until):
+            files = [request.commit_slices.ino]
+        for ino in files:
             self._versions[ino] = Attr(response.attr).version >> VERSION_SHIFT
 
     def seen_by(self, request: pb.Request) -> int:
@@ -168,7 +173,7 @@ class Journal:
         self.batcher = Batcher(link, self.reached, self._ship_queue)
         self.packer: Packer | None = None
         self.losses = Losses()
-        self.late = LateWrites()
+        self.late = LateWrites(link)
         self.last = 0
         self.cost_bytes = 0
 

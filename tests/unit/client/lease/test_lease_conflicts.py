@@ -151,6 +151,25 @@ async def test_a_leader_that_does_not_know_its_earlier_late_change_sets_nothing_
     assert await both.two.read("d/f") == MINE
 
 
+@pytest.mark.parametrize("theirs", [b"", b"2"])
+async def test_a_new_leader_learns_whether_a_late_append_has_followed_another_mounts(both: Scene, theirs: bytes) -> None:
+    journal = both.one.meta.router.journal
+    async with both.away():
+        await both.one.write("d/f", b"1", os.O_APPEND)
+        append = journal.last
+        both.store.open.clear()
+        await both.one.write("d/slow", OTHER)  # its pack holds the rest back
+        await both.one.write("d/f", b"mine")
+        await both.expire()
+        if theirs:
+            await both.two.write("d/f", theirs, os.O_APPEND)
+    await until(lambda: journal.has_answers(append), "the answer to the append")
+    both.harness.server.leader_state.leasing.admission._conflicts._own.clear()  # as after a failover
+    both.store.open.set()
+    assert await set_aside(both) == ({"d/f": b"mine"} if theirs else {})
+    assert await both.two.read("d/f") == (OLD + b"21" if theirs else b"mine")
+
+
 async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
     async with both.away():
         await both.one.write("d/f", MINE)
