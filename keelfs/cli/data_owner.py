@@ -1,8 +1,8 @@
 """Keeps a data directory usable for its owner when root runs a command on it.
 
 The command keeps root's rights, because it may need keys and credentials that only root can read. Afterwards the owner gets
-the files that it has created. The owner can change the directory meanwhile, so no symbolic link is followed, and no file is
-given away that has a second name, or that is older and was only renamed.
+the files that it has created. The owner can change the directory meanwhile, so the kernel follows no symbolic link there
+(link_guard.py), and no file is given away that has a second name, or that is older and was only renamed.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import stat
 import time
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base import link_guard
 from keelfs.base.console import say
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,11 +30,13 @@ _COARSE_S: Final = 2.0
 def kept_for_owner(data: Path) -> Iterator[None]:
     """Give what root creates in `data` to the directory's owner, also if the body fails. A new directory goes to the owner of
     the one above it. command.py does this for every command with a parameter `data`. Raises ClientError."""
-    data = data.absolute()
+    if os.geteuid() != 0:
+        yield
+        return
+    with failing_as(f"cannot use {data}"):
+        data = link_guard.guard(data)
     owner = next(os.stat(one) for one in (data, *data.parents) if os.path.exists(one))
-    if os.geteuid() == 0:
-        _refuse_links(data, owner)
-    if os.geteuid() != 0 or owner.st_uid == 0:
+    if owner.st_uid == 0:
         yield
         return
     advice = f"chown -R {owner.st_uid}:{owner.st_gid} {shlex.quote(os.fspath(data))}"
@@ -52,30 +55,11 @@ def kept_for_owner(data: Path) -> Iterator[None]:
             raise ClientError(f"new files in {data} still belong to root: {error.strerror}; run: {advice}") from error
 
 
-def _refuse_links(data: Path, owner: os.stat_result) -> None:
-    """Raise ClientError if another user has left a symbolic link, through which the command would read or write as root."""
-    for one in (data, *data.parents):  # a user may link to their own directory
-        _refuse_link(os.fspath(one), trusted_uid=owner.st_uid)
-    if owner.st_uid != 0 or owner.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        for above, directories, files in os.walk(data):
-            for name in (*directories, *files):
-                _refuse_link(os.path.join(above, name))
-
-
-def _refuse_link(path: str, trusted_uid: int = 0) -> None:
-    with contextlib.suppress(OSError):  # a server may have removed it; the command reports a path that it cannot use
-        if stat.S_ISLNK((found := os.lstat(path)).st_mode) and found.st_uid not in (0, trusted_uid):
-            raise ClientError(
-                f"{path!r} is another user's symbolic link, which root does not follow. Run the command as the "
-                "directory's owner. If you made the link yourself, give it to root with 'chown -h'"
-            )
-
-
 def _of_root(data: Path) -> Iterator[tuple[str, int]]:
     """The path of each of root's files and directories, with a descriptor that is open until the next one."""
     if not data.is_dir():
         return
-    for above, directories, files, directory_fd in os.fwalk(os.path.realpath(data)):
+    for above, directories, files, directory_fd in os.fwalk(data):  # realpath() would bypass the guard
         directories[:] = [name for name in directories if name != "lost+found"]
         for name in (os.curdir, *files):
             try:

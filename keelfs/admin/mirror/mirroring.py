@@ -25,6 +25,7 @@ from keelfs.admin.node.image_download import download
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import mirror_store
 from keelfs.admin_client import AdminClient
+from keelfs.base import link_guard
 from keelfs.base.console import command, say
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
@@ -232,7 +233,7 @@ def renew(
     for place in (data, *local_plan.group_servers(data)):
         stop(place)
     aside = _free_name(data)
-    os.rename(data, aside)
+    link_guard.move_aside(data, aside)
     os.rename(fresh, data)
     sync_directory(data.parent, strict=True)
     with _owner(source, connect) as owner:

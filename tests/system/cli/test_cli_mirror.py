@@ -92,6 +92,8 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     ]
     sites.ok("umount", sites.mountpoint)
 
+    if os.geteuid() == 0:  # a service user's directory, which root must rename although it guards it against links
+        os.chown(home / "old", 4321, 4321)
     sites.ok("mirror", "demote", "--data", home / "old", "--name", "o", "--listen", old)
     report = (home / f"old.lost-{promoted['index']}.jsonl").read_text()
     assert [json.loads(line) for line in report.splitlines()] == lost

@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
+import functools
 import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from keelfs.base import link_guard
 from keelfs.base.errors import ClientError
 from keelfs.cli.data_owner import kept_for_owner
 from keelfs.cli.main import make_app
+from tests.own_mounts import enter_namespace
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
@@ -23,10 +34,30 @@ def home(tmp_path: Path) -> Path:
     return made
 
 
+@contextlib.contextmanager
+def outsider() -> Iterator[Callable[..., Any]]:
+    """Yield a function that makes calls in another thread, which a later guard does not affect."""
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()  # starts the thread
+        yield lambda *call: pool.submit(*call).result()
+
+
+def in_own_thread(test: Callable[..., None]) -> Callable[..., None]:
+    """Run a test in a new thread, because a thread never leaves the guard's mount namespace."""
+
+    @functools.wraps(test)
+    def run(**fixtures: Any) -> None:
+        with outsider() as outside:
+            outside(functools.partial(test, **fixtures))
+
+    return run
+
+
 def owners(directory: Path) -> set[tuple[int, int]]:
     return {(one.lstat().st_uid, one.lstat().st_gid) for one in (directory, *directory.rglob("*"))}
 
 
+@in_own_thread
 def test_offline_commands_leave_nothing_that_belongs_to_root(home: Path) -> None:
     for command in (
         "cluster init --name n1 --listen 127.0.0.1:7420 --insecure",
@@ -38,10 +69,11 @@ def test_offline_commands_leave_nothing_that_belongs_to_root(home: Path) -> None
         assert owners(home) == {(USER, GROUP)}, command
 
 
+@in_own_thread
 def test_that_holds_if_the_command_fails_or_replaces_the_directory(home: Path) -> None:
     def replace_and_fail() -> None:
         with kept_for_owner(home):
-            home.rename(home.with_name("old"))
+            link_guard.move_aside(home, home.with_name("old"))
             (home / "state").mkdir(parents=True)
             raise KeyboardInterrupt
 
@@ -50,18 +82,20 @@ def test_that_holds_if_the_command_fails_or_replaces_the_directory(home: Path) -
     assert owners(home) == {(USER, GROUP)}
 
 
+@in_own_thread
 def test_the_owner_gets_no_older_file_and_nothing_through_links(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (secrets := home.with_name("secrets")).mkdir()
     for file in (secrets / "one", secrets / "two", home / "older"):
         file.touch()
-    with kept_for_owner(home):
+    with outsider() as outside, kept_for_owner(home):
         (home / "directory").symlink_to(secrets)
         (home / "file").symlink_to(secrets / "one")
-        (home / "name").hardlink_to(secrets / "two")
+        outside(os.link, secrets / "two", home / "name")
     assert owners(secrets) == owners(home / "older") == {(0, 0)}
     assert f"chown -R {USER}:{GROUP} {home}" in capsys.readouterr().err
 
 
+@in_own_thread
 def test_the_owner_gets_no_older_file_by_renaming_it_meanwhile(home: Path) -> None:
     (secret := home / "secret").touch()
     os.utime(secret, (0, 0))
@@ -70,36 +104,105 @@ def test_the_owner_gets_no_older_file_by_renaming_it_meanwhile(home: Path) -> No
     assert owners(renamed) == {(0, 0)}
 
 
+@pytest.mark.parametrize("uid", [0, USER])
 @pytest.mark.parametrize(("name", "target"), [("node.json", "admin.key"), ("state/keelfs.lock", "admin.key"), ("wal", ".")])
-def test_root_follows_no_link_that_the_owner_has_left(home: Path, name: str, target: str) -> None:
+@in_own_thread
+def test_root_follows_no_link_that_the_owner_has_left(home: Path, name: str, target: str, uid: int) -> None:
     """A failed `cluster init` restored node.json from the link's target, and gave that copy to the owner."""
     home.with_name("admin.key").write_text("secret")
     (home / "identity.json").write_text("damaged")
     (link := home / name).parent.mkdir(exist_ok=True)
     link.symlink_to(home.parent / target)
-    with kept_for_owner(home):  # root's own link is no obstacle
-        os.lchown(link, USER, GROUP)
+    os.lchown(link, uid, GROUP)  # the owner can rename a link of root
     words = ["cluster", "init", "--name=n1", "--listen=127.0.0.1:7420", "--insecure", f"--data={home}"]
-    with pytest.raises(ClientError, match="symbolic link"):
+    with pytest.raises(ClientError, match="is a symbolic link"):
         make_app(words)(words, standalone_mode=False)
     assert link.is_symlink()
 
 
 @pytest.mark.parametrize("data", ["link", "link/new", "."])
+@in_own_thread
 def test_nor_a_users_link_to_or_in_a_directory_of_root(tmp_path: Path, data: str) -> None:
     tmp_path.chmod(0o777)
     (tmp_path / "private").mkdir()
     (tmp_path / "link").symlink_to("private")
     os.lchown(tmp_path / "link", USER, GROUP)
-    with pytest.raises(ClientError, match="symbolic link"), kept_for_owner(tmp_path / data):
+    with pytest.raises(ClientError, match="is a symbolic link"), kept_for_owner(tmp_path / data):
         pass
 
 
+@in_own_thread
 def test_a_link_that_appears_after_the_check_is_not_copied(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (secret := home.with_name("admin.key")).write_text("secret")
     (home / "identity.json").write_text("damaged")
-    monkeypatch.setattr("keelfs.cli.data_owner._refuse_links", lambda *_: (home / "node.json").symlink_to(secret))
+    monkeypatch.setattr("keelfs.base.link_guard._explain_links", lambda *_: (home / "node.json").symlink_to(secret))
     words = ["cluster", "init", "--name=n1", "--listen=127.0.0.1:7420", "--insecure", f"--data={home}"]
     with pytest.raises(ClientError):
         make_app(words)(words, standalone_mode=False)
     assert (home / "node.json").is_symlink()
+
+
+@pytest.mark.parametrize("data", ["{home}/a/n1", "a/n1", "{home}-link/a/n1"])
+@pytest.mark.parametrize("replaced", ["a/n1/state/file", "a/n1/state", "a/n1", "a"])
+@in_own_thread
+def test_root_follows_no_link_that_is_planted_after_the_command_has_begun(
+    home: Path, data: str, replaced: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for top in (home, private := home.with_name("private")):
+        (top / "a/n1/state").mkdir(parents=True)
+        (top / "a/n1/state/file").touch()
+    os.chown(home / "a/n1", USER, GROUP)
+    Path(f"{home}-link").symlink_to(home.name)  # only root can replace this one
+    monkeypatch.chdir(home)
+    with outsider() as outside, kept_for_owner(given := Path(data.format(home=home))):
+        (given / "state/file").write_text("works")
+        outside(os.rename, home / replaced, home / "away")
+        outside(os.symlink, private / replaced, home / replaced)
+        for mode in ("r", "w"):
+            with pytest.raises(OSError, match=os.strerror(errno.ELOOP)):
+                (given / "state/file").open(mode).close()
+        assert subprocess.run(["test", "-e", given / "state/file"], check=False).returncode == 1
+        assert outside((home / "a/n1/state/file").read_text) == ""
+    assert owners(private) == {(0, 0)}
+
+
+@in_own_thread
+def test_the_guard_covers_mounts_below_it_and_shares_none_with_the_machine(home: Path) -> None:
+    def mount(place: Path) -> None:
+        place.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "none", place], check=True)
+
+    enter_namespace()
+    subprocess.run(["mount", "--make-rshared", "/"], check=True)  # as under systemd
+    mount(home / "early")
+    with outsider() as outside, kept_for_owner(home):
+        outside(mount, home / "late")
+        for link in (home / "link", home / "early/link", home / "late/link"):
+            outside(link.symlink_to, "/")
+            assert (outside(link.exists), link.exists()) == (True, False)
+        assert (home / "early/link").is_symlink()
+
+
+@in_own_thread
+def test_a_path_cannot_leave_the_guard(home: Path) -> None:
+    with pytest.raises(ClientError, match="give a path without"), kept_for_owner(home / "../other"):
+        pass
+
+
+@in_own_thread
+def test_without_the_right_to_mount_root_uses_only_its_own_directories(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link_guard, "_call", Mock(side_effect=PermissionError(errno.EPERM, "not permitted")))
+    home.parent.chmod(0o1777)
+    with kept_for_owner(new := home.with_name("new")):
+        assert owners(new) == {(0, 0)}
+    with pytest.raises(ClientError, match="CAP_SYS_ADMIN"), kept_for_owner(home):
+        pass
+
+
+@in_own_thread
+def test_a_virtual_environment_beside_the_directory_keeps_its_links(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (home / "venv").mkdir()
+    (python := home / "venv/python").symlink_to(sys.executable)
+    monkeypatch.setattr(sys, "prefix", str(python.parent))
+    with kept_for_owner(home / "n1"):
+        assert python.exists()

@@ -1,0 +1,120 @@
+"""Makes the kernel refuse the symbolic links that another user could plant on a path while root uses it.
+
+The guard is a bind mount with `nosymfollow`, in a mount namespace of its own. It covers the first directory on the path that
+another user can change. Only root can rename or replace that directory, so nobody can lead the path around the guard.
+
+The guard applies to the calling thread, and to the threads and processes that it starts later, until they end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import os
+import stat
+import sys
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+
+_CLONE_NEWNS: Final = 0x20000
+_MS_BIND, _MS_REC, _MS_PRIVATE, _MS_SLAVE = 1 << 12, 1 << 14, 1 << 18, 1 << 19
+_MOUNT_SETATTR: Final = 442  # on all architectures
+_AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_NOSYMFOLLOW, _MNT_DETACH = -100, 0x8000, 0x200000, 2
+_LINKS_MAX: Final = 40  # as in the kernel
+
+_guarded: Final[set[Path]] = set()
+
+
+def guard(path: Path) -> Path:
+    """Guard a directory, which need not exist, if another user can change it or the way to it. Return its absolute path with
+    root's links resolved. Raises ClientError and OSError."""
+    top, rest = _first_exposed(path.absolute())
+    if rest is None:
+        return top
+    if os.pardir in rest:  # it could lead out of the guard
+        raise ClientError(f"another user can change where {path} leads; give a path without '..'", exit_code=ExitCode.USAGE)
+    here = Path.cwd() if not path.is_absolute() else None
+    try:
+        _mount(top)
+    except OSError as error:
+        raise ClientError(
+            f"another user can create symbolic links in {top}, and root cannot turn them off: {error.strerror}. That needs "
+            "Linux 5.14 and CAP_SYS_ADMIN. Run the command as the directory's owner, or let only root write to it",
+            exit_code=ExitCode.DENIED,
+        ) from error
+    _guarded.add(top)
+    if here is not None:
+        os.chdir(here)  # the old working directory may be under the new mount
+    _explain_links(top, rest)
+    return top.joinpath(*rest)
+
+
+def move_aside(directory: Path, aside: Path) -> None:
+    """Rename a directory, even if the guard is mounted on it. Do not use its contents afterwards. Raises OSError."""
+    if (real := Path(os.path.realpath(directory.parent), directory.name)) in _guarded:
+        _call("umount2", bytes(real), _MNT_DETACH)
+        _guarded.remove(real)
+    os.rename(directory, aside)
+
+
+def _first_exposed(path: Path) -> tuple[Path, list[str] | None]:
+    """Return the first directory on the path that another user can change, and the names after it. If there is none, return
+    the resolved path and None."""
+    at, names, links = Path("/"), list(path.parts[1:]), 0
+    while names:
+        if _is_exposed(at, names[0]):
+            return at, names
+        at = Path(os.path.normpath(at / names.pop(0)))
+        if os.path.islink(at):
+            if (links := links + 1) > _LINKS_MAX:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+            at, names = Path("/"), [*(at.parent / at.readlink()).parts[1:], *names]
+    return at, [] if _is_exposed(at, None) else None
+
+
+def _is_exposed(directory: Path, name: str | None) -> bool:
+    """Whether another user can replace this name in the directory, or with None create any name."""
+    if not os.path.isdir(directory):  # the command creates it, or reports it
+        return False
+    found, roots = directory.stat(), (0, os.stat("/").st_uid)  # in a user namespace, the machine's root has another ID
+    if found.st_uid in roots and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        return False
+    if not found.st_mode & stat.S_ISVTX:
+        # Who can replace this program needs no link, and a virtual environment does not work without links.
+        return not Path(sys.prefix).is_relative_to(directory)
+    if name is None or found.st_uid not in roots:
+        return True
+    with contextlib.suppress(FileExistsError):
+        (directory / name).mkdir(0o700)  # in /tmp, a name belongs to the first who takes it
+    return (directory / name).lstat().st_uid not in roots
+
+
+def _mount(top: Path) -> None:
+    _call("unshare", _CLONE_NEWNS)
+    _call("mount", None, b"/", None, _MS_REC | _MS_SLAVE, None)  # or the guard would appear on the whole machine
+    _call("mount", bytes(top), bytes(top), None, _MS_REC | _MS_BIND, None)
+    # Private, because a file system that the user mounts there later would arrive without the flag.
+    attributes = bytes((ctypes.c_uint64 * 4)(_MOUNT_ATTR_NOSYMFOLLOW, 0, _MS_PRIVATE, 0))
+    _call("syscall", _MOUNT_SETATTR, _AT_FDCWD, bytes(top), _AT_RECURSIVE, attributes, len(attributes))
+
+
+def _call(function: str, *arguments: int | bytes | None) -> None:
+    words = [ctypes.c_long(one) if isinstance(one, int) else one for one in arguments]
+    if ctypes.CDLL(None, use_errno=True)[function](*words):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _explain_links(top: Path, rest: list[str]) -> None:
+    """Raise ClientError for a link that exists already. Safety does not depend on this: a command would take what is behind
+    the link for missing, and might skip a Raft group without a word."""
+    paths = [top.joinpath(*rest[:count]) for count in range(len(rest) + 1)]
+    paths += [Path(above, name) for above, directories, files in os.walk(paths[-1]) for name in (*directories, *files)]
+    if link := next(filter(os.path.islink, paths), None):
+        raise ClientError(
+            f"{os.fspath(link)!r} is a symbolic link that another user can replace, so root does not follow it. Run the "
+            "command as the directory's owner. If you made the link yourself, use a bind mount instead"
+        )
