@@ -154,9 +154,17 @@ async def test_a_leader_that_does_not_know_its_earlier_late_change_sets_nothing_
 @pytest.mark.parametrize("theirs", [b"", b"2"])
 async def test_a_new_leader_learns_whether_a_late_append_has_followed_another_mounts(both: Scene, theirs: bytes) -> None:
     journal = both.one.meta.router.journal
+    both.store.open.clear()
+    with pytest.MonkeyPatch.context() as patch:  # the append does not see the version that the truncation gets
+        patch.setattr(both.one.meta.session, "next_frame", lambda due: None)
+        await both.one.write("d/f", b"")
+        await both.one.write("d/f", MINE, os.O_APPEND)
+    append = journal.last
+    journal.reached(append)
+    await until(lambda: len(journal) == 1, "the answer to the truncation")
     async with both.away():
-        await both.one.write("d/f", b"1", os.O_APPEND)
-        append = journal.last
+        both.store.open.set()
+        await both.one.data.transfers.pack_uploader.settle()
         both.store.open.clear()
         await both.one.write("d/slow", OTHER)  # its pack holds the rest back
         await both.one.write("d/f", b"mine")
@@ -167,7 +175,7 @@ async def test_a_new_leader_learns_whether_a_late_append_has_followed_another_mo
     both.harness.server.leader_state.leasing.admission._conflicts._own.clear()  # as after a failover
     both.store.open.set()
     assert await set_aside(both) == ({"d/f": b"mine"} if theirs else {})
-    assert await both.two.read("d/f") == (OLD + b"21" if theirs else b"mine")
+    assert await both.two.read("d/f") == (theirs + MINE if theirs else b"mine")
 
 
 async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
