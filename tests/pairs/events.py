@@ -96,9 +96,18 @@ def compaction_of_all(stage: Stage) -> list[Path]:
     return []
 
 
+def _exempt_open_files(stage: Stage, *, is_exempt: bool = True) -> None:
+    """Begin or end an exemption from policies. Nobody has these files open in a copy, so a pass could take them at any time."""
+    with stage.cluster.admin() as client:
+        for path in stage.due_when_closed:
+            client.set_policy(VOLUME, path, "exempt" if is_exempt else "")
+
+
 def dump_and_load(stage: Stage) -> list[Path]:
     name = f"loaded{next(_NUMBERS)}"
+    _exempt_open_files(stage)
     stage.run("volume", "dump", stage.cluster.url, stage.cluster.home / name)
+    _exempt_open_files(stage, is_exempt=False)
     stage.run("volume", "dump", "--verify", stage.cluster.home / name)
     (stage.cluster.home / name).rename(stage.cluster.home / f"{name}.dump")
     stage.run("volume", "load", stage.cluster.home / f"{name}.dump", stage.url(name))
@@ -107,7 +116,9 @@ def dump_and_load(stage: Stage) -> list[Path]:
 
 def backup_and_restore(stage: Stage) -> list[Path]:
     name = f"restored{next(_NUMBERS)}"
+    _exempt_open_files(stage)
     [made] = stage.json("backup", "run", stage.cluster.url)
+    _exempt_open_files(stage, is_exempt=False)
     stage.run("backup", "restore", stage.cluster.url, stage.url(name), "--backup", made["name"])
     stage.run("backup", "delete", stage.cluster.url, made["name"], "--yes")
     return [stage.cluster.mount(name, url=stage.url(name))]
@@ -121,6 +132,7 @@ def rehearsal(stage: Stage) -> list[Path]:
 def restored_cluster(stage: Stage) -> list[Path]:
     """The server and its disk are lost. Not in EVENTS, because it ends all sessions, with what features hold open."""
     cluster, mounts = stage.cluster, dict(stage.cluster.mounts)
+    _exempt_open_files(stage)
     stage.end_clients()
     with cluster.admin() as client:
         store = client.backup_settings().store

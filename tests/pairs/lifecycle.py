@@ -26,7 +26,10 @@ def expiry(place: Place) -> Check:
     (place.here / "exempt").mkdir()
     (place.here / "exempt" / "file.due").write_bytes(b"exempt")
     (place.here / "ckpt-0").write_bytes(b"ckpt-0" * 1500)
-    os.fsync(place.open(place.here / "open.due", os.O_RDWR | os.O_CREAT))
+    (place.here / "spared").mkdir()
+    os.fsync(place.open(place.here / "spared" / "open.due", os.O_RDWR | os.O_CREAT))
+    place.stage.due_when_closed.append(spared := _in_volume(place, "spared"))
+    place.held.callback(place.stage.due_when_closed.remove, spared)
     with cluster.admin() as admin:
         admin.set_policy(VOLUME, _in_volume(place, "exempt"), "exempt")
         admin.set_policy(VOLUME, _in_volume(place), "remove unmodified=0s name=*.due; remove name=ckpt-* keep=1")
@@ -38,7 +41,7 @@ def expiry(place: Place) -> Check:
         with (place.here / "new.due").open("wb") as file:
             file.write(b"new.due" * 1500)
             due["new.due"] = os.fstat(file.fileno()).st_ino
-        staying = {*os.listdir(place.here), new, "open.due"} - due.keys()
+        staying = {*os.listdir(place.here), new} - due.keys()
 
         def have_expired() -> bool:
             with cluster.admin() as admin:
@@ -47,6 +50,7 @@ def expiry(place: Place) -> Check:
 
         wait_for(have_expired, "the files to expire")
         assert set(os.listdir(place.there)) == staying
+        assert os.listdir(place.there / "spared") == ["open.due"]
         assert (place.there / "exempt" / "file.due").read_bytes() == b"exempt"
         for name, ino in due.items():
             (kept,) = (place.stage.root / ".trash").glob(f"*/0/*-{ino}-{name}")

@@ -55,6 +55,7 @@ class Stage:
             self._options += ("--prefer-node", self.cluster.place("n4").listen)
             self.cluster.env["KEELFS_PREFER_NODE"] = self.cluster.place("n2").listen
         self._numbers = itertools.count(1)
+        self.due_when_closed: list[bytes] = []  # directories whose files a policy spares only because they are open
         self.held = contextlib.ExitStack()  # what ends before the mounts
         self._servers = contextlib.ExitStack()  # and after them
 

@@ -138,12 +138,7 @@ def happen(stage: Stage, event: Event, in_use: list[tuple[Place, Check]]) -> Non
     sync_file_system(*stage.tops)
     wanted = {place.name: seen(place.here) for place, _ in in_use}
     for copy in event(stage):
-        found = {name: seen(copy / stage.directory / name) for name in wanted}
-        for name, files in wanted.items():
-            if "open.due" in files.keys() - found[name].keys():  # nobody has it open in the copy, so a pass may have taken it
-                assert list(copy.glob(".trash/*/0/*-open.due"))
-                found[name]["open.due"] = files["open.due"]
-        assert found == wanted
+        assert {name: seen(copy / stage.directory / name) for name in wanted} == wanted
         stage.cluster.unmount(copy.name)
     for place, check in in_use:
         place.check()
