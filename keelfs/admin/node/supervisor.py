@@ -25,8 +25,7 @@ from keelfs.admin.node import group_directory, groups, joining, local_plan
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.node.node_directory import found, is_node
 from keelfs.admin.node.processes import end, interrupt, stop_child
-from keelfs.admin.stores import backup_setup
-from keelfs.admin.volume.formatting import TRASH_DAYS, create_volume, find_volume
+from keelfs.admin.volume.formatting import TRASH_DAYS, find_volume, set_up_volume
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.background import spawn
 from keelfs.base.console import command
@@ -141,22 +140,19 @@ class Supervisor:
 
     def _require_volume(self, client: AdminClient, store: str, settings: dict[str, str]) -> None:
         """Create the volume, or update its settings. Raises ClientError if it exists with another store than requested."""
-        if (volume := find_volume(client, VOLUME)) is None:
-            objects = self.plan.directory / "objects"
-            if not store:
-                make_directory(objects)
-            create_volume(client, VOLUME, {"store": store or f"file://{objects}", "trash_days": TRASH_DAYS, **settings})
-            backup_setup.set_up_unless_set(client, store or f"file://{objects}", self._remark)
-            return
-        has = VolumeSettings.parse(volume.settings_json).store_url
+        former = find_volume(client, VOLUME)
+        has = store if former is None else VolumeSettings.parse(former.settings_json).store_url
         if store not in ("", has):
             raise ClientError(
                 f"the volume in {self.plan.directory} has its data in {has}. Start it without --store, then move the data "
                 f"with: {command('volume', 'set', self.plan.url, '--store', store)}",
                 exit_code=ExitCode.USAGE,
             )
-        backup_setup.set_up_unless_set(client, has, self._remark)  # an interrupted start may have left that undone
-        if settings:
+        if not has:
+            make_directory(objects := self.plan.directory / "objects")
+            has = f"file://{objects}"
+        set_up_volume(client, VOLUME, former, {"store": has, "trash_days": TRASH_DAYS, **settings}, self._remark)
+        if former is not None and settings:
             client.set_volume(VOLUME, json.dumps(settings))
 
     def _start_nodes(self, nodes: Iterable[LocalNode]) -> None:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import errno
 import json
 import os
+from collections.abc import Callable
 from contextlib import closing
 from typing import Any, Final
 
-from keelfs.admin.stores import mirror_store, store_owner
+from keelfs.admin.stores import backup_setup, mirror_store, store_owner
 from keelfs.admin.stores.location import require_no_mount
 from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
@@ -30,6 +31,7 @@ from keelfs.objects.object_store import (
     store_errors,
 )
 from keelfs.objects.stores import is_local, make_store, open_store
+from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 
 #: Default number of days for which a new volume keeps removed files.
@@ -77,13 +79,40 @@ def find_volume(client: AdminClient, name: str) -> admin_pb2.Volume | None:
     return None
 
 
+def require_absent(found: admin_pb2.Volume | None) -> None:
+    """Raise ClientError if `find_volume` has found a volume."""
+    if found is not None:
+        raise ClientError(f"volume {found.name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
+
+
+def set_up_volume(
+    client: AdminClient,
+    name: str,
+    found: admin_pb2.Volume | None,
+    settings: dict[str, Any],
+    tell: Callable[[str], None],
+    group: int = 0,
+) -> admin_pb2.Volume:
+    """Create the volume unless `find_volume` has `found` it, and give the cluster its first backups. So a repetition finishes
+    an interrupted attempt. It changes nothing if the volume has another store than `settings`. Raises ClientError."""
+    volume = _create(client, name, settings, None, group) if found is None else found
+    if found is None or VolumeSettings.parse(found.settings_json).store_url == settings["store"]:
+        backup_setup.set_up_unless_set(client, settings["store"], tell)
+    return volume
+
+
 def create_volume(
     client: AdminClient, name: str, settings: dict[str, Any], owner: tuple[int, int] | None = None, group: int = 0
 ) -> admin_pb2.Volume:
     """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. It is encrypted if this
     process was given a key. `group`: its Raft group; 0 = the least loaded one. Raises ClientError."""
-    if find_volume(client, name) is not None:  # first, so that without a server nothing is created in the store
-        raise ClientError(f"volume {name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
+    require_absent(find_volume(client, name))  # first, so that without a server nothing is created in the store
+    return _create(client, name, settings, owner, group)
+
+
+def _create(
+    client: AdminClient, name: str, settings: dict[str, Any], owner: tuple[int, int] | None, group: int
+) -> admin_pb2.Volume:
     if (keys := site_settings().key_source()) is not None:
         settings = settings | {"encryption": Encryption.new(keys.read()[0]).describe()}
     if not check_store(settings["store"], name):

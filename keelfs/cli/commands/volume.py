@@ -132,8 +132,7 @@ def format_volume(
     as_json: JsonOption = False,
 ) -> None:
     """Create a volume. The credentials of its object store come from the environment. With a key, it is encrypted."""
-    from keelfs.admin.stores import backup_setup
-    from keelfs.admin.volume.formatting import create_volume, find_volume
+    from keelfs.admin.volume.formatting import find_volume, require_absent, set_up_volume
 
     target = VolumeUrl.parse(url)
     wanted = {
@@ -151,10 +150,8 @@ def format_volume(
         wanted["compression"] = compression
     with asked(url, admin_at) as client:
         former = find_volume(client, target.volume)
-        if former is not None and VolumeSettings.parse(former.settings_json).store_url == store:
-            backup_setup.set_up_unless_set(client, store, say)  # an interrupted attempt may have left that undone
-        made = create_volume(client, target.volume, wanted, group=group)
-        backup_setup.set_up_unless_set(client, store, say)
+        made = set_up_volume(client, target.volume, former, wanted, say, group)
+        require_absent(former)
     if as_json:
         emit_json(describe(made))
     else:
