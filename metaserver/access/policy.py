@@ -63,7 +63,8 @@ class Policy:
         self.clock: Final = time.earliest_s
         self.trust: Final = Trust(config.tls, time)
         self.refusals: Final[Counter[str]] = Counter()  # by name
-        self.suspended: Final[set[Grant | str]] = set()  # grants and IDs of tokens whose revocation this leader could not log
+        self.suspended_grants: Final[set[Grant]] = set()  # this leader could not log their revocation
+        self.suspended_tokens: Final[set[str]] = set()  # likewise, by ID
         self._window = 0
         self._logged: Counter[str] = Counter()  # in the window
 
@@ -86,7 +87,7 @@ class Policy:
     def _unrevoked(self, name: str) -> Sequence[Grant]:
         has_grants = self._group == catalog.FIRST or catalog.exists(self._txn)  # a new Raft group waits for its copy of them
         stored = grant_table.of_name(self._txn, name) if has_grants else ()
-        return [one for one in stored if one not in self.suspended] if self.suspended else stored
+        return [one for one in stored if one not in self.suspended_grants] if self.suspended_grants else stored
 
     def grants(self, caller: RemoteCaller) -> list[Grant]:
         """The grants that the caller can use now, from its address. `caller.limit` is not applied."""
@@ -100,7 +101,7 @@ class Policy:
 
     def _is_revoked(self, caller: RemoteCaller) -> bool:
         token_id = caller.token_id
-        return bool(token_id) and (token_id in self.suspended or revoked_tokens.contains(self._txn, token_id))
+        return bool(token_id) and (token_id in self.suspended_tokens or revoked_tokens.contains(self._txn, token_id))
 
     def _is_logged_in(self, visitor: RemoteCaller) -> bool:
         return self.clock() < visitor.expires_s and self.trust.accepts(visitor.certificate)

@@ -77,7 +77,7 @@ class GrantAdmin(AdminPortService):
                 self._require_other_admin(request.name)
             op = ops.RevokeGrant(request.name, *subject) if request.role else ops.RevokeGrant(request.name)
             if revoked := list(map(grants.encode, gone)):
-                await self._revoke(op, gone, call)
+                await self._revoke(op, call, gone=gone)
                 _log.info("grants revoked", grants=revoked)
         if why := await self._unconfirmed():  # also for a repeated call: ENOENT would say that the grant is gone everywhere
             raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {why}")
@@ -103,7 +103,7 @@ class GrantAdmin(AdminPortService):
                 why = f"{token.issuer} has too many revoked tokens that have not expired; ask an administrator to revoke it"
                 raise AdminError(errno.E2BIG, "too-many-tokens", f"the token stays valid: {why}, and use a shorter --ttl")
         if not (was_revoked := revoked_tokens.contains(self._txn, token.id)):
-            await self._revoke(ops.RevokeToken(token.id, max(token.expires_s, 0), now_s), [token.id], call)
+            await self._revoke(ops.RevokeToken(token.id, max(token.expires_s, 0), now_s), call, token_id=token.id)
             _log.info("token revoked", identity=token.identity, by=call.identity)
         if why := await self._unconfirmed():
             raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {why}")
@@ -123,7 +123,7 @@ class GrantAdmin(AdminPortService):
             "reach the first group; check them with `keelfs cluster group list`"
         )
 
-    async def _revoke(self, op: ops.Op, gone: Sequence[Grant | str], call: Call) -> None:
+    async def _revoke(self, op: ops.Op, call: Call, *, gone: Sequence[Grant] = (), token_id: str = "") -> None:
         """Revoke grants, or a token by its ID. If the log is full, suspend them and fail: a client must not keep its access by
         filling the log."""
         try:
@@ -131,14 +131,15 @@ class GrantAdmin(AdminPortService):
         except FsError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            supervision, suspended = self._leader_state().supervision, self._resources.policy.suspended
-            if call.role is not Role.ADMIN and len(suspended) >= SUSPENDED_MAX:
+            supervision, policy = self._leader_state().supervision, self._resources.policy
+            if call.role is not Role.ADMIN and len(policy.suspended_grants) + len(policy.suspended_tokens) >= SUSPENDED_MAX:
                 why = f"the token is not revoked: {error.detail}; ask an administrator to revoke it"
                 raise AdminError(errno.ENOSPC, "disk", why) from error
-            suspended.update(gone)
-            for name in {one.name for one in gone if isinstance(one, Grant)}:
+            policy.suspended_grants.update(gone)
+            for name in {one.name for one in gone}:
                 supervision.review_name(name)
-            for token_id in [one for one in gone if isinstance(one, str)]:
+            if token_id:
+                policy.suspended_tokens.add(token_id)
                 supervision.review_token(token_id)
             message = (
                 f"the revocation is in effect at this leader, but could not be saved: {error.detail}. A restart or a new "
@@ -161,7 +162,7 @@ class GrantAdmin(AdminPortService):
 
     def _administers(self, grant: Grant) -> bool:
         policy = self._resources.policy
-        ended = grant.has_expired(policy.clock()) or grant in policy.suspended
+        ended = grant.has_expired(policy.clock()) or grant in policy.suspended_grants
         return grant.role is Role.ADMIN and not ended and not grant.name.startswith(NODE)
 
     def _require_other_admin(self, name: str) -> None:

@@ -137,6 +137,7 @@ class ElectedState(ServingState, abc.ABC):
         self.leases.end()
         self._resources.totals.earlier_recalls += self.leases.recalled
         self.writes.end(error)
-        self._resources.policy.suspended.clear()  # only a leader notices when they are added again
+        self._resources.policy.suspended_grants.clear()  # only a leader notices when they are added again
+        self._resources.policy.suspended_tokens.clear()
         if self.barrier is not None:
             self.barrier.close(error)

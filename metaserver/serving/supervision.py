@@ -54,13 +54,13 @@ class Supervision:
     def _on_grant_changed(self, item: Item, _: Result) -> None:
         """Apply a new or revoked grant, or a revoked token, before the caller gets the answer."""
         if isinstance(item.op, RevokeToken):
-            self._resources.policy.suspended.discard(item.op.token)
+            self._resources.policy.suspended_tokens.discard(item.op.token)
             self.review_token(item.op.token)
             return
         assert isinstance(item.op, AddGrant | RevokeGrant)
         name = item.op.name if isinstance(item.op, RevokeGrant) else grants.decode(item.op.grant_json).name
         if isinstance(item.op, AddGrant):
-            self._resources.policy.suspended.discard(grants.decode(item.op.grant_json))
+            self._resources.policy.suspended_grants.discard(grants.decode(item.op.grant_json))
         self.review_name(name)
 
     def review_token(self, token_id: str) -> None:
