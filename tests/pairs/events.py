@@ -15,9 +15,11 @@ from typing import Final
 
 import pytest
 
+from keelfs.admin.backup.source import in_store
 from tests.kit.real import failing_apply
 from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
 from tests.kit.real.held_mounts import Held
+from tests.kit.real.timeline_writers import replaced_writers
 from tests.kit.waiting import wait_for
 from tests.pairs.features import seen, seen_in_snapshots
 from tests.pairs.place import Stage
@@ -139,8 +141,9 @@ def restored_cluster(stage: Stage) -> list[Path]:
         for group in client.each_group().values():
             group.flush_backups()
     cluster.lose()
-    stage.run("backup", "restore", store, "--data", cluster.data())
-    cluster.server.start()
+    with in_store(store, "", None) as opened, replaced_writers(opened.archive, range(1, cluster.groups + 1)):
+        stage.run("backup", "restore", store, "--data", cluster.data())
+        cluster.server.start()
     for name, mount in mounts.items():
         mount.start()
         cluster.mounts[name] = mount

@@ -21,7 +21,7 @@ from _pytest.mark import ParameterSet
 
 from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
-from tests.kit.real import bursts
+from tests.kit.real import bursts, suspensions
 from tests.kit.real.cluster import keelfs
 from tests.kit.real.inode_flags import set_flags
 from tests.kit.real.kernel_caches import sync_file_system
@@ -329,13 +329,19 @@ def test_a_restored_cluster_has_what_every_feature_has_made_and_every_feature_wo
         keelfs("volume", "key", "create", home / "key")
         monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
     with Stage(home, "team" if kind == "token" else "", raft_groups=1 + (kind == "moved")) as stage:
+        suspensions.prepare(stage.cluster)
         stage.start()
         places = [place for place, _ in use_all(stage, "before")]
         for event in (another_raft_group, another_store) if kind == "moved" else ():
             event(stage)
         sync_file_system(*stage.tops)
         wanted = [seen(place.there) for place in places], seen_in_snapshots(stage.tops[1])
+        tokens = suspensions.SuspendedTokens(stage.cluster, stage.cluster.url)
+        assert tokens.refused() == {"unsaved", "saved"}
+        for place in places:  # other clients keep their access, also with another token of the same issuer
+            place.check()
         restored_cluster(stage)
+        assert tokens.refused() == {"saved"}
         assert [seen(place.there) for place in places] == wanted[0]
         assert seen_in_snapshots(stage.tops[1]) == wanted[1]
         in_use = use_all(stage, "after")

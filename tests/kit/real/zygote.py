@@ -37,7 +37,7 @@ from tests.kit.real.zygote_command import OWN_NAMESPACES, SOCKET, send
 COMMAND_S: Final = 600.0
 #: With this variable, `-d` and `keelfs up` start the installed program. Otherwise the helper forks that too.
 REAL: Final = "KEELFS_TEST_REAL_CHILDREN"
-#: This variable names a module like `patch`, but for the programs that a command starts too.
+#: This variable names modules like `patch`, but for the programs that a command starts too. Spaces separate them.
 INHERITED_PATCH: Final = "KEELFS_TEST_PATCH"
 _REQUEST_BYTES: Final = 128 << 10
 _COMMAND_LINE_BYTES: Final = 4096  # children write their own over the helper's
@@ -265,7 +265,7 @@ def become(request: dict[str, Any], *fds: int) -> None:
         os.close(fd)
     if "PYTHONUNBUFFERED" not in os.environ:  # the helper may have had it, which would hide a missing flush
         sys.stdout = open(1, "w", encoding=sys.stdout.encoding, errors=sys.stdout.errors, closefd=False)  # noqa: SIM115
-    for patch in filter(None, (os.environ.get(INHERITED_PATCH), request.get("patch"))):
+    for patch in filter(None, (*os.environ.get(INHERITED_PATCH, "").split(), request.get("patch"))):
         importlib.import_module(patch).patch()
     if SOCKET in os.environ:
         os.umask(umask := os.umask(0))

@@ -23,8 +23,10 @@ from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.base.errors import ClientError
 from keelfs.metaserver.groups.addresses import shifted
 from keelfs.tls.certificates import make_node
+from tests.kit.real import suspensions
 from tests.kit.real.cluster import SUITE_SETTINGS, VOLUME, Cluster, keelfs
 from tests.kit.real.held_mounts import Held
+from tests.kit.real.timeline_writers import replaced_writers
 from tests.kit.stores.class_server import bucket_with_classes
 from tests.kit.waiting import wait_for
 from tests.system.whole import defects
@@ -70,6 +72,7 @@ class World:
         self.clocks = ServerClocks(home / "clocks")
         for server in (*self.cluster.nodes.values(), self.mirror.server):
             server.env.update(self.clocks.env)
+        suspensions.prepare(self.cluster)
         if defect:
             defects.plant(defect, self.cluster, self.mirror)
 
@@ -231,14 +234,15 @@ class World:
         self.model.ages.happened("a disaster", *VOLUMES)
         self.model.has_future_log = False
         nodes = sorted(cluster.plan.nodes, key=lambda node: node.name != first)
-        start_and_join(replace(cluster.plan, nodes=tuple(nodes)), cluster.nodes, cluster.connect)
-        with cluster.admin() as client:
-            groups.await_nodes(client, RECOVERY_S, lambda text: None)
-            for group in client.each_group().values():
-                for lost in group.mirrors():
-                    group.forget_mirror(lost.cluster)
-        for volume in VOLUMES if takes_ownership else ():
-            cluster.keelfs("volume", "claim", cluster.url_of(volume))
+        with replaced_writers(self.listed.archive, GROUPS, RECOVERY_S):
+            start_and_join(replace(cluster.plan, nodes=tuple(nodes)), cluster.nodes, cluster.connect)
+            with cluster.admin() as client:
+                groups.await_nodes(client, RECOVERY_S, lambda text: None)
+                for group in client.each_group().values():
+                    for lost in group.mirrors():
+                        group.forget_mirror(lost.cluster)
+            for volume in VOLUMES if takes_ownership else ():
+                cluster.keelfs("volume", "claim", cluster.url_of(volume))
         self._start_mirror()
         for mount in MOUNTS:
             self.mount(mount)

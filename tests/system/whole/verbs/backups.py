@@ -9,6 +9,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
+from tests.kit.real.suspensions import SuspendedTokens
 from tests.system.whole.model import AREAS, VOLUMES, Backup, volume_of
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, Step
@@ -75,8 +76,10 @@ def rehearse(step: Step) -> None:
 
 @verb(Kind.ALONE, weight=0.4)
 def lose_servers(step: Step) -> None:
-    """After the backups have got all changes, at their own pace. The restored cluster may be lost again at once."""
+    """After the backups have got all changes, at their own pace. The restored cluster may be lost again at once.
+    Of two suspended tokens, it refuses only the one whose revocation was repeated."""
     world = step.world
+    tokens = SuspendedTokens(world.cluster, world.cluster.url)
     world.sync(MOUNTS)
     world.await_archive()
     world.lose_servers()
@@ -89,6 +92,7 @@ def lose_servers(step: Step) -> None:
             world.cluster.nodes[node].start()
         world.lose_servers()
     world.rebuild(_restore(step))
+    assert (refused := tokens.refused()) == {"saved"}, f"the restored cluster refuses these tokens: {refused}"
     checks.compare_warm_mounts(step)
 
 
