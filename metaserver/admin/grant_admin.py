@@ -143,7 +143,7 @@ class GrantAdmin(AdminPortService):
                 supervision.review_token(token_id)
             message = (
                 f"the revocation is in effect at this leader, but could not be saved: {error.detail}. A restart or a new "
-                "leader undoes it, and mirrors do not know it. Free some space, and revoke again"
+                "leader undoes it, and mirrors and other Raft groups do not know it. Free some space, and revoke again"
             )
             _log.error("access suspended: the log has no space for a revocation", revocation=repr(op))
             raise AdminError(errno.ENOSPC, "disk", message) from error
