@@ -35,13 +35,27 @@ _JUMP_NS: Final = 30 * DAY_NS
 # -- what policies work on -----------------------------------------------------------------------------------------------------
 
 
-def _checkpoint_name(step: Step, directory: Place) -> Place:
+def checkpoint_name(step: Step, directory: Place) -> Place:
     """The letter keeps the order of the names apart from that of their arrival."""
     return directory / f"ckpt-{step.pick('xyz')}-{next(step.model.arrivals)}"
 
 
 def _checkpoints(model: Model, directory: Place) -> list[Place]:
-    return sorted((one for one in expiry.entries(model, directory) if one.match(CHECKPOINTS)), key=expiry.arrival)
+    """List the checkpoints, the deepest first, because a change of their names gives their directory a new mtime."""
+    found = (one for one in expiry.entries(model, directory) if one.match(CHECKPOINTS))
+    return sorted(found, key=lambda one: (-len(one.parts), expiry.arrival(one)))
+
+
+def move_in(step: Step, old: Place, new: Place, user: int | None = None) -> None:
+    """Rename an entry so that it arrives last. A rename within a directory alone would keep its place in that order."""
+    files.move(step, old, new, user)
+    if old.parent == new.parent and os.path.lexists(step.model.top / new):
+        _move_out_and_back(step, new)
+
+
+def _move_out_and_back(step: Step, place: Place) -> None:
+    files.move(step, place, aside := VOLUMES[volume_of(place)] / "aside", ROOT)
+    files.move(step, aside, place, ROOT)
 
 
 @verb(Kind.FILES, weight=6)
@@ -49,15 +63,15 @@ def save_checkpoints(step: Step) -> None:
     """Files and directories, of which some are empty. Older entries arrive too, by a rename or a link."""
     directory, owner = step.parent(), step.pick([ROOT, USER])
     for _ in range(step.pick([3, 6])):
-        place, kind = _checkpoint_name(step, directory), step.pick(["file", "tree"] * 3 + ["empty", "rename", "link"])
+        place, kind = checkpoint_name(step, directory), step.pick(["file", "tree"] * 3 + ["empty", "rename", "link"])
         if kind == "rename":
-            files.move(step, step.entry(directory), place)
+            move_in(step, step.entry(directory), place)
         elif kind == "link":
             step.call(os.link, step.file(directory), place, user=ROOT)
         elif kind == "empty":
             step.call(step.pick([os.mkdir, os.mknod]), place, user=owner)
         elif kind == "file" or step.call(os.mkdir, place, user=owner):
-            for file in [place] if kind == "file" else [_checkpoint_name(step, place) for _ in range(2)]:
+            for file in [place] if kind == "file" else [checkpoint_name(step, place) for _ in range(2)]:
                 step.call(files.replace, file, step.data(step.pick(SIZES[:3])), user=owner)
 
 
@@ -93,8 +107,8 @@ def renew(step: Step, area: Place) -> None:
             os.lchown(top / place.relative_to(area), (step.model.top / place).lstat().st_uid, -1)
 
     step.call(change_ctimes, area, user=ROOT)
-    for place in sorted(_checkpoints(step.model, area), key=lambda one: -len(one.parts)):
-        step.call(os.rename, place, _checkpoint_name(step, place.parent), user=ROOT)
+    for place in _checkpoints(step.model, area):
+        move_in(step, place, checkpoint_name(step, place.parent), ROOT)
 
 
 # -- clocks --------------------------------------------------------------------------------------------------------------------
@@ -139,8 +153,7 @@ def expire_around_clock_jump(step: Step) -> None:
     # The model does not know whether a restore keeps the time of a directory's move, so none may stay in the future.
     for place in reversed(model.below(AREAS, is_directory)):
         if ages.of(model.top / place).moved == len(ages.eras) - 2:
-            files.move(step, place, aside := VOLUMES[volume_of(place)] / "aside", ROOT)
-            files.move(step, aside, place, ROOT)
+            _move_out_and_back(step, place)
 
 
 def _work(step: Step) -> None:
@@ -173,8 +186,6 @@ def _policies(step: Step) -> list[Policy]:
     for directory in [outer, *step.chance.sample(inner, min(len(inner), step.pick([0, 1])))]:
         keep = step.pick([0, 1, 1, 2])
         policies.append(Policy(directory, None if keep and step.chance.random() < 0.25 else _conditions(step), keep))
-    for place in _checkpoints(model, outer) if any(one.keep for one in policies) else ():
-        _make_comparable(step, place)
     return policies
 
 
@@ -194,13 +205,13 @@ def _make_comparable(step: Step, checkpoint: Place) -> None:
 
 @verb(Kind.COMMAND, weight=6)
 def expire(step: Step) -> None:
-    _enforce(step, _policies(step))
+    enforce(step, _policies(step))
 
 
 @verb(Kind.ALONE, weight=1)
 def expire_after_failover(step: Step) -> None:
     """The new leader has to know the policies, the clock's history, and the open files."""
-    _enforce(step, _policies(step), fails_over=True)
+    enforce(step, _policies(step), fails_over=True)
 
 
 @verb(Kind.ALONE, weight=1.5)
@@ -229,12 +240,14 @@ def expire_unread(step: Step) -> None:
         upkeep.move_volume(step)
     unused = Conditions(step.model.ages.after_skips()[-1], unused=True)
     _compare_find(step, directory, unused)
-    _enforce(step, [Policy(directory, unused)], fails_over=step.pick([True, False, False]))
+    enforce(step, [Policy(directory, unused)], fails_over=step.pick([True, False, False]))
 
 
-def _enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> None:
+def enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> None:
     """Set policies, run them, and remove them. Require that exactly the model's entries have gone to the trash."""
     model, outer = step.model, policies[0].directory
+    for place in _checkpoints(model, outer) if any(one.keep for one in policies) else ():
+        _make_comparable(step, place)
     verdicts, volume = expiry.verdicts(model, policies), volume_of(outer)
     due = {place: (step.top / place).lstat().st_ino for place, verdict in verdicts.items() if verdict in EXPIRING}
     step.world.sync([step.mount])
