@@ -136,6 +136,13 @@ def test_old_checkpoints_that_are_restored_do_not_displace_the_newest(world: Agi
     assert not world.due(LAST_TWO)
 
 
+def test_a_rename_within_the_directory_is_no_arrival(world: AgingWorld) -> None:
+    world.make("away/", "away/c-1", "c-2", "tmp")
+    world.rename("away/c-1", "c-1")
+    world.rename("tmp", "c-3")
+    assert list(world.due("remove name=c-* keep=1")) == ["c-2"]
+
+
 def test_the_last_checkpoint_stays_if_the_clock_was_behind(world: AgingWorld) -> None:
     world.make("c-1", "c-2", "c-3")
     world.ahead_ns = -DAY_NS
