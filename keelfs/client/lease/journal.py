@@ -126,7 +126,8 @@ class LateWrites:
             return
         kind = request.WhichOneof("op") or ""
         files = footprint.written(kind, getattr(request, kind))
-        if request.commit_slices.append and 0 < response.first <= max(self.seen_by(request), self._link.attachment.leased_until):
+        known = max(self.seen_by(request), self._link.attachment.leased_until)
+        if request.commit_slices.append and 0 < response.first <= known:
             files = [request.commit_slices.ino]
         for ino in files:
             self._versions[ino] = Attr(response.attr).version >> VERSION_SHIFT
