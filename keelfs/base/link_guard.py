@@ -14,6 +14,7 @@ import errno
 import os
 import stat
 import sys
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -32,12 +33,20 @@ _guarded: Final[set[Path]] = set()
 def guard(path: Path) -> Path:
     """Guard a directory, which need not exist, if another user can change it or the way to it. Return its absolute path with
     root's links resolved. Raises ClientError and OSError."""
-    top, rest = _first_exposed(path.absolute())
+    ups = len(list(takewhile(os.pardir.__eq__, path.parts)))  # the working directory's path has no links, so these are safe
+    start = Path(os.path.abspath(Path(*path.parts[:ups])), *path.parts[ups:]) if ups else path.absolute()
+    top, rest = _first_exposed(start)
     if rest is None:
         return top
     if os.pardir in rest:  # it could lead out of the guard
         raise ClientError(f"another user can change where {path} leads; give a path without '..'", exit_code=ExitCode.USAGE)
-    here = Path.cwd() if not path.is_absolute() else None
+    if _has_program(top):
+        raise ClientError(
+            f"another user can create symbolic links in {top}, and root cannot turn them off, because KeelFS "
+            "is installed there. Run the command as the directory's owner",
+            exit_code=ExitCode.DENIED,
+        )
+    here = Path(os.readlink("/proc/thread-self/cwd"))  # unlike getcwd, this works if it was removed
     try:
         _mount(top)
     except OSError as error:
@@ -47,8 +56,8 @@ def guard(path: Path) -> Path:
             exit_code=ExitCode.DENIED,
         ) from error
     _guarded.add(top)
-    if here is not None:
-        os.chdir(here)  # the old working directory may be under the new mount
+    if here.is_relative_to(top):
+        os.chdir(here)  # the old working directory is under the new mount
     _explain_links(top, rest)
     return top.joinpath(*rest)
 
@@ -73,7 +82,23 @@ def _first_exposed(path: Path) -> tuple[Path, list[str] | None]:
             if (links := links + 1) > _LINKS_MAX:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
             at, names = Path("/"), [*(at.parent / at.readlink()).parts[1:], *names]
-    return at, [] if _is_exposed(at, None) else None
+    return at, [] if _is_exposed_inside(at) else None
+
+
+def _is_exposed_inside(directory: Path) -> bool:
+    """Whether another user can create a name in the directory, or in a subdirectory within their reach."""
+    for above, below, _ in os.walk(directory):
+        with contextlib.suppress(FileNotFoundError):  # a running server has removed it
+            if _is_exposed(Path(above), None):
+                return True
+            if not os.stat(above).st_mode & (stat.S_IXGRP | stat.S_IXOTH):
+                below.clear()
+    return False
+
+
+def _has_program(directory: Path) -> bool:
+    """Whether KeelFS or Python is installed below the directory. Checkouts and virtual environments need their links."""
+    return any(Path(one).is_relative_to(directory) for one in (sys.prefix, sys.base_prefix, __file__))
 
 
 def _is_exposed(directory: Path, name: str | None) -> bool:
@@ -84,8 +109,7 @@ def _is_exposed(directory: Path, name: str | None) -> bool:
     if found.st_uid in roots and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         return False
     if not found.st_mode & stat.S_ISVTX:
-        # Who can replace this program needs no link, and a virtual environment does not work without links.
-        return not Path(sys.prefix).is_relative_to(directory)
+        return not _has_program(directory)  # a user who can replace this program needs no link
     if name is None or found.st_uid not in roots:
         return True
     with contextlib.suppress(FileExistsError):

@@ -28,7 +28,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base import link_guard
 from keelfs.base.console import command, say
 from keelfs.base.directory_syncs import sync_directory
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import Progress, silent
 from keelfs.core import keys, machine
@@ -221,9 +221,11 @@ def renew(
     before = {group: node_directory.cluster_id(place) for group, place in group_directory.chosen(data, None).items()}
     fresh = data.with_name(f"{data.name}.new")
     if fresh.exists():
-        if not (fresh / node_directory.UNFINISHED_NAME).exists():
+        if not fresh.is_dir() or (any(fresh.iterdir()) and not (fresh / node_directory.UNFINISHED_NAME).exists()):
             raise ClientError(f"{fresh} exists; rename or remove it, and repeat the command")
         shutil.rmtree(fresh)
+    with failing_as(f"cannot create {fresh}"):
+        fresh.mkdir(0o700)  # at once, because in a shared directory another user could take the name
     was = node_directory.mirrored(data)
     if own is None and was is not None and was.store is not None:
         own = OwnStore(was.store.url, was.store.only, adopt=True)

@@ -16,6 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from keelfs.admin.mirror import mirroring
 from keelfs.base import link_guard
 from keelfs.base.errors import ClientError
 from keelfs.cli.data_owner import kept_for_owner
@@ -206,3 +207,47 @@ def test_a_virtual_environment_beside_the_directory_keeps_its_links(home: Path, 
     monkeypatch.setattr(sys, "prefix", str(python.parent))
     with kept_for_owner(home / "n1"):
         assert python.exists()
+
+
+@in_own_thread
+def test_a_checkout_beside_the_directory_keeps_its_links(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (package := home / "raft").symlink_to("/")
+    monkeypatch.setattr(link_guard, "__file__", str(home / "base/link_guard.py"))
+    with kept_for_owner(home / "n1"):
+        assert package.exists()
+
+
+@in_own_thread
+def test_the_guard_never_covers_the_program(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    home.parent.chmod(0o1777)
+    monkeypatch.setattr(sys, "prefix", str(home.with_name("venv")))
+    with pytest.raises(ClientError, match="is installed there"), kept_for_owner(home):
+        pass
+
+
+@in_own_thread
+def test_a_users_subdirectory_in_a_directory_of_root_is_guarded(home: Path) -> None:
+    home.parent.chmod(0o755)
+    with kept_for_owner(home.parent):
+        (link := home / "link").symlink_to("/")
+        assert not link.exists()
+
+
+@pytest.mark.parametrize("data", ["{home}/n1", "../n1"])
+@in_own_thread
+def test_paths_from_the_working_directory_are_guarded(home: Path, data: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    (home / "here").mkdir()
+    monkeypatch.chdir(home / "here")
+    with kept_for_owner(Path(data.format(home=home))):
+        (link := Path("link")).symlink_to("/")
+        assert not link.exists()
+
+
+def test_a_mirrors_replacement_takes_its_name_before_it_asks_the_source(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mirroring.group_directory, "chosen", Mock(return_value={}))
+    monkeypatch.setattr(mirroring.node_directory, "mirrored", Mock(return_value=None))
+    monkeypatch.setattr(mirroring, "create", Mock(side_effect=ClientError("no answer")))
+    for _ in range(2):  # the empty directory is no obstacle
+        with pytest.raises(ClientError, match="no answer"):
+            mirroring.renew(Mock(), home, Mock(), Mock())
+        assert Path(f"{home}.new").stat().st_mode & 0o777 == 0o700
