@@ -108,7 +108,7 @@ class LateWrites:
     def __init__(self, link: SessionLink) -> None:
         self._link = link
         self._until = 0  # the last late change
-        self._versions: dict[int, int] = {}  # by file
+        self._writes: dict[int, list[tuple[int, int]]] = {}  # by file: the version that a write builds on or 0, and its own
 
     def leases_ended(self, last: int) -> None:
         """Treat the changes up to this one as late."""
@@ -116,27 +116,32 @@ class LateWrites:
 
     def forget_if_answered(self, has_answers: Callable[[int], bool]) -> None:
         """Drop the versions once no late change can be sent again."""
-        if self._versions and has_answers(self._until):
-            self._versions.clear()
+        if self._writes and has_answers(self._until):
+            self._writes.clear()
 
     def note(self, change: int, request: pb.Request, response: pb.Response) -> None:
-        """Remember the files that a change has made or written, if it is late. An append counts only if it has followed
-        contents that this mount knew, because it also succeeds after another mount's write."""
+        """Remember the files that a change has made or written, if it is late. Answers may come in any order, because those to
+        changes of names wait for other mounts."""
         if change > self._until:
             return
         kind = request.WhichOneof("op") or ""
-        files = footprint.written(kind, getattr(request, kind))
-        known = max(self.seen_by(request), self._link.attachment.leased_until)
-        if request.commit_slices.append and 0 < response.first <= known:
-            files = [request.commit_slices.ino]
-        for ino in files:
-            self._versions[ino] = Attr(response.attr).version >> VERSION_SHIFT
+        base = response.first if request.commit_slices.append else 0
+        for ino in [request.commit_slices.ino] if base else footprint.written(kind, getattr(request, kind)):
+            insort(self._writes.setdefault(ino, []), (base, Attr(response.attr).version >> VERSION_SHIFT))
 
     def seen_by(self, request: pb.Request) -> int:
         """The `seen` with which to send a change again."""
         kind = request.WhichOneof("op") or ""
         files = (*footprint.inodes(kind, getattr(request, kind)), footprint.victim(request, kind))
-        return max([request.seen, *(self._versions.get(ino, 0) for ino in files)])
+        return max(self._known(ino, request.seen) for ino in files)
+
+    def _known(self, ino: int, seen: int) -> int:
+        """The version up to which the mount knows a file. An append also succeeds after another mount's write, so it counts
+        only if it builds on known contents."""
+        for base, version in self._writes.get(ino, ()):
+            if base <= max(seen, self._link.attachment.leased_until):
+                seen = max(seen, version)
+        return seen
 
 
 class Journal:

@@ -178,6 +178,36 @@ async def test_a_new_leader_learns_whether_a_late_append_has_followed_another_mo
     assert await both.two.read("d/f") == (theirs + MINE if theirs else b"mine")
 
 
+@pytest.mark.parametrize("flags", [os.O_TRUNC, os.O_APPEND])
+async def test_the_answer_to_a_late_write_may_overtake_that_to_the_create(
+    both: Scene, flags: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader answers a change of names only when other mounts have acknowledged it, but a write at once."""
+    journal, answers = both.one.meta.router.journal, []
+    note = journal.late.note
+    async with both.away():
+        await both.one.write("d/new", b"0")
+        await both.one.write("d/new", b"1", flags)
+        written = journal.last
+        both.store.open.clear()
+        await both.one.write("d/slow", OTHER)  # its pack holds the rest back
+        await both.one.unlink("d/new")
+        await both.expire()
+        monkeypatch.setattr(journal.late, "note", lambda *one: answers.append(one))
+        monkeypatch.setattr("keelfs.metaserver.replica.writes._by_volume", one_entry_each)
+    await until(lambda: journal.has_answers(written), "the answers")
+    for one in reversed(answers):
+        note(*one)
+    both.harness.server.leader_state.leasing.admission._conflicts._own.clear()  # as after a failover
+    both.store.open.set()
+    await both.one.sync()
+    assert await both.two.read("d/new") is None
+
+
+def one_entry_each(batch: list[Any], _: object) -> list[tuple[int, list[Any]]]:
+    return [(waiting.volume, [waiting]) for waiting in batch]
+
+
 async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
     async with both.away():
         await both.one.write("d/f", MINE)
