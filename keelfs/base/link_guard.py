@@ -30,14 +30,17 @@ _LINKS_MAX: Final = 40  # as in the kernel
 _guarded: Final[set[Path]] = set()
 
 
-def guard(path: Path) -> Path:
+def guard(path: Path, *, with_subdirectories: bool) -> Path:
     """Guard a directory, which need not exist, if another user can change it or the way to it. Return its absolute path with
-    root's links resolved. Raises ClientError and OSError."""
+    root's links resolved. `with_subdirectories`: guard it also if they can change one of those. Raises ClientError and
+    OSError."""
     ups = len(list(takewhile(os.pardir.__eq__, path.parts)))  # the working directory's path has no links, so these are safe
     start = Path(os.path.abspath(Path(*path.parts[:ups])), *path.parts[ups:]) if ups else path.absolute()
     top, rest = _first_exposed(start)
     if rest is None:
-        return top
+        if not (with_subdirectories and _is_exposed_inside(top)):
+            return top
+        rest = []
     if os.pardir in rest:  # it could lead out of the guard
         raise ClientError(f"another user can change where {path} leads; give a path without '..'", exit_code=ExitCode.USAGE)
     if _has_program(top):
@@ -82,7 +85,7 @@ def _first_exposed(path: Path) -> tuple[Path, list[str] | None]:
             if (links := links + 1) > _LINKS_MAX:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
             at, names = Path("/"), [*(at.parent / at.readlink()).parts[1:], *names]
-    return at, [] if _is_exposed_inside(at) else None
+    return at, [] if _is_exposed(at, None) else None
 
 
 def _is_exposed_inside(directory: Path) -> bool:

@@ -34,7 +34,9 @@ def kept_for_owner(data: Path) -> Iterator[None]:
         yield
         return
     with failing_as(f"cannot use {data}"):
-        data = link_guard.guard(data)
+        # A mistaken path, such as /, is not searched.
+        is_servers = any(os.path.lexists(data / name) for name in ("state", "wal", "groups"))
+        data = link_guard.guard(data, with_subdirectories=is_servers)
     owner = next(os.stat(one) for one in (data, *data.parents) if os.path.exists(one))
     if owner.st_uid == 0:
         yield

@@ -227,6 +227,7 @@ def test_the_guard_never_covers_the_program(home: Path, monkeypatch: pytest.Monk
 
 @in_own_thread
 def test_a_users_subdirectory_in_a_directory_of_root_is_guarded(home: Path) -> None:
+    home = home.rename(home.with_name("wal"))
     home.parent.chmod(0o755)
     with kept_for_owner(home.parent):
         (link := home / "link").symlink_to("/")
