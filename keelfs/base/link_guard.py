@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import ClientError
-from keelfs.base.exit_codes import ExitCode
 
 _CLONE_NEWNS: Final = 0x20000
 _MS_BIND, _MS_REC, _MS_PRIVATE, _MS_SLAVE = 1 << 12, 1 << 14, 1 << 18, 1 << 19
@@ -42,12 +41,11 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
             return top
         rest = []
     if os.pardir in rest:  # it could lead out of the guard
-        raise ClientError(f"another user can change where {path} leads; give a path without '..'", exit_code=ExitCode.USAGE)
+        raise ClientError(f"another user can change where {path} leads; give a path without '..'")
     if _has_program(top):
         raise ClientError(
             f"another user can create symbolic links in {top}, and root cannot turn them off, because KeelFS "
-            "is installed there. Run the command as the directory's owner",
-            exit_code=ExitCode.DENIED,
+            "is installed there. Run the command as the directory's owner"
         )
     here = Path(os.readlink("/proc/thread-self/cwd"))  # unlike getcwd, this works if it was removed
     try:
@@ -55,8 +53,7 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
     except OSError as error:
         raise ClientError(
             f"another user can create symbolic links in {top}, and root cannot turn them off: {error.strerror}. That needs "
-            "Linux 5.14 and CAP_SYS_ADMIN. Run the command as the directory's owner, or let only root write to it",
-            exit_code=ExitCode.DENIED,
+            "Linux 5.14 and CAP_SYS_ADMIN. Run the command as the directory's owner, or let only root write to it"
         ) from error
     _guarded.add(top)
     if here.is_relative_to(top):

@@ -16,6 +16,7 @@ from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar, get_type_
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli import metavars
 
@@ -84,7 +85,11 @@ class Command(TyperCommand):
             return super().invoke(ctx)
         from keelfs.cli.data_owner import kept_for_owner
 
-        with kept_for_owner(data := Path(ctx.params["data"])), ExitStack() as stack:
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(kept_for_owner(data := Path(ctx.params["data"])))
+            except ClientError as error:  # the general code of a failure means "repaired" in fsck
+                raise ClientError(str(error), exit_code=self.usage_code) from error
             if self.sets_up:
                 from keelfs.admin.node.node_directory import setting_up
 

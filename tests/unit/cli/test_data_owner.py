@@ -252,3 +252,12 @@ def test_a_mirrors_replacement_takes_its_name_before_it_asks_the_source(home: Pa
         with pytest.raises(ClientError, match="no answer"):
             mirroring.renew(Mock(), home, Mock(), Mock())
         assert Path(f"{home}.new").stat().st_mode & 0o777 == 0o700
+
+
+@in_own_thread
+def test_a_refused_fsck_does_not_exit_as_if_it_had_repaired(home: Path) -> None:
+    (home / "state").symlink_to("/")
+    words = ["fsck", f"--data={home}"]
+    with pytest.raises(ClientError, match="is a symbolic link") as refused:
+        make_app(words)(words, standalone_mode=False)
+    assert refused.value.exit_code == 16
