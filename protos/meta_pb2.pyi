@@ -3450,7 +3450,7 @@ class Response(_message.Message):
     data: _builtins.bytes
     eof: _builtins.bool
     first: _builtins.int
-    """of an append: the file's data version before it, not shifted"""
+    """of a late append: the file's data version before it, not shifted"""
     count: _builtins.int
     unacknowledged: _builtins.bool
     """of a change of contents or size: other mounts may still show the old ones; see AwaitAcknowledged"""
