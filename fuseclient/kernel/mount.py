@@ -7,7 +7,7 @@ because the caller may be the one who serves it.
 
 from __future__ import annotations
 
-import ctypes
+import contextlib
 import errno
 import os
 import re
@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from keelfs.base import libc
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
@@ -207,21 +208,20 @@ def _mount_as_root(path: str, options: MountOptions) -> int:
 def _mount_call(path: str, fd: int, options: MountOptions) -> None:
     words = [f"fd={fd}", f"rootmode={stat.S_IFDIR:o}", f"user_id={os.geteuid()}", f"group_id={os.getegid()}"]
     words += _common_words(options)
-    flags = _flags(options)
-    libc = ctypes.CDLL(None, use_errno=True)
     fstype = f"fuse.{options.subtype}".encode()
-    if libc.mount(os.fsencode(options.fsname), os.fsencode(path), fstype, ctypes.c_ulong(flags), ",".join(words).encode()):
-        raise _refused(path, ctypes.get_errno())
+    try:
+        libc.call("mount", os.fsencode(options.fsname), os.fsencode(path), fstype, _flags(options), ",".join(words).encode())
+    except OSError as error:
+        raise _refused(path, error.errno or 0) from error
 
 
 def remount(path: str, options: MountOptions) -> None:
     """Change the kernel's flags of a mount, as root. Raises MountError."""
-    if ctypes.CDLL(None, use_errno=True).mount(
-        None, os.fsencode(path), None, ctypes.c_ulong(_MS_REMOUNT | _flags(options)), None
-    ):
-        code = ctypes.get_errno()
+    try:
+        libc.call("mount", None, os.fsencode(path), None, _MS_REMOUNT | _flags(options), None)
+    except OSError as error:
         busy = f"files are open for writing; end their programs (fuser -vm {shlex.quote(path)})"
-        raise MountError(f"cannot remount {path}: {busy if code == errno.EBUSY else os.strerror(code)}")
+        raise MountError(f"cannot remount {path}: {busy if error.errno == errno.EBUSY else error.strerror}") from error
 
 
 def _flags(options: MountOptions) -> int:
@@ -334,27 +334,33 @@ def unmount(mountpoint: str | os.PathLike[str], *, lazy: bool = False, dead: boo
     if os.geteuid() != 0:
         _unmount_with_helper(path, lazy=lazy)
         return
-    libc = ctypes.CDLL(None, use_errno=True)
     if dead:
-        libc.umount2(os.fsencode(path), _MNT_FORCE)  # aborts requests; a mount in use is detached below
+        _force_unmount(path)  # a mount in use is detached below
         lazy = mounted_at(path) is not None
         if not lazy:
             return
-    if libc.umount2(os.fsencode(path), _UMOUNT_NOFOLLOW | (_MNT_DETACH if lazy else 0)):
-        code = ctypes.get_errno()
-        if code == errno.EBUSY:
+    try:
+        libc.call("umount2", os.fsencode(path), _UMOUNT_NOFOLLOW | (_MNT_DETACH if lazy else 0))
+    except OSError as error:
+        if error.errno == errno.EBUSY:
             raise MountError(
                 f"{path} is in use; end the programs that use it (fuser -vm {shlex.quote(path)}) and unmount what is "
                 f"mounted inside it (findmnt -R {shlex.quote(path)}), or detach it now with --lazy"
-            )
-        raise MountError(f"cannot unmount {path}: {os.strerror(code)}")
+            ) from error
+        raise MountError(f"cannot unmount {path}: {error.strerror}") from error
 
 
 def abort(path: str) -> None:
     """End the connection of a mount as root, and leave the mount in place. Its callers get errors."""
     busy = os.open(path, os.O_PATH)
-    ctypes.CDLL(None).umount2(os.fsencode(path), _MNT_FORCE)
+    _force_unmount(path)
     os.close(busy)
+
+
+def _force_unmount(path: str) -> None:
+    """Abort a mount's requests, and unmount it unless it is in use."""
+    with contextlib.suppress(OSError):
+        libc.call("umount2", os.fsencode(path), _MNT_FORCE)
 
 
 def _unmount_with_helper(path: str, *, lazy: bool) -> None:

@@ -17,6 +17,7 @@ import subprocess
 from collections.abc import Iterator
 from typing import Final
 
+from keelfs.base import libc
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 from keelfs.fuseclient.signals import OWN_SIGNAL
@@ -68,16 +69,9 @@ def _open_control(name: str) -> int:
     with contextlib.suppress(OSError):
         return os.open(f"{_CONNECTIONS}/{name}", os.O_WRONLY)
     with contextlib.ExitStack() as stack:
-        context = _system_call(_FSOPEN, b"fusectl", _CLOEXEC)
+        context = libc.call("syscall", _FSOPEN, b"fusectl", _CLOEXEC)
         stack.callback(os.close, context)
-        _system_call(_FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0)
-        top = _system_call(_FSMOUNT, context, _CLOEXEC, 0)
+        libc.call("syscall", _FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0)
+        top = libc.call("syscall", _FSMOUNT, context, _CLOEXEC, 0)
         stack.callback(os.close, top)
         return os.open(name, os.O_WRONLY, dir_fd=top)
-
-
-def _system_call(*arguments: int | bytes | None) -> int:
-    result: int = ctypes.CDLL(None, use_errno=True).syscall(*arguments)
-    if result < 0:
-        raise OSError(ctypes.get_errno(), "the FUSE control file system is not available")
-    return result

@@ -9,15 +9,16 @@ The guard applies to the calling thread, and to the threads and processes that i
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import os
 import stat
+import struct
 import sys
 from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
+from keelfs.base import libc
 from keelfs.base.errors import ClientError
 
 _CLONE_NEWNS: Final = 0x20000
@@ -65,7 +66,7 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
 def move_aside(directory: Path, aside: Path) -> None:
     """Rename a directory, even if the guard is mounted on it. Do not use its contents afterwards. Raises OSError."""
     if (real := Path(os.path.realpath(directory.parent), directory.name)) in _guarded:
-        _call("umount2", bytes(real), _MNT_DETACH)
+        libc.call("umount2", bytes(real), _MNT_DETACH)
         _guarded.remove(real)
     os.rename(directory, aside)
 
@@ -118,18 +119,12 @@ def _is_exposed(directory: Path, name: str | None) -> bool:
 
 
 def _mount(top: Path) -> None:
-    _call("unshare", _CLONE_NEWNS)
-    _call("mount", None, b"/", None, _MS_REC | _MS_SLAVE, None)  # or the guard would appear on the whole machine
-    _call("mount", bytes(top), bytes(top), None, _MS_REC | _MS_BIND, None)
+    libc.call("unshare", _CLONE_NEWNS)
+    libc.call("mount", None, b"/", None, _MS_REC | _MS_SLAVE, None)  # or the guard would appear on the whole machine
+    libc.call("mount", bytes(top), bytes(top), None, _MS_REC | _MS_BIND, None)
     # Private, because a file system that the user mounts there later would arrive without the flag.
-    attributes = bytes((ctypes.c_uint64 * 4)(_MOUNT_ATTR_NOSYMFOLLOW, 0, _MS_PRIVATE, 0))
-    _call("syscall", _MOUNT_SETATTR, _AT_FDCWD, bytes(top), _AT_RECURSIVE, attributes, len(attributes))
-
-
-def _call(function: str, *arguments: int | bytes | None) -> None:
-    words = [ctypes.c_long(one) if isinstance(one, int) else one for one in arguments]
-    if ctypes.CDLL(None, use_errno=True)[function](*words):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    attributes = struct.pack("4Q", _MOUNT_ATTR_NOSYMFOLLOW, 0, _MS_PRIVATE, 0)
+    libc.call("syscall", _MOUNT_SETATTR, _AT_FDCWD, bytes(top), _AT_RECURSIVE, attributes, len(attributes))
 
 
 def _explain_links(top: Path, rest: list[str]) -> None:

@@ -12,9 +12,6 @@ def pidfd_open(pid: int) -> int:
     """A descriptor that becomes readable when the process ends. Raises ProcessLookupError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    import ctypes
+    from keelfs.base import libc  # ctypes is slow to import
 
-    fd: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (_SYSTEM_CALL, pid, 0)))
-    if fd < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return fd
+    return libc.call("syscall", _SYSTEM_CALL, pid, 0)

@@ -192,7 +192,7 @@ def test_a_path_cannot_leave_the_guard(home: Path) -> None:
 
 @in_own_thread
 def test_without_the_right_to_mount_root_uses_only_its_own_directories(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_guard, "_call", Mock(side_effect=PermissionError(errno.EPERM, "not permitted")))
+    monkeypatch.setattr("keelfs.base.libc.call", Mock(side_effect=PermissionError(errno.EPERM, "not permitted")))
     home.parent.chmod(0o1777)
     with kept_for_owner(new := home.with_name("new")):
         assert owners(new) == {(0, 0)}
