@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from keelfs.admin.doctor.probe import Probe
-from keelfs.admin.node import local_plan, node_directory, node_settings
+from keelfs.admin.node import local_plan, node_directory, node_settings, processes
 from keelfs.admin.node.local_plan import META
 from keelfs.base.console import command
 from keelfs.base.errors import ClientError
@@ -149,7 +149,7 @@ def _listen(data: Path) -> str:
         if data.name == META and (data.parent / "address").exists():
             with open(data.parent / "address") as file:
                 return file.read(_ADDRESS_CHARS_MAX).strip()
-        words = Path(f"/proc/{local_plan.holder(data / LOCK)}/cmdline").read_text().replace("=", "\0").split("\0")
+        words = Path(f"/proc/{processes.holder(data / LOCK)}/cmdline").read_text().replace("=", "\0").split("\0")
         return words[words.index("--listen") + 1].replace("0.0.0.0", "127.0.0.1")
     return ""
 

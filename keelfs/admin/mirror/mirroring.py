@@ -253,14 +253,14 @@ def renew(
 def stop(data: Path) -> None:
     """Stop the server that runs in this directory, if there is one. Raises ClientError."""
     lock = group_directory.lock(data)
-    if (pid := local_plan.holder(lock)) is None:
+    if (pid := processes.holder(lock)) is None:
         return
     try:
-        processes.end([pid])
+        processes.end([lock])
     except PermissionError as error:
         why = f"the server on {data} (process {pid}) belongs to another user; stop it, and repeat the command"
         raise ClientError(why, exit_code=ExitCode.DENIED) from error
-    if local_plan.holder(lock) is not None:  # the number is that of another PID namespace, or the server was started again
+    if processes.holder(lock) is not None:  # the server was started again
         raise ClientError(f"the server on {data} (process {pid}) does not stop; stop it, and repeat the command")
 
 

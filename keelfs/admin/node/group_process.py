@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs import __version__
 from keelfs.admin.node import group_directory, node_settings
-from keelfs.admin.node.local_plan import holder
-from keelfs.admin.node.processes import end
+from keelfs.admin.node.processes import confirmed_holder, end, holder
 from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ServerExitCode
@@ -66,6 +65,7 @@ class GroupProcess:
         self._arguments = arguments
         self._command = json.dumps([__version__, *arguments])
         self._directory = group_directory.path(data, group)
+        self._lock = group_directory.lock(self._directory)
         self._child: subprocess.Popen[bytes] | None = None
         self._adopted: int | None = None
         self._backoff = Backoff(_RESTART)
@@ -80,7 +80,7 @@ class GroupProcess:
             self._child = None
             self._start_later()
             return False  # the caller notes the loss first, because a start may take long
-        if (pid := self._pid()) is not None and self._adopt(pid):
+        if (pid := holder(self._lock)) is not None and self._adopt(pid):
             return True
         if time.monotonic() >= self._due_s:
             self._start()
@@ -91,7 +91,7 @@ class GroupProcess:
             file = group_directory.command_file(self._data, self._group)
             if not file.exists() or file.read_text() != self._command:
                 _log.info("restarting the server of a Raft group with this release and these options", group=self._group)
-                end([pid])
+                end([self._lock])
                 return False
             _log.info("the server of a Raft group runs already", group=self._group, process=pid)
             self._adopted = pid
@@ -120,19 +120,15 @@ class GroupProcess:
 
     def interrupt(self) -> None:
         """Ask the server to stop, also one that is still starting."""
-        with contextlib.suppress(OSError):
-            if (pid := self._pid()) is not None:
+        with contextlib.suppress(OSError, ClientError):
+            if (pid := confirmed_holder(self._lock)) is not None:
                 os.kill(pid, signal.SIGTERM)
                 os.kill(pid, signal.SIGCONT)
 
     def stop(self) -> None:
         """Stop the server, and wait until it has ended. Raises ClientError, OSError."""
         self.interrupt()
-        if (pid := self._pid()) is not None:
-            end([pid])
+        end([self._lock])
         if self._child is not None:
             self._child.wait()
             self._child = None
-
-    def _pid(self) -> int | None:
-        return holder(group_directory.lock(self._directory))

@@ -18,7 +18,6 @@ DIR/n1/ ..          data directories
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import time
@@ -30,6 +29,7 @@ from typing import Final
 from keelfs.admin.node import group_directory, node_settings
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.admin.node.processes import holder
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError, failing_as
@@ -215,22 +215,6 @@ def locked(directory: Path) -> Iterator[None]:
         yield
     finally:
         os.close(fd)
-
-
-def holder(path: Path) -> int | None:
-    """The process that has locked this file, as written in it; None if the file is not locked."""
-    try:
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
-        return None
-    try:
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        text = os.read(fd, 32).strip()
-        return int(text) if text.isdigit() else None
-    finally:
-        os.close(fd)
-    return None
 
 
 def running(made: LocalPlan, nodes: Sequence[LocalNode] | None = None) -> dict[str, int]:

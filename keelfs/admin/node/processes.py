@@ -1,14 +1,16 @@
-"""Ends processes: this one's children, and others by their number."""
+"""Ends processes: this one's children, and others by the files that they have locked."""
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import select
 import signal
 import subprocess
 import time
 from collections.abc import Iterable
+from pathlib import Path
 from types import FrameType
 from typing import Final
 
@@ -36,11 +38,59 @@ def stop_child(child: subprocess.Popen[bytes] | None) -> None:
         child.wait()
 
 
-def end(pids: Iterable[int]) -> None:
-    """Send SIGTERM to all processes, and wait. Raises ClientError if one does not end."""
+def holder(path: Path) -> int | None:
+    """The process that has locked this file, as written in it; None if the file is not locked."""
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return None
+    try:
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        text = os.read(fd, 32).strip()
+        return int(text) if text.isdigit() else None
+    finally:
+        os.close(fd)
+    return None
+
+
+def confirmed_holder(lock: Path) -> int | None:
+    """Like `holder`, for a caller that will signal the process. Raises ClientError if the file names a process that does not
+    have it open: the holder may be in another PID namespace, and the file's owner can write any number into it."""
+    pid = holder(lock)
+    if pid is None or _may_have_open(pid, lock):
+        return pid
+    if holder(lock) != pid:  # it has just ended
+        return None
+    raise ClientError(
+        f"{lock} is locked, but not by process {pid}, which it names. If the server runs in a container or on another machine, "
+        "stop it there"
+    )
+
+
+def _may_have_open(pid: int, file: Path) -> bool:
+    """Whether the process has the file open, is exiting, or cannot be inspected."""
+    try:
+        descriptors = list(Path(f"/proc/{pid}/fd").iterdir())
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    for descriptor in descriptors:
+        try:
+            if descriptor.readlink().name == file.name and descriptor.samefile(file):  # stat can hang on a mount
+                return True
+        except PermissionError:
+            return True
+        except OSError:  # it was closed
+            continue
+    return not descriptors
+
+
+def end(locks: Iterable[Path]) -> None:
+    """Send SIGTERM to the processes that have locked these files, and wait until they have ended. Raises ClientError if one
+    cannot be found or does not end, and PermissionError."""
     with contextlib.ExitStack() as stack:
         waiting = {}
-        for pid in pids:
+        for pid in [pid for lock in locks if (pid := confirmed_holder(lock)) is not None]:
             with contextlib.suppress(ProcessLookupError):
                 fd = pidfd_open(pid)
                 stack.callback(os.close, fd)

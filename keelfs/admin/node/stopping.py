@@ -13,7 +13,7 @@ from pathlib import Path
 from keelfs.admin.mounting.unmounting import require_clean_end, unmount_and_store
 from keelfs.admin.node import group_directory, local_plan
 from keelfs.admin.node.local_plan import META
-from keelfs.admin.node.processes import end
+from keelfs.admin.node.processes import end, holder
 from keelfs.base import mount_table
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -30,9 +30,9 @@ def stop(directory: Path) -> list[str]:
     if plan is None and not any(lock.exists() for lock in locks.values()):
         raise ClientError(f"{directory} is not a directory of 'keelfs up' or 'keelfs server'", exit_code=ExitCode.USAGE)
     ended = []
-    supervisor = local_plan.holder(directory / "up.lock")
+    supervisor = holder(directory / "up.lock")
     own = _children(supervisor) if supervisor is not None else ()
-    serves = any(local_plan.holder(lock) is not None for lock in locks.values())  # if not, another cluster may have the ports
+    serves = any(holder(lock) is not None for lock in locks.values())  # if not, another cluster may have the ports
     url = None if plan is None else VolumeUrl.parse(plan.url)
     mountpoints = [mount.mountpoint for mount in keelfs_mounts() if url is not None and _is_of(mount, url, or_other=serves)]
     mounts = {mountpoint: MountRecord(mountpoint).pid() for mountpoint in mountpoints}
@@ -44,14 +44,14 @@ def stop(directory: Path) -> list[str]:
             unmount_and_store(mountpoint)
         ended.append(f"the mount on {mountpoint}")
     if supervisor is not None:
-        end([supervisor])
+        end([directory / "up.lock"])
         ended.append("keelfs up and what it has started")
-    servers = {place: pid for place, lock in locks.items() if (pid := local_plan.holder(lock)) is not None}
-    end(servers.values())
-    left = {place: pid for data in places for place, pid in local_plan.group_servers(data).items()}  # by a killed server
-    end(left.values())
+    servers = [place for place, lock in locks.items() if holder(lock) is not None]
+    end(map(group_directory.lock, servers))
+    left = [place for data in places for place in local_plan.group_servers(data)]  # by a killed server
+    end(map(group_directory.lock, left))
     if supervisor is None:  # otherwise they are among what it has started, even if one has outlasted it by a moment
-        ended += [f"the server in {place}" for place in servers | left]
+        ended += [f"the server in {place}" for place in (*servers, *left)]
     for mountpoint, pid in mounts.items():
         if pid is not None:
             require_clean_end(pid, mountpoint)

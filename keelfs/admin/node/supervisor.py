@@ -313,8 +313,9 @@ class Supervisor:
         for child in nodes.values():
             stop_child(child)
         if self._owns:
-            end(local_plan.running(self.plan).values())  # nodes that were started by hand
-            end(pid for node in self.plan.nodes for pid in local_plan.group_servers(self.plan.data(node)).values())
+            places = [self.plan.data(node) for node in self.plan.nodes]
+            end(map(group_directory.lock, places))  # nodes that were started by hand
+            end(group_directory.lock(place) for data in places for place in local_plan.group_servers(data))
 
     def __enter__(self) -> Self:
         signal.signal(signal.SIGTERM, interrupt)

@@ -217,11 +217,13 @@ class Cluster:
                 node.tell(number)
         for node in self.nodes.values():
             node.stop()
-        processes.end(pid for node in self.plan.nodes for pid in local_plan.group_servers(self.plan.data(node)).values())
+        processes.end(
+            group_directory.lock(place) for node in self.plan.nodes for place in local_plan.group_servers(self.plan.data(node))
+        )
 
     def group_pid(self, name: str, group: int) -> int | None:
         """The process of a Raft group on a node, if it runs."""
-        return local_plan.holder(group_directory.lock(group_directory.path(self.data(name), group)))
+        return processes.holder(group_directory.lock(group_directory.path(self.data(name), group)))
 
     def freeze(self, name: str) -> None:
         self.nodes[name].tell(signal.SIGSTOP)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from keelfs.admin.node import local_plan
+from keelfs.admin.node import processes
 from tests.kit.real.cluster import SUITE_SETTINGS, keelfs
 from tests.kit.waiting import wait_for
 
@@ -83,7 +83,7 @@ class LocalCluster:
         wait_for(lambda: self.pid(name) is None, f"the end of {name}")
 
     def pid(self, name: str) -> int | None:
-        return local_plan.holder(self.data(name) / "state" / "keelfs.lock")
+        return processes.holder(self.data(name) / "state" / "keelfs.lock")
 
     def log(self) -> str:
         return (self.directory / "up.log").read_text()
@@ -96,8 +96,8 @@ class LocalCluster:
         subprocess.run(["umount", "-l", self.mountpoint], check=False, capture_output=True)
         locks = [self.directory / "up.lock", *self.home.rglob("keelfs.lock")]
         for lock in locks:
-            pid = local_plan.holder(lock)
+            pid = processes.holder(lock)
             if pid is not None:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-        wait_for(lambda: all(local_plan.holder(lock) is None for lock in locks), "the end of all")
+        wait_for(lambda: all(processes.holder(lock) is None for lock in locks), "the end of all")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.admin.node.free_ports import free_port_pair
-from keelfs.admin.node.local_plan import holder
+from keelfs.admin.node.processes import holder
 from tests.kit.real.cluster import keelfs
 from tests.kit.waiting import wait_for
 

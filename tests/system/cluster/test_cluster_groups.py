@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from keelfs.admin.node import cluster_view, processes
+from keelfs.admin.node import cluster_view, group_directory, processes
 from keelfs.admin.stores import mirror_copying
 from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.base.exit_codes import ExitCode
@@ -63,7 +63,9 @@ def test_the_other_groups_serve_and_start_without_the_first(home: Path) -> None:
         cluster.kill(*ALL)
         store(mount / "a", "without the first group")
 
-        processes.end(pid for name in ("n1", "n2") for group in (2, 3) if (pid := cluster.group_pid(name, group)))
+        processes.end(
+            group_directory.lock(group_directory.path(cluster.data(name), group)) for name in ("n1", "n2") for group in (2, 3)
+        )
         cluster.nodes["n1"].start()  # alone in the first group
         store(mount / "b", "with n1 and n3")
 

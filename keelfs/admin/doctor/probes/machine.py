@@ -26,7 +26,7 @@ from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.probe import Probes
 from keelfs.admin.doctor.probes import credentials
 from keelfs.admin.doctor.scope import LOCK, DataDirectory, DoctorScope
-from keelfs.admin.node import local_plan, node_settings
+from keelfs.admin.node import node_settings, processes
 from keelfs.admin.node.node_directory import UNFINISHED_NAME
 from keelfs.base.errors import ClientError
 from keelfs.fuseclient.kernel import codec
@@ -120,11 +120,11 @@ def _server(directory: DataDirectory) -> facts.ServerFacts:
         node = node_settings.read(directory.path)
     except ClientError as error:
         blocker = str(error)
-    return facts.ServerFacts(local_plan.holder(directory.path / LOCK), directory.start, blocker, node.name if node else "")
+    return facts.ServerFacts(processes.holder(directory.path / LOCK), directory.start, blocker, node.name if node else "")
 
 
 def _server_descriptors(data: Path) -> facts.Descriptors | facts.Unknown:
-    pid = local_plan.holder(data / LOCK)
+    pid = processes.holder(data / LOCK)
     return facts.Unknown("no server runs") if pid is None else descriptors(pid, is_server=True)
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node import local_plan
+from keelfs.admin.node import local_plan, processes, stopping
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.base.errors import ClientError
 from keelfs.config.settings import read_settings
@@ -95,14 +96,23 @@ def test_a_lost_certificate_is_made_again(tmp_path: Path) -> None:
     server_context(settings.tls)
 
 
+def test_down_signals_no_process_but_the_one_that_has_the_lock(tmp_path: Path) -> None:
+    local_plan.plan(tmp_path)
+    with local_plan.locked(tmp_path), subprocess.Popen(["cat"], stdin=subprocess.PIPE) as bystander:
+        (tmp_path / "up.lock").write_text(f"{bystander.pid}\n")  # as from another PID namespace
+        with pytest.raises(ClientError, match=f"not by process {bystander.pid}"):
+            stopping.stop(tmp_path)
+    assert bystander.returncode == 0
+
+
 def test_one_process_at_a_time(tmp_path: Path) -> None:
     lock = tmp_path / "d" / "up.lock"
-    assert local_plan.holder(lock) is None
+    assert processes.holder(lock) is None
     with local_plan.locked(tmp_path / "d"):
-        assert local_plan.holder(lock) == os.getpid()
+        assert processes.holder(lock) == os.getpid()
         with pytest.raises(ClientError, match=f"process {os.getpid()} runs in"), local_plan.locked(tmp_path / "d"):
             pass
-    assert local_plan.holder(lock) is None
+    assert processes.holder(lock) is None
     with local_plan.locked(tmp_path / "d"):
         pass
 
