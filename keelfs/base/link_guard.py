@@ -10,16 +10,19 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import grp
 import os
+import pwd
 import stat
 import struct
 import sys
-from itertools import takewhile
+from itertools import chain, takewhile
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.base import libc
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as, ignoring
+from keelfs.base.exit_codes import ExitCode
 
 _CLONE_NEWNS: Final = 0x20000
 _MS_BIND, _MS_REC, _MS_PRIVATE, _MS_SLAVE = 1 << 12, 1 << 14, 1 << 18, 1 << 19
@@ -30,13 +33,21 @@ _LINKS_MAX: Final = 40  # as in the kernel
 _guarded: Final[set[Path]] = set()
 
 
+class _Trusted(NamedTuple):
+    """A user, and possibly a group, whose directories count as root's."""
+
+    uid: int
+    gid: int | None = None
+
+
+_ONLY_ROOT: Final = _Trusted(0)
+
+
 def guard(path: Path, *, with_subdirectories: bool) -> Path:
     """Guard a directory, which need not exist, if another user can change it or the way to it. Return its absolute path with
     root's links resolved. `with_subdirectories`: guard it also if they can change one of those. Raises ClientError and
     OSError."""
-    ups = len(list(takewhile(os.pardir.__eq__, path.parts)))  # the working directory's path has no links, so these are safe
-    start = Path(os.path.abspath(Path(*path.parts[:ups])), *path.parts[ups:]) if ups else path.absolute()
-    top, rest = _first_exposed(start)
+    top, rest = _first_exposed(path)
     if rest is None:
         if not (with_subdirectories and _is_exposed_inside(top)):
             return top
@@ -63,6 +74,34 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
     return top.joinpath(*rest)
 
 
+def require_unexposed(path: Path) -> None:
+    """Raise ClientError if root runs this, and another user can change the directory or the way to it. The user who has called
+    sudo does not count. This is for commands that cannot use the guard, because their mounts must appear on the machine."""
+    if os.geteuid() != 0:
+        return
+    with failing_as(f"cannot use {path}"):
+        top, rest = _first_exposed(path, _sudo_caller())
+    if rest is not None:
+        raise ClientError(
+            f"another user can create symbolic links in {top}, which would make root write to other files. Choose a directory "
+            "that only root can change, or run the command without root",
+            exit_code=ExitCode.USAGE,
+        )
+
+
+def _sudo_caller() -> _Trusted:
+    """The user who has called sudo, with their group if it is theirs alone."""
+    with contextlib.suppress(KeyError, ValueError):
+        uid = int(os.environ["SUDO_UID"])
+        with contextlib.suppress(KeyError):
+            user = pwd.getpwuid(uid)
+            group = grp.getgrgid(user.pw_gid)
+            if group.gr_name == user.pw_name and set(group.gr_mem) <= {user.pw_name}:
+                return _Trusted(uid, group.gr_gid)
+        return _Trusted(uid)
+    return _ONLY_ROOT
+
+
 def move_aside(directory: Path, aside: Path) -> None:
     """Rename a directory, even if the guard is mounted on it. Do not use its contents afterwards. Raises OSError."""
     if (real := Path(os.path.realpath(directory.parent), directory.name)) in _guarded:
@@ -71,26 +110,28 @@ def move_aside(directory: Path, aside: Path) -> None:
     os.rename(directory, aside)
 
 
-def _first_exposed(path: Path) -> tuple[Path, list[str] | None]:
+def _first_exposed(path: Path, trusted: _Trusted = _ONLY_ROOT) -> tuple[Path, list[str] | None]:
     """Return the first directory on the path that another user can change, and the names after it. If there is none, return
     the resolved path and None."""
-    at, names, links = Path("/"), list(path.parts[1:]), 0
+    ups = len(list(takewhile(os.pardir.__eq__, path.parts)))  # the working directory's path has no links, so these are safe
+    start = Path(os.path.abspath(Path(*path.parts[:ups])), *path.parts[ups:]) if ups else path.absolute()
+    at, names, links = Path("/"), list(start.parts[1:]), 0
     while names:
-        if _is_exposed(at, names[0]):
+        if _is_exposed(at, names, trusted):
             return at, names
         at = Path(os.path.normpath(at / names.pop(0)))
         if os.path.islink(at):
             if (links := links + 1) > _LINKS_MAX:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
             at, names = Path("/"), [*(at.parent / at.readlink()).parts[1:], *names]
-    return at, [] if _is_exposed(at, None) else None
+    return at, [] if _is_exposed(at, [], trusted) else None
 
 
 def _is_exposed_inside(directory: Path) -> bool:
     """Whether another user can create a name in the directory, or in a subdirectory within their reach."""
     for above, below, _ in os.walk(directory):
         with contextlib.suppress(FileNotFoundError):  # a running server has removed it
-            if _is_exposed(Path(above), None):
+            if _is_exposed(Path(above), [], _ONLY_ROOT):
                 return True
             if not os.stat(above).st_mode & (stat.S_IXGRP | stat.S_IXOTH):
                 below.clear()
@@ -102,20 +143,29 @@ def _has_program(directory: Path) -> bool:
     return any(Path(one).is_relative_to(directory) for one in (sys.prefix, sys.base_prefix, __file__))
 
 
-def _is_exposed(directory: Path, name: str | None) -> bool:
-    """Whether another user can replace this name in the directory, or with None create any name."""
+def _is_exposed(directory: Path, names: list[str], trusted: _Trusted) -> bool:
+    """Whether another user can replace the first of these names in the directory, or without names create any."""
     if not os.path.isdir(directory):  # the command creates it, or reports it
         return False
-    found, roots = directory.stat(), (0, os.stat("/").st_uid)  # in a user namespace, the machine's root has another ID
-    if found.st_uid in roots and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+    found = directory.stat()
+    owners = (0, os.stat("/").st_uid, trusted.uid)  # in a user namespace, the machine's root has another ID
+    others = stat.S_IWOTH if found.st_gid == trusted.gid and not _has_acl(directory) else stat.S_IWGRP | stat.S_IWOTH
+    if found.st_uid in owners and not found.st_mode & others:
         return False
     if not found.st_mode & stat.S_ISVTX:
         return not _has_program(directory)  # a user who can replace this program needs no link
-    if name is None or found.st_uid not in roots:
+    if not names or found.st_uid not in owners:
         return True
-    with contextlib.suppress(FileExistsError):
-        (directory / name).mkdir(0o700)  # in /tmp, a name belongs to the first who takes it
-    return (directory / name).lstat().st_uid not in roots
+    with contextlib.suppress(FileExistsError):  # in /tmp, a name belongs to the first who takes it
+        (directory / names[0]).mkdir(0o755 if names[1:] else 0o700)
+    return (directory / names[0]).lstat().st_uid not in owners
+
+
+def _has_acl(directory: Path) -> bool:
+    """Whether the directory has an ACL. Its group's permission bits then apply to further users."""
+    with ignoring(errno.EOPNOTSUPP, of=OSError):
+        return "system.posix_acl_access" in os.listxattr(directory)
+    return False
 
 
 def _mount(top: Path) -> None:
@@ -130,9 +180,9 @@ def _mount(top: Path) -> None:
 def _explain_links(top: Path, rest: list[str]) -> None:
     """Raise ClientError for a link that exists already. Safety does not depend on this: a command would take what is behind
     the link for missing, and might skip a Raft group without a word."""
-    paths = [top.joinpath(*rest[:count]) for count in range(len(rest) + 1)]
-    paths += [Path(above, name) for above, directories, files in os.walk(paths[-1]) for name in (*directories, *files)]
-    if link := next(filter(os.path.islink, paths), None):
+    way = [top.joinpath(*rest[:count]) for count in range(len(rest) + 1)]
+    inside = (Path(above, name) for above, directories, files in os.walk(way[-1]) for name in (*directories, *files))
+    if link := next(filter(os.path.islink, chain(way, inside)), None):
         raise ClientError(
             f"{os.fspath(link)!r} is a symbolic link that another user can replace, so root does not follow it. Run the "
             "command as the directory's owner. If you made the link yourself, use a bind mount instead"

@@ -40,6 +40,7 @@ class Command(TyperCommand):
 
     setting_options: ClassVar[tuple[type[SettingOptions], ...]] = ()
     usage_code: ClassVar[int] = ExitCode.USAGE
+    failure_code: ClassVar[int] = ExitCode.FAILURE  # the general code means "repaired" in fsck
     sets_up: ClassVar[bool] = False
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -85,16 +86,22 @@ class Command(TyperCommand):
             return super().invoke(ctx)
         from keelfs.cli.data_owner import kept_for_owner
 
-        with ExitStack() as stack:
-            try:
-                stack.enter_context(kept_for_owner(data := Path(ctx.params["data"])))
-            except ClientError as error:  # the general code of a failure means "repaired" in fsck
-                raise ClientError(str(error), exit_code=self.usage_code) from error
-            if self.sets_up:
-                from keelfs.admin.node.node_directory import setting_up
+        try:
+            with ExitStack() as stack:
+                try:
+                    stack.enter_context(kept_for_owner(data := Path(ctx.params["data"])))
+                except ClientError as error:
+                    error.exit_code = self.usage_code
+                    raise
+                if self.sets_up:
+                    from keelfs.admin.node.node_directory import setting_up
 
-                stack.enter_context(setting_up(data))
-            return super().invoke(ctx)
+                    stack.enter_context(setting_up(data))
+                return super().invoke(ctx)
+        except ClientError as error:
+            if error.exit_code == ExitCode.FAILURE:
+                error.exit_code = self.failure_code
+            raise
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         return ["[OPTIONS]", *metavars.usage(self)]

@@ -19,6 +19,7 @@ class CommandEntry(NamedTuple):
     function: str
     setting_options: tuple[type[SettingOptions], ...] = ()
     usage_code: int = ExitCode.USAGE
+    failure_code: int = ExitCode.FAILURE
     sets_up: bool = False  # it prepares the directory of --data, where no server may start if it fails
 
 
@@ -181,7 +182,7 @@ SECTIONS: Final[dict[str, dict[str, CommandEntry | Lists]]] = {
         "client upgrade": CommandEntry("mount.upgrade"),
         "client cache": CommandEntry("cache.cache", (DownloadOptions, *_TLS_TOKEN)),
         "client install-mount-helper": CommandEntry("mount.install_mount_helper"),
-        "fsck": CommandEntry("fsck.fsck", _TLS_KEY, FsckExitCode.USAGE),
+        "fsck": CommandEntry("fsck.fsck", _TLS_KEY, FsckExitCode.USAGE, FsckExitCode.OPERATIONAL),
         "gc": CommandEntry("gc.gc", _TLS),
         "compact": CommandEntry("compact.compact", _TLS_TOKEN_KEY),
         "demo": CommandEntry("demo.demo"),

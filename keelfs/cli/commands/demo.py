@@ -26,6 +26,7 @@ from keelfs.admin.node import local_plan
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.processes import stop_child
 from keelfs.admin.node.supervisor import Supervisor
+from keelfs.base import link_guard
 from keelfs.base.background import PYTHON, spawn
 from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
@@ -59,6 +60,7 @@ def demo(
     if os.geteuid() != 0 and not Path("/dev/fuse").exists():
         raise ClientError("/dev/fuse is missing; load the kernel module (modprobe fuse), or run the demonstration as root")
     home = (directory or Path(tempfile.mkdtemp(prefix="keelfs-demo-"))).absolute()
+    link_guard.require_unexposed(home)
     try:
         _demonstrate(home)
     except BaseException:

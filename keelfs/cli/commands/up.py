@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from keelfs.admin.node import local_plan
+from keelfs.base import link_guard
 from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import command, say, show
 from keelfs.base.errors import ClientError
@@ -43,6 +44,7 @@ def up(
 ) -> None:
     """Run a file system on this machine, and mount it. Prints its URL. Ctrl-C or `keelfs down DIR` ends it."""
     directory = Path(os.path.abspath(directory))
+    link_guard.require_unexposed(directory)
     mountpoint = Path(os.path.abspath(mountpoint)) if mountpoint is not None else None
     if background:
         start_in_background(sys.argv[1:], directory / "up.log")

@@ -261,3 +261,60 @@ def test_a_refused_fsck_does_not_exit_as_if_it_had_repaired(home: Path) -> None:
     with pytest.raises(ClientError, match="is a symbolic link") as refused:
         make_app(words)(words, standalone_mode=False)
     assert refused.value.exit_code == 16
+
+
+@in_own_thread
+def test_nor_does_one_whose_files_cannot_go_to_the_owner(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def check(*_: object, **__: object) -> None:
+        (home / "new").touch()
+
+    monkeypatch.setattr("typer.core.TyperCommand.invoke", check)
+    monkeypatch.setattr(os, "chown", Mock(side_effect=OSError(errno.EDQUOT, "over quota")))
+    words = ["fsck", f"--data={home}"]
+    with pytest.raises(ClientError, match="still belong to root") as failed:
+        make_app(words)(words, standalone_mode=False)
+    assert failed.value.exit_code == 8
+
+
+@in_own_thread
+def test_a_link_on_the_way_is_reported_before_any_tree_is_listed(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    home.parent.chmod(0o1777)
+    (link := home.with_name("link")).symlink_to(home)
+    os.lchown(link, USER, GROUP)
+    monkeypatch.setattr(os, "scandir", Mock(side_effect=AssertionError("it lists a directory")))
+    with pytest.raises(ClientError, match="is a symbolic link"), kept_for_owner(link):
+        pass
+
+
+@pytest.mark.parametrize("command", ["up {}", "up -d {}", "demo --dir {}"])
+def test_up_and_demo_refuse_a_directory_that_another_user_can_change(
+    home: Path, command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SUDO_UID", str(USER + 1))
+    words = command.format(home / "keel").split()
+    with pytest.raises(ClientError, match=f"another user can create symbolic links in {home},"):
+        make_app(words)(words, standalone_mode=False)
+    assert not list(home.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("mode", "members", "acl", "is_refused"),
+    [
+        (0o755, ["bob"], "", False),
+        (0o775, [], "", False),
+        (0o775, ["bob"], "", True),
+        (0o775, [], "u:7:rwx", True),
+        (0o777, [], "", True),
+    ],
+)
+def test_they_accept_one_that_only_the_caller_of_sudo_can_change(
+    home: Path, mode: int, members: list[str], acl: str, is_refused: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SUDO_UID", str(USER))
+    monkeypatch.setattr("pwd.getpwuid", lambda _: Mock(pw_name="alice", pw_gid=GROUP))
+    monkeypatch.setattr("grp.getgrgid", lambda gid: Mock(gr_name="alice", gr_gid=gid, gr_mem=members))
+    home.chmod(mode)
+    if acl:
+        subprocess.run(["setfacl", "-m", acl, home], check=True)
+    with pytest.raises(ClientError, match="another user") if is_refused else contextlib.nullcontext():
+        link_guard.require_unexposed(home / "keel")
