@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +27,7 @@ from tests.pairs.place import Stage
 Event = Callable[[Stage], list[Path]]
 
 _NUMBERS: Final = itertools.count(1)
+_SERVICE_USER: Final = 4321
 
 
 def restart(stage: Stage) -> list[Path]:
@@ -142,12 +143,24 @@ def restored_cluster(stage: Stage) -> list[Path]:
             group.flush_backups()
     cluster.lose()
     with in_store(store, "", None) as opened, replaced_writers(opened.archive, range(1, cluster.groups + 1)):
-        stage.run("backup", "restore", store, "--data", cluster.data())
+        with _of_a_service_user(cluster.data()):
+            stage.run("backup", "restore", store, "--data", cluster.data())
         cluster.server.start()
     for name, mount in mounts.items():
         mount.start()
         cluster.mounts[name] = mount
     return []
+
+
+@contextlib.contextmanager
+def _of_a_service_user(data: Path) -> Iterator[None]:
+    """Lend a data directory to another user, so that root's commands run under the link guard. Our servers run as root."""
+    data.mkdir(exist_ok=True)
+    os.chown(data, _SERVICE_USER, _SERVICE_USER)
+    yield
+    for path in (data, *data.rglob("*")):
+        assert path.stat().st_uid == _SERVICE_USER, f"{path} was not given to the owner"
+        os.chown(path, 0, 0)
 
 
 def another_store(stage: Stage) -> list[Path]:
