@@ -182,7 +182,6 @@ nav:
           - internals/backups.md
           - internals/moves.md
           - internals/groups.md
-          - internals/prefetching.md
           - internals/invariants.md
           - internals/decisions/README.md
           - PLAN.md
@@ -196,9 +195,7 @@ nav:
           - internals/state-images.md
           - internals/objects.md
           - internals/dump-format.md
-          - internals/format-versions.md
       - Tests:
           - internals/testing.md
-          - internals/simulator.md
           - internals/jepsen.md
           - internals/measurements.md

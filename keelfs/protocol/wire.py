@@ -86,7 +86,7 @@ class FrameError(FormatError):
 
 
 def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
-    """One frame of a client, within the limits of docs/internals/client-protocol.md. Raises FrameError."""
+    """Decode one frame of a client, and check its limits. Raises FrameError."""
     if len(raw) > FRAME_BYTES_MAX:
         raise FrameError(f"a frame of {len(raw)} bytes; the limit is {FRAME_BYTES_MAX}")
     try:

@@ -1,4 +1,4 @@
-"""Keeps page faults of the state off the event loop, where each would stop every client (docs/internals/prefetching.md).
+"""Keeps page faults of the state off the event loop, where each would stop every client.
 
     is_on      whether a read has waited for the disk lately. If not, callers do nothing, so a state that fits costs nothing
     attempt    runs work on the loop, and abandons it at the first page that is not in memory

@@ -1,4 +1,4 @@
-"""The state image file: writing, sending, receiving and verifying it. docs/internals/state-images.md draws the format.
+"""The state image file: writing, sending, receiving and verifying it.
 
     header    index, term, membership and digest, under a CRC32C
     chunks    offset, length, CRC32C, the bytes

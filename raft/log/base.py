@@ -8,7 +8,7 @@ join one have it. Rules:
   state and log do not match, and only this record shows that this is not damage. `membership` does not change until then: if
   the state was not replaced, the old one is valid.
 
-docs/internals/wal.md has the byte layout; matching.py decides what follows at a start.
+matching.py decides what follows at a start.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
 """The wire format between nodes: the only translator between protos/peer.proto and messages.py.
-docs/internals/peer-protocol.md draws it.
 
 Rules:
 - One table row per kind of frame lists its fields and their bounds. They apply in both directions, so a node never sends what

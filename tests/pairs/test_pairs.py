@@ -1,6 +1,6 @@
 """Every feature meets every other one: both are used in one place, in both orders, and then both must keep their promise.
 
-`make test` has each feature alone, and every fifth pair in one order. The soak has all others, and those of the gateway,
+`make test` has each feature alone, and every ninth pair in one order. The soak has all others, and those of the gateway,
 of the pyfuse3 driver, of snapshots, of plain users, of ID maps, of jobs in parts, and of lifecycle.py.
 """
 

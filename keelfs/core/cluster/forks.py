@@ -2,7 +2,7 @@
 
 Caches, objects and the kernels of mounts remember numbers that the state has forgotten. The counters therefore skip ahead. The
 caller draws the distance (metaserver/replica/distances.py), so that two forks of one state differ.
-docs/internals/objects.md has all the rules.
+docs/internals/objects.md gives an overview.
 """
 
 from __future__ import annotations
