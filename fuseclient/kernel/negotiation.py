@@ -1,8 +1,7 @@
 """INIT: negotiates the protocol version and capabilities with the kernel. Pure logic: no I/O.
 
-WANTED lists all capabilities that the driver requests. docs/internals/decisions/0003-speak-the-kernel-protocol.md gives the
-reasons, and
-those that were left out.
+WANTED lists all capabilities that the driver requests. docs/internals/decisions/0003-speak-the-kernel-protocol.md names those
+that were left out.
 """
 
 from __future__ import annotations
