@@ -1,7 +1,7 @@
 """INIT: negotiates the protocol version and capabilities with the kernel. Pure logic: no I/O.
 
-WANTED lists all capabilities that the driver requests. docs/internals/decisions/0003-speak-the-kernel-protocol.md names those
-that were left out.
+WANTED lists the capabilities that the driver requests by default. docs/internals/decisions/0003-speak-the-kernel-protocol.md
+says why it avoids two others.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What members say to each other after the handshake: one request at a time (docs/internals/cache-group-protocol.md).
+"""What members say to each other after the handshake: one request at a time.
 
 Objects travel exactly as they are stored, followed by their hashes (objects/block.py). Coroutines raise MemberFailed.
 """
