@@ -23,6 +23,7 @@ from bench.cold_state import FILES_EACH, Client, server
 from bench.programs import BenchError
 from bench.recording import record
 from keelfs.admin_client import AdminClient
+from keelfs.metaserver import copy_guard
 
 SPEEDUP_MIN: Final = 10
 SLOWDOWN_MAX: Final = 2
@@ -130,7 +131,7 @@ def run(home: Path, files: int, sample: int, seconds: float) -> Iterator[str]:
     yield "\n| lookups of another client during | measured for | files removed | p99 | idle p99 | ratio |\n" + "|---" * 6 + "|"
     for load in LOADS:
         with tempfile.TemporaryDirectory(dir=home) as scratch:
-            shutil.copytree(home / "meta", copy := Path(scratch, "meta"))
+            shutil.copytree(home / "meta", copy := Path(scratch, "meta"), ignore=shutil.ignore_patterns(copy_guard.FILE_NAME))
             os.sync()
             yield _disturbance(load, copy, files, seconds)
 

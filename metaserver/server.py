@@ -39,6 +39,7 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import keys, machine, reads
 from keelfs.core.cluster import catalog, mirror
 from keelfs.core.errors import CorruptState
+from keelfs.metaserver import copy_guard
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.activity.history import UsageHistory
 from keelfs.metaserver.admin import session_calls, stall_notices
@@ -202,12 +203,25 @@ class Server:
         directory = self.config.data_dir
         make_directory(directory, strict=True)
         store = LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes, has_log=True)
-        try:
-            machine.require_format(store)
-        except CorruptState as error:
-            store.close()
-            raise StoreVersion(str(error)) from error
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(store.close)
+            try:
+                machine.require_format(store)
+            except CorruptState as error:
+                raise StoreVersion(str(error)) from error
+            self._check_original()
+            on_failure.pop_all()
         return store
+
+    def _check_original(self) -> None:
+        """Check that the data directory is no copy, and let its own copies be recognized. Raises ServerError, OSError."""
+        directory = self.config.data_dir
+        if self.config.group != catalog.FIRST:
+            return
+        if copy_guard.is_copy(directory):
+            remove = shlex.join(["rm", os.fspath(directory.absolute() / copy_guard.FILE_NAME)])
+            raise ServerError(copy_guard.refusal(directory, remove), ServerExitCode.CONFIG)
+        copy_guard.protect(directory)
 
     def _open_changelog(self) -> Changelog | None:
         config, store = self.config, self.store

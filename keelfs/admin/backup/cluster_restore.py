@@ -42,6 +42,7 @@ from keelfs.core import keys, machine, numbers, reads
 from keelfs.core.cluster import backups, catalog, forks, succession
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.model import Volume
+from keelfs.metaserver import copy_guard
 from keelfs.metaserver.backup.archiver import keep_end
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.replica.applier import Applier
@@ -162,6 +163,9 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
         ]
     for group in sorted(directories, reverse=True):  # the server starts on the first group's directory
         node = wanted.node and group_directory.settings(wanted.node, group)
+        if group == FIRST:  # somebody may copy the directory before its first start
+            with explained(directories[group]):
+                copy_guard.protect(directories[group])
         node_directory.finish_restore(directories[group], node)
     return done
 

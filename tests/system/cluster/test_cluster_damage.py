@@ -21,6 +21,7 @@ from keelfs.raft.log.identity import load_identity
 from keelfs.raft.log.record import LogEntry, encode_batch
 from keelfs.raft.log.recovery import recover
 from tests.kit.real.cluster import Cluster
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.waiting import wait_for
 from tests.system.cluster import cluster_bench as bench
 from tests.system.cluster.cluster_bench import Log, Worker, refused_start, replace
@@ -90,7 +91,7 @@ def test_an_old_image_of_a_disk_is_refused(damaged: Cluster, starts: int) -> Non
     image = cluster.home / "image"
     with Worker(cluster, f"image{starts}-") as worker:
         cluster.nodes["n3"].stop()
-        shutil.copytree(data, image)
+        clone_disk(data, image)
         for _ in range(starts):
             log = Log(cluster, "n3")
             cluster.nodes["n3"].start()

@@ -34,6 +34,7 @@ from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
 from tests.kit.waiting import until
 
@@ -120,7 +121,7 @@ async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Pa
         async with restored(tmp_path / "monday", tmp_path / name) as site:
             assert not (await ask(site, lambda client: client.status())).sessions  # their allocated numbers may have been used
             used.append(await numbers(site))
-    shutil.copytree(tmp_path / "b", tmp_path / "survivor")
+    clone_disk(tmp_path / "b", tmp_path / "survivor")
     await asyncio.to_thread(node_directory.go_alone, tmp_path / "survivor")
     for name in ("b", "survivor"):
         async with node(tmp_path / name) as site:
@@ -145,7 +146,7 @@ async def test_an_adoption_skips_the_numbers_of_the_former_owner_without_any_luc
 async def test_a_copy_of_a_data_directory_allocates_other_slices_than_the_original(tmp_path: Path) -> None:
     async with original(tmp_path):
         pass
-    shutil.copytree(tmp_path / "first", tmp_path / "copy")
+    clone_disk(tmp_path / "first", tmp_path / "copy")
     firsts = []
     for name in ("first", "copy"):
         async with serving(tmp_path / name, volume=False) as site:

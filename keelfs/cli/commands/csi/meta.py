@@ -68,6 +68,7 @@ def join(
 
     node = membership.settings_of(pod, namespace, certs)
     admin = ClientTlsFiles(admin_secret / "ca.crt", admin_secret / "tls.crt", admin_secret / "tls.key")
+    _wait_while_copy(data, pod, namespace)
     told = ""
     while True:
         # The kubelet updates these files, so a waiting pod follows `helm upgrade`. A rolling update would never replace it.
@@ -80,6 +81,18 @@ def join(
         except ClientError as error:
             if told != (told := str(error)):
                 say(f"{pod} has an empty disk, and waits until a majority of the other pods lets it join: {told}")
+            time.sleep(_AGAIN_S)
+
+
+def _wait_while_copy(data: Path, pod: str, namespace: str) -> None:
+    """Wait until the operator has confirmed a copied directory. The server would exit, and leave no container to do that in."""
+    from keelfs.admin.node.node_directory import explained
+    from keelfs.metaserver import copy_guard
+
+    with explained(data):
+        if copy_guard.is_copy(data):
+            say(copy_guard.refusal(data, f"kubectl -n {namespace} exec {pod} -c join -- rm {data / copy_guard.FILE_NAME}"))
+        while copy_guard.is_copy(data):
             time.sleep(_AGAIN_S)
 
 

@@ -6,7 +6,6 @@ import base64
 import gzip
 import json
 import os
-import shutil
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ import pytest
 from keelfs.metaserver.backup import archiver, volume_backups
 from tests.kit.real.cluster import VOLUME, Cluster, keelfs
 from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.waiting import wait_for
 
 OLD, NEW = os.urandom(200_000), os.urandom(200_001)
@@ -128,7 +128,7 @@ def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> Non
         write(root / "yesterday", OLD)
         cluster.unmount("mnt")
         cluster.server.stop()
-        shutil.copytree(cluster.data(), home / "copy")
+        clone_disk(cluster.data(), home / "copy")
         then = datetime.now(UTC)
         cluster.server.start()
         write(cluster.mount("mnt") / "today", NEW)

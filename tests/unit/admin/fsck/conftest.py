@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
 
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.fsck_scene import Scene, build
 
 
@@ -18,5 +18,5 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Scene:
 @pytest.fixture
 def scene(original: Scene, tmp_path: Path) -> Scene:
     """A copy of the node for one test; the objects are shared and not changed."""
-    shutil.copytree(original.data, tmp_path / "meta")
+    clone_disk(original.data, tmp_path / "meta")
     return original._replace(data=tmp_path / "meta")

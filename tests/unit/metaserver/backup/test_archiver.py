@@ -31,6 +31,7 @@ from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import copied, promote
 from tests.kit.servers.raft_groups import groups
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
@@ -309,7 +310,7 @@ async def test_the_recovery_of_a_node_that_was_behind_breaks_no_listed_backup(bu
         number = await bucket.write(await site.peer(), 1)
         await flush(site)
     await bucket.restore(tmp_path / "lost", node=complete(name="n1", listen="127.0.0.1:100"))
-    shutil.copytree(tmp_path / "lost", tmp_path / "survivor")
+    clone_disk(tmp_path / "lost", tmp_path / "survivor")
     async with bucket.served(tmp_path / "lost", **node) as site:
         await until(lambda: site.server.leader_state)
         await go_on(bucket, site)

@@ -38,6 +38,7 @@ from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import copied, promote
 from tests.kit.servers.stream_peer import Harness, Peer
 from tests.kit.waiting import DEADLINE_S, until
@@ -220,7 +221,7 @@ async def test_a_server_and_a_copy_of_its_directory_do_not_go_on_writing_one_tim
     monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 0.02)
     async with bucket.served(tmp_path / "data") as site:
         await fill(bucket, site, 1)
-    shutil.copytree(tmp_path / "data", tmp_path / "copy")
+    clone_disk(tmp_path / "data", tmp_path / "copy")
     upload = Archiver._upload  # noqa: SLF001
     monkeypatch.setattr(Archiver, "_upload", upload_nothing)  # so that the copy lacks nothing that the store has
     async with bucket.served(tmp_path / "data") as site:

@@ -27,6 +27,7 @@ from keelfs.metaserver.groups import original
 from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, raft_pb2
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.granted import secured
 from tests.kit.servers.raft_groups import Groups, groups, mkdir
 from tests.kit.waiting import until
@@ -247,7 +248,7 @@ async def test_a_new_group_admits_nobody_until_it_has_the_grants(tmp_path: Path)
 async def test_a_first_group_from_an_old_copy_learns_the_places_again(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.stop(1)
-        shutil.copytree(cluster.data(1), tmp_path / "old")
+        clone_disk(cluster.data(1), tmp_path / "old")
         await cluster.start(1)
         made = await cluster.create("a", 2)
         await cluster.stop(1)

@@ -16,13 +16,14 @@ from keelfs.core.cluster import catalog
 from keelfs.core.errors import FsError
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects.local_dir import LocalDir
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.raft_groups import Groups, groups, mkdir
 from tests.kit.waiting import DEADLINE_S, until
 
 
 async def save(cluster: Groups, group: int) -> None:
     await cluster.stop(group)
-    shutil.copytree(cluster.data(group), cluster.data(group).with_name("old"))
+    clone_disk(cluster.data(group), cluster.data(group).with_name("old"))
     await cluster.start(group)
 
 

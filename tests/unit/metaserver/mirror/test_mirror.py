@@ -8,7 +8,6 @@ import errno
 import itertools
 import json
 import random
-import shutil
 import socket
 
 import grpc
@@ -30,6 +29,7 @@ from keelfs.objects.local_dir import LocalDir
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
 from keelfs.protos.lease_times import LEASE_S
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import caught_up, copied, equal, mirror_stub, promote, sites
 from tests.kit.servers.stream_peer import channel, ino_of, serving
 from tests.kit.waiting import let_pass_async, until
@@ -494,7 +494,7 @@ async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor
     monkeypatch.setattr(progress_reports, "REPORT_S", 0.01)
     async with serving(tmp_path / "home"):
         pass
-    shutil.copytree(tmp_path / "home", tmp_path / "restored")
+    clone_disk(tmp_path / "home", tmp_path / "restored")
     async with serving(tmp_path / "home", volume=False) as lost:
         peer = await lost.peer()
         for number in range(30):

@@ -1,0 +1,73 @@
+"""Keeps a server from starting on a copy of a data directory, until the operator confirms that it is the only one.
+
+A copy has the IDs of the original. So it would take over the backups, and delete objects that the original still needs.
+
+The file `copy-guard` contains its own birth time and inode number. A copy of it has the same contents, but was born later.
+Renaming the directory, changing its owner, or attaching its disk to another machine changes neither. Nor does a snapshot of the
+disk or of the file system, which therefore goes unnoticed. The operator confirms a copy by deleting the file.
+
+Only the first Raft group's directory has the file, because its server starts those of the others.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.directory_syncs import sync_directory
+
+FILE_NAME: Final = "copy-guard"
+
+_SIZE_MAX: Final = 64
+_AT_EMPTY_PATH: Final = 0x1000
+_STATX_BTIME: Final = 0x800
+_STATX: Final = struct.Struct("=I76xqI164x")  # of struct statx: stx_mask, and the two parts of stx_btime
+
+
+def is_copy(directory: Path) -> bool:
+    """Whether the directory is a copy that nobody has confirmed. An unreadable record counts as one. Raises OSError."""
+    try:
+        with open(directory / FILE_NAME, "rb") as file:
+            text, born_ns, inode = file.read(_SIZE_MAX), _birth_ns(file.fileno()), os.fstat(file.fileno()).st_ino
+    except FileNotFoundError:
+        return False
+    try:
+        recorded_ns, recorded_inode = map(int, text.split())
+    except ValueError:
+        return True
+    # Inode numbers are the second choice: some file systems change them, and a copy on a new disk can get the same one.
+    return born_ns != recorded_ns if born_ns and recorded_ns else inode != recorded_inode
+
+
+def protect(directory: Path) -> None:
+    """Create the file durably, unless it exists. Raises OSError."""
+    if (directory / FILE_NAME).exists():
+        return
+    draft = directory / f"{FILE_NAME}.new"
+    draft.unlink(missing_ok=True)
+    with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.write(b"%d %d\n" % (_birth_ns(file.fileno()), os.fstat(file.fileno()).st_ino))
+        file.flush()
+        os.fsync(file.fileno())
+    draft.rename(directory / FILE_NAME)
+    sync_directory(directory, strict=True)
+
+
+def refusal(directory: Path, remove: str) -> str:
+    """Why no server starts on this copy, and what to do. `remove`: the command that deletes the file."""
+    return (
+        f"{directory} is a copy of a data directory. A server on it would take over the backups, and delete data that the "
+        f"original needs. If it replaces the original, make sure that the original never runs again, and then run: {remove}"
+    )
+
+
+def _birth_ns(fd: int) -> int:
+    """The birth time of an open file; 0 if the file system or the C library does not tell."""
+    statx, found = getattr(ctypes.CDLL(None), "statx", None), ctypes.create_string_buffer(_STATX.size)
+    if statx is None or statx(fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, found):
+        return 0
+    mask, seconds, nanoseconds = _STATX.unpack(found.raw)
+    return int(seconds * 1_000_000_000 + nanoseconds) if mask & _STATX_BTIME else 0

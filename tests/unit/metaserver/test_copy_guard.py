@@ -1,0 +1,92 @@
+"""A server starts on a copy of a data directory only after the operator has confirmed it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from keelfs.base.exit_codes import ServerExitCode
+from keelfs.cli.commands.csi import meta
+from keelfs.csi.meta import membership
+from keelfs.metaserver import copy_guard
+from keelfs.metaserver.config import ServerError
+from tests.kit.servers.stream_peer import serving
+from tests.kit.waiting import DEADLINE_S, until
+from tests.unit.metaserver.archived import Bucket, flush
+
+
+async def start(data: Path) -> None:
+    async with serving(data, volume=False):
+        pass
+
+
+async def refusal(data: Path) -> str:
+    with pytest.raises(ServerError, match="is a copy of a data directory") as refused:
+        await start(data)
+    assert refused.value.exit_code == ServerExitCode.CONFIG  # so that systemd does not try again
+    return str(refused.value)
+
+
+@pytest.fixture(params=["birth times", "only inode numbers"])
+def _file_system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "only inode numbers":
+        monkeypatch.setattr(copy_guard, "_birth_ns", lambda _: 0)
+
+
+@pytest.mark.usefixtures("_file_system")
+async def test_a_copy_starts_only_after_the_command_in_the_message(tmp_path: Path) -> None:
+    await start(tmp_path / "data")
+    copy = shutil.copytree(tmp_path / "data", tmp_path / "a copy")
+    await refusal(copy)
+    command = (await refusal(copy)).rpartition("run: ")[2]
+    await asyncio.to_thread(subprocess.run, ["sh", "-c", command], check=True)
+    for _ in range(2):
+        await start(copy)
+    await refusal(shutil.copytree(copy, tmp_path / "copy of the copy"))
+
+
+@pytest.mark.usefixtures("_file_system")
+async def test_a_directory_that_was_renamed_or_touched_is_no_copy(tmp_path: Path) -> None:
+    await start(tmp_path / "data")
+    moved = (tmp_path / "data").rename(tmp_path / "moved")
+    os.utime(moved / copy_guard.FILE_NAME, (1, 1))
+    (moved / copy_guard.FILE_NAME).chmod(0o660)
+    await start(moved)
+
+
+async def test_a_damaged_record_counts_as_a_copy(tmp_path: Path) -> None:
+    (tmp_path / copy_guard.FILE_NAME).write_bytes(b"\xff" * 1000)
+    await refusal(tmp_path)
+
+
+async def test_a_copy_of_a_restored_directory_that_has_never_run_is_refused(tmp_path: Path) -> None:
+    bucket = Bucket(tmp_path / "bucket")
+    async with bucket.served(tmp_path / "lost") as site:
+        await flush(site)
+    await bucket.restore(tmp_path / "restored")
+    await refusal(shutil.copytree(tmp_path / "restored", tmp_path / "copy"))
+    await start(tmp_path / "restored")
+
+
+async def test_a_pod_waits_in_its_first_container_until_its_copy_is_confirmed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said: list[str] = []
+    monkeypatch.setattr(meta, "say", said.append)
+    monkeypatch.setattr(meta, "_AGAIN_S", 0.01)
+    monkeypatch.setattr(membership, "prepare", lambda data, *_: "too early" if copy_guard.is_copy(data) else "prepared")
+    guard = tmp_path / copy_guard.FILE_NAME
+    guard.write_text("1 1\n")
+    joining = asyncio.create_task(asyncio.to_thread(meta.join, "keelfs-meta-1", *[tmp_path] * 6, namespace="storage"))
+    try:
+        await until(lambda: said, "the pod to say what it waits for")
+    finally:
+        guard.unlink()
+        await asyncio.wait_for(joining, DEADLINE_S)
+    assert said[0].endswith(f"kubectl -n storage exec keelfs-meta-1 -c join -- rm {guard}")
+    assert said[1:] == ["prepared"]
