@@ -17,6 +17,7 @@ import struct
 from pathlib import Path
 from typing import Final
 
+from keelfs.base import libc
 from keelfs.base.directory_syncs import sync_directory
 
 FILE_NAME: Final = "copy-guard"
@@ -66,8 +67,10 @@ def refusal(directory: Path, remove: str) -> str:
 
 def _birth_ns(fd: int) -> int:
     """The birth time of an open file; 0 if the file system or the C library does not tell."""
-    statx, found = getattr(ctypes.CDLL(None), "statx", None), ctypes.create_string_buffer(_STATX.size)
-    if statx is None or statx(fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, found):
+    found = ctypes.create_string_buffer(_STATX.size)
+    try:
+        libc.call("statx", fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, found)
+    except (OSError, AttributeError):  # the latter: an old musl has no such function
         return 0
     mask, seconds, nanoseconds = _STATX.unpack(found.raw)
     return int(seconds * 1_000_000_000 + nanoseconds) if mask & _STATX_BTIME else 0

@@ -9,7 +9,7 @@ from typing import Final
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
-def call(function: str, *arguments: int | bytes | None) -> int:
+def call(function: str, *arguments: int | bytes | ctypes.Array[ctypes.c_char] | None) -> int:
     """Call a function that returns an int, and sets errno if that is negative. Raises OSError.
 
     Numbers are passed as whole words, as `syscall` needs them. None is a null pointer."""
