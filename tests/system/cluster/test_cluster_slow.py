@@ -97,6 +97,7 @@ def test_a_lost_follower_delays_no_operation(home: Path, dead: bool) -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.alone
 @lost
 def test_a_lost_follower_does_not_slow_the_leader(home: Path, dead: bool) -> None:
     whole, less = lose_a_follower(home, dead, 4)
