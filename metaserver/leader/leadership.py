@@ -15,7 +15,6 @@ import hmac
 from collections.abc import Sequence
 from typing import Final
 
-from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import reads
@@ -40,7 +39,6 @@ from keelfs.raft.membership import Member
 
 _log = get_logger(__name__)
 
-_ANSWERED_S: Final = 0.1
 _AGAIN_S: Final = 0.5
 _REPLACED: Final = Ending(End.UNAVAILABLE, "starting", "this node has replaced its state to catch up; resume the session")
 
@@ -58,7 +56,7 @@ class Leadership:
         self._closed: Ending | None = STARTING
         self._past: list[ServingState] = []
         self._asking = BackgroundTasks()  # the mirrors, before a leadership begins
-        self._renewal = Alarm(lambda: self._change(leading=True))  # of the current leadership
+        self._renewal = BackgroundTasks()  # of the current leadership
         self.opened_s: float | None = None  # when the state was recovered; None: not yet
         self.leader_state: LeaderState | MirrorState | None = None
         self.proxy_state: ProxyState | None = None
@@ -191,6 +189,7 @@ class Leadership:
         for leader_state in (*self._past, *([self.leader_state] if self.leader_state is not None else [])):
             await leader_state.stopped()
         self._past.clear()
+        await self._renewal.wait()
 
     def _begin(self) -> None:
         is_recent = self._applier.index_applied > self._index_at_start  # an entry from before the start may be days old
@@ -236,9 +235,13 @@ class Leadership:
         return dict.fromkeys((EndMirror, TurnMirror, MirrorSource), self._on_mirror_changed)
 
     def _on_mirror_changed(self, _: Item, __: Result) -> None:
-        """Begin a new leadership when a mirror becomes independent or changes its source. A short delay lets the answer to that
-        request go out first."""
-        self._renewal.set(_ANSWERED_S)
+        """Begin a new leadership when a mirror becomes independent or changes its source."""
+        assert self.leader_state is not None
+        self._renewal.start(self._renew_when_answered(self.leader_state))
+
+    async def _renew_when_answered(self, ending: LeaderState | MirrorState) -> None:
+        await ending.writes.wait_for_answers()  # or a promotion that has succeeded would be reported as failed
+        self._change(leading=True)
 
     def _end(self, ending: Ending, error: NotLeader | Stopped) -> None:
         leader_state, self.leader_state = self.leader_state, None

@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from contextlib import aclosing, suppress
 from typing import Any, Final
 
@@ -122,7 +123,7 @@ class Siblings:
             async with aclosing(OtherCluster(source, self._resources.config.tls)) as other:
                 await other.call("Follow", request, _TURN_S)
         except CallFailed as error:
-            if error.reason in ("", "unreachable", "not-leader", "grants-unknown"):
+            if not error.reason or error.errno == errno.EAGAIN:  # it was not reached, or cannot answer yet
                 return
             _log.warning("a mirror cannot follow this cluster", mirror=cluster, at=source, reason=str(error))
         self._told.add(cluster)

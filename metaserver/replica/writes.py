@@ -324,6 +324,12 @@ class Writes:
         while self.full:
             await self._answered.wait()
 
+    async def wait_for_answers(self) -> None:
+        """Wait until the entries that are in progress now have been answered."""
+        numbers = set(self._in_progress)
+        while not numbers.isdisjoint(self._in_progress):
+            await self._answered.wait()
+
     def is_again(self, session: int, seq: int) -> bool:
         """Whether the operation was sent before and has taken effect or still may. The state machine must then answer it with
         its first result."""

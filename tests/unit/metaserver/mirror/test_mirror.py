@@ -9,6 +9,7 @@ import itertools
 import json
 import random
 import socket
+from unittest import mock
 
 import grpc
 import pytest
@@ -18,13 +19,14 @@ from keelfs.base.errors import ClientError
 from keelfs.cli.commands import mirror as commands
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, quarantine, reads
-from keelfs.core.cluster import forks, mirror
+from keelfs.core.cluster import forks, mirror, positions
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import KeyChange
 from keelfs.core.ops.repair import digest
 from keelfs.metaserver.mirror import follower, progress_reports, promotion
-from keelfs.metaserver.mirror.other_cluster import OtherCluster
+from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.objects.local_dir import LocalDir
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
@@ -155,7 +157,7 @@ async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_p
 
 async def test_a_promoted_mirror_accepts_changes_as_soon_as_it_has_answered(tmp_path, monkeypatch):
     """`keelfs mirror promote` adopts the objects next, which changes the volumes' settings."""
-    monkeypatch.setattr("keelfs.metaserver.leader.leadership._ANSWERED_S", 60)
+    monkeypatch.setattr(Writes, "wait_for_answers", lambda _: asyncio.Event().wait())  # no renewal in the background
     async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub, copy.admin_stub() as admin:
         await equal(source, copy)
         await stub.Promote(changelog_pb2.PromoteRequest())
@@ -258,6 +260,42 @@ async def test_a_source_that_comes_back_is_fenced_before_its_first_write(tmp_pat
             assert (status.replaced_by, status.epoch) == (one.admin, 0)
             assert source.server.store.index_applied > status.replaced_at > 0
             await until(lambda: one.server.leader_state.predecessor.fenced)
+
+
+async def test_a_mirror_that_is_still_starting_is_told_again_to_follow_the_new_owner(tmp_path, monkeypatch):
+    monkeypatch.setattr(promotion, "TELL_S", 0.01)
+    async with serving(tmp_path / "home") as source:
+        for count, name in enumerate(("two", "one"), 1):  # in this order, so that the new owner is not behind
+            copied(source, tmp_path / name)
+            async with serving(tmp_path / name, volume=False) as copy:
+                await until(lambda count=count: len(list(positions.all_positions(source.server.store))) == count)
+                await equal(source, copy)
+                if name == "two":
+                    addresses = {"listen": copy.listen, "admin": copy.admin}
+    async with serving(tmp_path / "two", volume=False, **addresses) as two, serving(tmp_path / "one", volume=False) as one:
+        call, refusals = OtherCluster.call, []
+
+        async def call_while_starting(self, method, *arguments):
+            if method != "Follow" or refusals:
+                return await call(self, method, *arguments)
+            with mock.patch.object(two.server._leadership, "opened_s", None):  # noqa: SLF001
+                try:
+                    return await call(self, method, *arguments)
+                except CallFailed as error:
+                    refusals.append(error.reason)
+                    raise
+
+        monkeypatch.setattr(OtherCluster, "call", call_while_starting)
+        await promote(one, force=True)
+        await equal(one, two)
+        assert refusals == ["starting"]
+
+
+async def test_a_promotion_whose_result_comes_late_is_not_reported_as_failed(tmp_path, monkeypatch):
+    async with sites(tmp_path, "away") as (_, copy):
+        answer = Writes._answer  # noqa: SLF001
+        monkeypatch.setattr(Writes, "_answer", lambda *given: asyncio.get_running_loop().call_later(0.2, answer, *given))
+        assert (await promote(copy, force=True)).epoch == 1
 
 
 async def test_a_source_whose_mirror_never_took_over_takes_its_data_back(tmp_path):
