@@ -744,7 +744,7 @@ class Request(_message.Message):
     before: _builtins.bytes
     """the attribute values that it replaces"""
     late: _builtins.bool
-    """set by the leader, for the log: other mounts may have used the directory since `at_ns`"""
+    """set by the leader, for the log: other mounts may have used its files since the mount accepted it"""
     @_builtins.property
     def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the inodes that its existing names led to"""
@@ -3450,7 +3450,6 @@ class Response(_message.Message):
     data: _builtins.bytes
     eof: _builtins.bool
     first: _builtins.int
-    """of a late append: the file's data version before it, not shifted"""
     count: _builtins.int
     unacknowledged: _builtins.bool
     """of a change of contents or size: other mounts may still show the old ones; see AwaitAcknowledged"""

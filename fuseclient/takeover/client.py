@@ -18,8 +18,8 @@ from keelfs.client.lease.router import Router
 from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.data.late_writes import NOTHING_SEEN
 from keelfs.core.declaration import Does, Successor
-from keelfs.core.footprint import NOTHING_SEEN
 from keelfs.core.operations import changes_that, changes_with
 from keelfs.fuseclient.takeover.changes import BATCH, RecordedChange, SavedSession
 from keelfs.fuseclient.takeover.records import VolumeRecords

@@ -771,7 +771,8 @@ class Item(NamedTuple):
     at_ns: int = 0
     identity: str = ""  # who asked the service for it, on the admin port
     after: int = 0  # the seq of an item with `at_ns` that this one builds on
-    is_late: bool = False  # it has `at_ns`, and the leader cannot tell that its lease has lasted
+    is_late: bool = False  # the lease or the session under which the mount has accepted it may have ended since
+    seen: int = 0  # the version up to which the mount knew the files (data/late_writes.py)
     is_step: bool = False  # only for observers: it is a step of the Run that follows
 
 

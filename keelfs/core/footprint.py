@@ -36,8 +36,6 @@ LEASED_DEPTH_MAX: Final = 128
 WHOLE_ENTRIES_MAX: Final = 1024
 #: An owner is a uid, or GROUP + a gid.
 GROUP: Final = 1 << 32
-#: As `Request.seen`: the change conflicts with any contents.
-NOTHING_SEEN: Final = 1
 #: Changes that replace attribute values.
 REPLACING: Final = changes_that(Does.SET_ATTRIBUTES)
 _MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrValid.GID)
@@ -177,11 +175,6 @@ def overwrites(kind: str, message: Any) -> bool:
     if kind == "commit_slices":
         return not message.append
     return kind in WRITING or (kind == "setattr" and bool(message.valid & _CONTENTS))
-
-
-def written(kind: str, message: Any) -> list[int]:
-    """The files that such a change makes or overwrites. If it succeeds, no other mount had written them unnoticed."""
-    return [message.ino] if overwrites(kind, message) else new_inodes(kind, message)
 
 
 def victim(request: Any, kind: str) -> int:

@@ -84,6 +84,7 @@ REVOKED_TOKEN: Final = b"4"
 POLICY: Final = b"5"
 USE_PAGE: Final = b"6"
 CLOCK_STEPS: Final = b"9"
+LATE_WRITES: Final = b"+"
 
 TABLE: Final = (
     KeyKind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -193,6 +194,7 @@ TABLE: Final = (
     KeyKind(POLICY, "directory with a policy", "volume u32, ino u64", "version u8"),
     KeyKind(USE_PAGE, "days of the last reads", "volume u32, ino / 256 u64", "version u8, 256 days"),
     KeyKind(CLOCK_STEPS, "steps of the clock", "volume u32", "version u8; pairs of a steady time and an offset, i64 each"),
+    KeyKind(LATE_WRITES, "late writes of a session", "session u64, ino % 64 u64", "pairs of ino and version, u64 each"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -261,6 +263,8 @@ session: Final = partial(_ONE, SESSION)
 session_acked: Final = partial(_ONE, SESSION_ACKED)
 result: Final = partial(_TWO, RESULT)
 results: Final = partial(_ONE, RESULT)
+late_writes: Final = partial(_TWO, LATE_WRITES)
+all_late_writes: Final = partial(_ONE, LATE_WRITES)
 inode_allocation: Final = partial(_ONE, INODE_ALLOCATION)
 slice_allocation: Final = partial(_ONE, SLICE_ALLOCATION)
 slice_uses: Final = partial(_ONE, SLICE_USES)

@@ -24,12 +24,14 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from keelfs.core import codec, entry, keys, operations, quarantine, volumes
 from keelfs.core.cluster import formats, mirror, moves, succession
 from keelfs.core.context import Context, journal_time
+from keelfs.core.data import late_writes
 from keelfs.core.declaration import Declaration, Despite, DiskUse, Does
 from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
@@ -262,12 +264,17 @@ def _apply_item(
     key = keys.result(session, seq)
     kept = txn.get(key)
     if kept is not None:
+        if item.is_late and refusal is None:
+            late_writes.repeat(txn, item, codec.decode_result(kept))
         return codec.decode_result(kept)._replace(again=True)
     if refusal is not None:
         return refusal
     made_ns = journal_time(item.at_ns, now_ns)
     ctx = Context(version, made_ns, session, volume, seq, accounting, entry_ns, now_ns, is_late=item.is_late)
-    result = _run(txn, ctx, item.op) if item.after <= journaled else _CANCELLED
+    if item.is_late and item.after <= journaled:
+        result = late_writes.apply(txn, ctx, item, partial(_run, txn, ctx, item.op))
+    else:
+        result = _run(txn, ctx, item.op) if item.after <= journaled else _CANCELLED
     if session and item.at_ns and not result.errno:
         leased_until = leased_until if item.is_late else version
         txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled), leased_until))

@@ -1,4 +1,4 @@
-"""Closes a session in bounded steps: first its locks, then its results, then its allocations and its record.
+"""Closes a session in bounded steps: first its locks, then its results, then its late writes, allocations and record.
 
 close_session (ops/session.py), destroy_volume and a fork of the state all close sessions.
 """
@@ -49,6 +49,8 @@ def forget(txn: WriteTxn, number: int, limit: int | None = None, after: int = 0)
     for key in found:
         txn.delete(key)
     if len(found) != limit:
+        for key, _ in list(txn.scan(keys.all_late_writes(number))):
+            txn.delete(key)
         txn.delete(keys.inode_allocation(number))
         slice_allocations.drop_session(txn, number)
         txn.delete(keys.session_acked(number))

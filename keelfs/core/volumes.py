@@ -154,6 +154,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.LOCKS: _inodes,
     keys.INODE: lambda txn, key, value: codec.decode_inode(keys.number_at(key), value).volume,
     keys.RESULT: _sessions,
+    keys.LATE_WRITES: _sessions,
     keys.INODE_ALLOCATION: _sessions,
     keys.SLICE_ALLOCATION: _sessions,
     keys.SLICE_USES: lambda txn, key, value: _of_session(txn, slice_uses.session_of(value)),

@@ -401,9 +401,9 @@ def _strip(request: meta_pb2.Request, kind: str) -> None:
         cred.ClearField("barring")
 
 
-def decode_change(raw: bytes) -> tuple[ops.Op, int, int, bool]:
-    """A logged change: its operation, `at_ns`, `after` and `late`. Raises CorruptState if no version of this program can have
-    logged it."""
+def decode_change(raw: bytes) -> tuple[ops.Op, int, int, bool, int]:
+    """A logged change: its operation, `at_ns`, `after`, `late` and `seen`. Raises CorruptState if no version of this program
+    can have logged it."""
     try:
         request = meta_pb2.Request.FromString(raw)
     except DecodeError as error:
@@ -411,7 +411,7 @@ def decode_change(raw: bytes) -> tuple[ops.Op, int, int, bool]:
     kind = request.WhichOneof("op")
     if kind not in CHANGES:
         raise CorruptState(f"the log holds a request that is no change known to this version: {formats.INSTALL_NEWER}")
-    return CHANGES[kind].decode(getattr(request, kind)), request.at_ns, request.after, request.late
+    return CHANGES[kind].decode(getattr(request, kind)), request.at_ns, request.after, request.late, request.seen
 
 
 # --- results -> responses -------------------------------------------------------------------------------------------

@@ -23,8 +23,9 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from keelfs.core import footprint, machine, reads
+from keelfs.core.data.late_writes import REWRITTEN, is_rewritten
 from keelfs.core.declaration import Does
-from keelfs.core.entry import RENAME_EXCHANGE, RENAME_WHITEOUT, Result
+from keelfs.core.entry import RENAME_EXCHANGE, RENAME_WHITEOUT
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASHED
@@ -36,7 +37,7 @@ from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.tree import directory, inode_creation
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.lease.conflicts import Conflicts
+from keelfs.metaserver.lease import conflicts
 from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, adjust, any_owner, owner_scope
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted
@@ -67,14 +68,13 @@ _FREE: Final = _Charge()
 
 class _Change(NamedTuple):
     """A change in progress. `moving`: the directories whose subdirectories it may move or remove. `targets`: the inodes and
-    names that it changes. `written`: of a late change, for Conflicts.applied."""
+    names that it changes."""
 
     volume: int
     named: list[int]
     moving: list[int]
     targets: list[_Target]
     charge: _Charge
-    written: list[int]
 
 
 class Admission:
@@ -87,7 +87,6 @@ class Admission:
         self._unlimited = unlimited
         self._owners_unlimited = owners_unlimited
         self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
-        self._conflicts = Conflicts(txn)
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         self._named: Counter[int] = Counter()
         self._moving: Counter[int] = Counter()
@@ -305,11 +304,9 @@ class Admission:
         is_late = table.is_late(session) or not request.at_ns
         if kind not in footprint.FIELDS or not (is_late or table.others_hold(session)):
             return None
-        message = getattr(request, kind)
-        if (first := machine.find_result(self._txn, session, request.seq)) is not None:
-            self._conflicts.applied(session, footprint.written(kind, message), first)
+        if machine.find_result(self._txn, session, request.seq) is not None:
             return None
-        if request.at_ns and (wanted := self._in_the_way(session, kind, message)):
+        if request.at_ns and (wanted := self._in_the_way(session, kind, getattr(request, kind))):
             table.wait(wanted)
             return FsError(errno.EAGAIN, "another mount holds the directory now")
         try:
@@ -319,11 +316,11 @@ class Admission:
 
     def _overwrites(self, session: int, request: meta_pb2.Request, kind: str) -> FsError | None:
         message = getattr(request, kind)
-        if why := self._conflicts.of(session, request, kind):
+        if why := conflicts.of(self._txn, session, request, kind):
             return FsError(errno.EIO, why)
         renamed = self._renamed_victims(session, request, kind) if request.after or kind == "run" else []
-        if any(self._conflicts.is_rewritten(session, step, file) for step, file in renamed):
-            return FsError(errno.EIO, "another mount has written the file")
+        if any(is_rewritten(self._txn, session, file.ino, step.seen) for step, file in renamed):
+            return FsError(errno.EIO, REWRITTEN)
         changed = footprint.inodes(kind, message) + [one.ino for one in footprint.entries(self._txn, kind, message)]
         changed += [file.ino for _, file in renamed]
         targets: list[_Target] = [*changed, *footprint.names(kind, message)]
@@ -335,7 +332,7 @@ class Admission:
     def _renamed_victims(self, session: int, request: meta_pb2.Request, kind: str) -> list[tuple[meta_pb2.Request, Inode]]:
         """The files from which a change may take a name that the state does not show yet, because their rename is not applied.
         Only files in the directories of such renames count, so that a refusal tells nothing about others."""
-        if not (victims := self._conflicts.victims(request, kind)):
+        if not (victims := conflicts.victims(self._txn, request, kind)):
             return []
         moving = {ino for (author, _), change in self._changes.items() if author == session for ino in change.moving}
         moving.update(footprint.parents(kind, request.run) if kind == "run" else ())
@@ -344,15 +341,6 @@ class Admission:
 
     def _others_change(self, session: int, targets: list[_Target]) -> bool:
         return any(author != session for target in targets for author in set(self._authors.get(target, ())))
-
-    def _written(self, session: int, request: meta_pb2.Request, kind: str) -> list[int]:
-        """The files of footprint.written, and the file of an append that does not merge with another mount's write."""
-        message = getattr(request, kind)
-        if kind == "commit_slices" and message.append and not self._others_change(session, [message.ino]):
-            with contextlib.suppress(CorruptState):  # applying the change will report the corruption
-                file = footprint.find(self._txn, message.ino)
-                return [] if file is not None and self._conflicts.is_rewritten(session, request, file) else [message.ino]
-        return footprint.written(kind, message)
 
     def may_be_open(self, stream: Stream, ino: int) -> bool:
         """Whether a leaseholder may have opened this inode: it exists for the session, or is still in the journal."""
@@ -373,25 +361,17 @@ class Admission:
         parents = [*dict(names)]
         inodes, charge = footprint.inodes(kind, message), self._charge(stream, request, kind)
         targets: list[_Target] = [*inodes, *names]
-        change = self._changes[key] = _Change(
-            stream.volume,
-            parents + inodes,
-            parents if kind in _MOVING else [],
-            targets,
-            charge,
-            self._written(stream.session, request, kind) if request.at_ns or request.seen else [],
-        )
+        moving = parents if kind in _MOVING else []
+        change = self._changes[key] = _Change(stream.volume, parents + inodes, moving, targets, charge)
         self._count(change, 1)
         for target in targets:
             self._authors.setdefault(target, []).append(stream.session)
 
-    def end(self, session: int, seq: int, result: Result | None = None) -> None:
+    def end(self, session: int, seq: int) -> None:
         """Unregister an answered change. If its outcome is unknown, it stays in progress until the client sends it again."""
         change = self._changes.pop((session, seq), None)
         if change is None:
             return
-        if change.written and result is not None:
-            self._conflicts.applied(session, change.written, result)
         self._count(change, -1)
         for target in change.targets:
             self._authors[target].remove(session)
@@ -406,7 +386,7 @@ class Admission:
     @contextlib.contextmanager
     def changing(self, inodes: Collection[int]) -> Iterator[None]:
         """Register a change by the service itself, so that these inodes get no new leases in this context."""
-        self._count(change := _Change(0, [*inodes], [], [], _FREE, []), 1)
+        self._count(change := _Change(0, [*inodes], [], [], _FREE), 1)
         try:
             yield
         finally:

@@ -98,8 +98,8 @@ def _size(waiting: _Waiting) -> int:
 
 def _by_volume(batch: list[_Waiting], is_late: Callable[[int], bool]) -> list[tuple[int, list[_Waiting]]]:
     """Group operations by volume, keeping their order. A step that may freeze a volume gets an entry of its own, because the
-    state machine and the observers look once for each entry whether the volume is frozen. An entry also ends after the changes
-    of a session that has lost its leases, so that its version stands for these alone (lease/conflicts.py)."""
+    state machine and the observers look once for each entry whether the volume is frozen. An entry also ends after changes
+    that are late or whose session has lost its leases, so that its version stands for these alone (data/late_writes.py)."""
     done: list[tuple[int, list[_Waiting]]] = []
     parts: dict[int, list[_Waiting]] = {}
     for waiting in batch:
@@ -107,8 +107,8 @@ def _by_volume(batch: list[_Waiting], is_late: Callable[[int], bool]) -> list[tu
             done += [*parts.items(), (waiting.volume, [waiting])]
             parts = {}
         else:
-            last = parts[waiting.volume][-1].item.session if waiting.volume in parts else 0
-            if last and last != waiting.item.session and is_late(last):
+            last = parts[waiting.volume][-1].item if waiting.volume in parts else waiting.item
+            if last.session and last.session != waiting.item.session and (last.is_late or is_late(last.session)):
                 done.append((waiting.volume, parts.pop(waiting.volume)))
             parts.setdefault(waiting.volume, []).append(waiting)
     return [*done, *parts.items()]

@@ -148,7 +148,7 @@ class LoggedChanges:
         if is_ahead and not self.clones.is_running(session.id, acked_seq + 1):
             stream.end(UNACKNOWLEDGED)
             return
-        if request.at_ns and self.leases.is_late(session.id):
+        if self.leases.is_late(session.id) if request.at_ns else request.seen:
             request.late = True
             raw = request.SerializeToString()
         try:
@@ -162,7 +162,7 @@ class LoggedChanges:
         except FsError as error:
             self.refuse(session, stream, request, error)
             return
-        item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after, request.late)
+        item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after, request.late, request.seen)
         try:
             answer = self._check(session, stream, request, kind, item)
             if answer is not None and not self.writes.is_again(session.id, seq):
@@ -207,7 +207,7 @@ class LoggedChanges:
             wire.encode_result(stream.frame, request_id, outcome)
             stream.wake()
 
-        self.admission.end(stream.session, seq, outcome)
+        self.admission.end(stream.session, seq)
         if stream.ending is None:
             stream.lane.suspend()
             self.acknowledgements.answer(stream.session, seq, acknowledged)
@@ -276,7 +276,7 @@ class LoggedChanges:
         if not isinstance(outcome, Result):
             stream.end(self.ending_of(outcome))
             return
-        self.admission.end(item.session, item.seq, outcome)
+        self.admission.end(item.session, item.seq)
         if outcome.errno == errno.ESTALE and stream.ending is not None:
             return  # the session has expired first; the client sends the change again when it has woken the session
         if not self.acknowledgements.is_unacknowledged(item.session, item.seq):
@@ -297,7 +297,7 @@ class LoggedChanges:
         if stream.ending is not None and type(item.op) is AllocateIds:
             return  # the numbers may need a new data key, so the client must attach and ask again
         if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
-            stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode), first=result.first)
+            stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))
         else:
             wire.encode_result(stream.frame, request_id, result)
         if type(item.op) is MkDir and result.inode is not None and not result.again:

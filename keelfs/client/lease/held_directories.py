@@ -246,7 +246,6 @@ class HeldDirectories:
         """Drop all leases when a stream ends or begins. The service recalls everything on the new one."""
         self._stream = object() if connected else None
         self.rotation.stop()
-        self.journal.late.leases_ended(self.journal.last)
         self.state.clear()
         self.gate = self.live_gate = self.journal.last
 

@@ -31,7 +31,6 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
-from keelfs.client.attr import Attr
 from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.lease.batch import Batch
 from keelfs.client.lease.batcher import Batcher
@@ -41,7 +40,6 @@ from keelfs.client.lease.replay import JournalReplay, Made
 from keelfs.client.session.session import OF_LOCKS
 from keelfs.core import footprint
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.attr_layout import VERSION_SHIFT
 
 _Answer = asyncio.Future[pb.Response]
 
@@ -101,49 +99,6 @@ class Losses:
             fsync.set_exception(FsError(errno.EIO, f"changes were set aside or lost; see the log: {self._why}"))
 
 
-class LateWrites:
-    """The versions that late changes have given to their files at the service. A new leader would take these writes for another
-    mount's, so a replay names them as `seen`."""
-
-    def __init__(self, link: SessionLink) -> None:
-        self._link = link
-        self._until = 0  # the last late change
-        self._writes: dict[int, list[tuple[int, int]]] = {}  # by file: the version that a write builds on or 0, and its own
-
-    def leases_ended(self, last: int) -> None:
-        """Treat the changes up to this one as late."""
-        self._until = last
-
-    def forget_if_answered(self, has_answers: Callable[[int], bool]) -> None:
-        """Drop the versions once no late change can be sent again."""
-        if self._writes and has_answers(self._until):
-            self._writes.clear()
-
-    def note(self, change: int, request: pb.Request, response: pb.Response) -> None:
-        """Remember the files that a change has made or written, if it is late. Answers may come in any order, because those to
-        changes of names wait for other mounts."""
-        if change > self._until:
-            return
-        kind = request.WhichOneof("op") or ""
-        base = response.first if request.commit_slices.append else 0
-        for ino in [request.commit_slices.ino] if base else footprint.written(kind, getattr(request, kind)):
-            insort(self._writes.setdefault(ino, []), (base, Attr(response.attr).version >> VERSION_SHIFT))
-
-    def seen_by(self, request: pb.Request) -> int:
-        """The `seen` with which to send a change again."""
-        kind = request.WhichOneof("op") or ""
-        files = (*footprint.inodes(kind, getattr(request, kind)), footprint.victim(request, kind))
-        return max(self._known(ino, request.seen) for ino in files)
-
-    def _known(self, ino: int, seen: int) -> int:
-        """The version up to which the mount knows a file. An append also succeeds after another mount's write, so it counts
-        only if it builds on known contents."""
-        for base, version in self._writes.get(ino, ()):
-            if base <= max(seen, self._link.attachment.leased_until):
-                seen = max(seen, version)
-        return seen
-
-
 class Journal:
     """The unanswered write-back changes. `last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a
     quota."""
@@ -179,7 +134,6 @@ class Journal:
         self.batcher = Batcher(link, self.reached, self._ship_queue)
         self.packer: Packer | None = None
         self.losses = Losses()
-        self.late = LateWrites(link)
         self.last = 0
         self.cost_bytes = 0
 
@@ -365,9 +319,6 @@ class Journal:
         self._flying -= 1
         error = answer.exception()
         if error is None:
-            # An adopted batch may have no changes left, if its process died while it dropped their records.
-            if changes:
-                self.late.note(changes[0].version, request, answer.result())
             self._on_applied(request, answer.result())
             self._remove(changes)
         else:
@@ -441,12 +392,10 @@ class Journal:
         ended_until, ending = self._ended
         if (error := self._given_up.get(version, ending if version <= ended_until else None)) is not None:
             raise FsError(error.errno, error.detail)
-        request.after, request.seen = 0, self.late.seen_by(request)
+        request.after = 0
         answer = self._sender.write_back(request)
         self._sender.flush()
-        response = await answer
-        self.late.note(version, request, response)
-        self._on_applied(request, response)
+        self._on_applied(request, await answer)
 
     def _remove(self, changes: list[_Queued]) -> None:
         """Count these changes as answered, and call those who have waited for that."""
@@ -454,7 +403,6 @@ class Journal:
             self.cost_bytes -= self._costs.pop(change.version)
         while self._order and self._order[0] not in self._costs:
             self._order.popleft()
-        self.late.forget_if_answered(self.has_answers)
         while self._waiters and self.has_answers(self._waiters[0][0]):
             self._waiters.pop(0)[1]()
 

@@ -28,7 +28,6 @@ class Attachment:
     uncached: bool = False
     #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, no later snapshot has the same.
     snapshot: int = 0
-    leased_until: int = 0  # as in Attached
 
     @classmethod
     def parse(cls, attached: pb.Attached) -> Attachment:
@@ -46,5 +45,4 @@ class Attachment:
             cached_opens=attached.cached_opens,
             uncached=attached.uncached,
             snapshot=attached.snapshot,
-            leased_until=attached.leased_until,
         )

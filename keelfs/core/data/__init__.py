@@ -1,1 +1,1 @@
-"""File data: extents, slices and their allocations, and the settings that say how objects are stored."""
+"""File data: extents, slices and their allocations, late writes, and the settings that say how objects are stored."""

@@ -33,6 +33,8 @@ def _sessions(state: State) -> Iterator[Violation]:
         number, seq = keys.number_at(key), keys.number_at(key, 9)
         if number not in acked or (seq <= acked[number].seq and acked[number].dormant != CLOSING):
             yield Violation(16, f"result {seq} of session {number} is kept and nobody may ask for it")
+    for number in sorted({keys.number_at(key) for key, _ in state.pairs(keys.LATE_WRITES)} - acked.keys()):
+        yield Violation(16, f"session {number} is not open and has late writes")
 
 
 def _locks(state: State) -> Iterator[Violation]:

@@ -135,6 +135,7 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.SESSION: _exactly(_U64, _session),
     keys.SESSION_ACKED: _exactly(_U64, _value(codec.decode_acked)),
     keys.RESULT: _exactly(2 * _U64, _value(codec.decode_result)),
+    keys.LATE_WRITES: _exactly(2 * _U64, _value(codec.decode_ranges)),
     keys.INODE_ALLOCATION: _exactly(_U64, _value(codec.decode_ranges)),
     keys.VOLUME: _exactly(_U32, _volume),
     keys.VOLUME_NAME: RecordKind(1, _VOLUME_NAME_MAX, _value(codec.decode_count)),

@@ -1,4 +1,4 @@
-"""commit_slices: add written data to a file. Result: inode; first: of a late append, the data version before it.
+"""commit_slices: add written data to a file. Result: inode.
 
 The slices are written over the file in order. Their numbers are allocated to the session (EINVAL for a number that is not, or
 that was committed elsewhere), and their objects are durable. One slice may supply several ranges
@@ -111,7 +111,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     for index, value in laid.chunks.items():
         put_chunk(txn, inode, index, value)
     contents.write(txn, ctx, decided)
-    return Result(0, "", decided.inode, first=inode.data_version if op.append and ctx.is_late else 0)
+    return Result(0, "", decided.inode)
 
 
 def write_whole(

@@ -34,6 +34,9 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
         number = keys.number_at(key)
         if number not in whole or keys.number_at(key, 9) <= acked[number].seq:
             planned.delete(key)
+    for key, _ in state.pairs(keys.LATE_WRITES):
+        if keys.number_at(key) not in whole:
+            planned.delete(key)
     _repair_inode_allocations(planned, state, whole)
     _repair_slice_allocations(planned, state, whole, notes)
     _repair_locks(planned, state, {number for number in whole if not 0 < acked[number].dormant < CLOSING}, notes)

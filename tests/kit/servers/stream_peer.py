@@ -180,6 +180,10 @@ class Harness:
         assert isinstance(made, admin_pb2.Volume)
         return made
 
+    def fail_over(self) -> None:
+        """Begin a new leadership, which knows only the state. All streams end."""
+        self.server._leadership.renew()  # noqa: SLF001
+
     async def close_peers(self) -> None:
         for peer in self._peers:
             await peer.close()

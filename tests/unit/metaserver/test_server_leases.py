@@ -14,6 +14,7 @@ import pytest
 from keelfs.client.operations import FATTR_UID
 from keelfs.core import entry as ops
 from keelfs.core import footprint, reads
+from keelfs.core.data.late_writes import NOTHING_SEEN
 from keelfs.core.tree import directory
 from keelfs.metaserver.lease import lessor
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT
@@ -333,6 +334,37 @@ async def test_a_late_change_conflicts_with_one_that_is_not_applied_yet(short_le
     in_one_turn(held.harness, (held.theirs, newer), (back, chmod))
     await until(lambda: reads.getattr(held.harness.server.store, held.below).mode == 0o100640)
     assert (await back.ask([chmod]))[0].errno == errno.EIO
+
+
+def commit(ino: int, seq: int, size: int, seen: int = 0) -> pb.Request:
+    """It overwrites the first `size` bytes. With `seen`, they were written before the session expired."""
+    return pb.Request(seq=seq, seen=seen, commit_slices=pb.CommitSlices(ino=ino, slices=[pb.NewSlice(len=size)]))
+
+
+async def shared_file(held: Scene) -> tuple[int, int]:
+    """A file outside the lease, and its version."""
+    ino = ino_of(await held.mine.lookup(b"file"))
+    return ino, reads.getattr(held.harness.server.store, ino).data_version
+
+
+async def test_a_late_commit_does_not_hide_a_write_that_arrives_right_after_it(held: Scene) -> None:
+    """Invariant L4. In one log entry, both would give the file the same version."""
+    ino, seen = await shared_file(held)
+    in_one_turn(held.harness, (held.mine, commit(ino, 100, 1, seen)), (held.theirs, commit(ino, 100, 2)))
+    await until(lambda: reads.getattr(held.harness.server.store, ino).size == 2)
+    assert (await held.mine.ask([commit(ino, 101, 3, seen)]))[0].errno == errno.EIO
+
+
+async def test_a_commit_whose_lock_was_lost_is_refused_also_after_an_earlier_late_one(held: Scene) -> None:
+    ino, seen = await shared_file(held)
+    assert not (await held.mine.ask([commit(ino, 100, 1, seen)]))[0].errno
+    assert (await held.mine.ask([commit(ino, 101, 2, NOTHING_SEEN)]))[0].errno == errno.EIO
+
+
+async def test_a_commit_whose_answer_was_lost_with_the_session_does_not_conflict_with_the_next(held: Scene) -> None:
+    ino, seen = await shared_file(held)
+    assert not (await held.mine.ask([commit(ino, 100, 1)]))[0].errno
+    assert [one.errno for one in await held.mine.ask([commit(ino, 100, 1, seen), commit(ino, 101, 2, seen)])] == [0, 0]
 
 
 async def test_no_lease_is_granted_while_a_late_change_is_not_applied(tmp_path: Path, short_lease: None) -> None:

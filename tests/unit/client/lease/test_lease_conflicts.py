@@ -10,6 +10,7 @@ import os
 import stat
 import time
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_UID
 from keelfs.core import reads
 from keelfs.core.entry import RENAME_EXCHANGE
 from keelfs.core.inode import acl
+from keelfs.core.model import CHUNK_BYTES
 from keelfs.metaserver.session import dormant
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.volume_settings import VolumeSettings
@@ -139,13 +141,13 @@ async def test_its_own_late_append_does_not_hide_the_write_of_another_mount(both
     assert await both.two.read("d/f") == OLD + b"21"
 
 
-async def test_a_leader_that_does_not_know_its_earlier_late_change_sets_nothing_aside(both: Scene) -> None:
+async def test_a_new_leader_knows_its_earlier_late_change(both: Scene) -> None:
     both.store.open.clear()
     async with both.away():
         await both.one.write("d/f", MINE)
         await both.expire()
     await until(lambda: len(both.one.meta.router.journal) == 1, "the answer to the truncation")
-    both.harness.server.leader_state.leasing.admission._conflicts._own.clear()  # as after a failover
+    both.harness.fail_over()
     both.store.open.set()
     await both.one.sync()
     assert await both.two.read("d/f") == MINE
@@ -172,19 +174,17 @@ async def test_a_new_leader_learns_whether_a_late_append_has_followed_another_mo
         if theirs:
             await both.two.write("d/f", theirs, os.O_APPEND)
     await until(lambda: journal.has_answers(append), "the answer to the append")
-    both.harness.server.leader_state.leasing.admission._conflicts._own.clear()  # as after a failover
+    both.harness.fail_over()
     both.store.open.set()
     assert await set_aside(both) == ({"d/f": b"mine"} if theirs else {})
     assert await both.two.read("d/f") == (theirs + MINE if theirs else b"mine")
 
 
 @pytest.mark.parametrize("flags", [os.O_TRUNC, os.O_APPEND])
-async def test_the_answer_to_a_late_write_may_overtake_that_to_the_create(
+async def test_a_new_leader_knows_the_late_create_of_a_file_and_its_writes(
     both: Scene, flags: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader answers a change of names only when other mounts have acknowledged it, but a write at once."""
-    journal, answers = both.one.meta.router.journal, []
-    note = journal.late.note
+    journal = both.one.meta.router.journal
     async with both.away():
         await both.one.write("d/new", b"0")
         await both.one.write("d/new", b"1", flags)
@@ -193,12 +193,9 @@ async def test_the_answer_to_a_late_write_may_overtake_that_to_the_create(
         await both.one.write("d/slow", OTHER)  # its pack holds the rest back
         await both.one.unlink("d/new")
         await both.expire()
-        monkeypatch.setattr(journal.late, "note", lambda *one: answers.append(one))
         monkeypatch.setattr("keelfs.metaserver.replica.writes._by_volume", one_entry_each)
     await until(lambda: journal.has_answers(written), "the answers")
-    for one in reversed(answers):
-        note(*one)
-    both.harness.server.leader_state.leasing.admission._conflicts._own.clear()  # as after a failover
+    both.harness.fail_over()
     both.store.open.set()
     await both.one.sync()
     assert await both.two.read("d/new") is None
@@ -206,6 +203,30 @@ async def test_the_answer_to_a_late_write_may_overtake_that_to_the_create(
 
 def one_entry_each(batch: list[Any], _: object) -> list[tuple[int, list[Any]]]:
     return [(waiting.volume, [waiting]) for waiting in batch]
+
+
+async def test_a_failover_between_two_commits_of_an_expired_sessions_buffer_sets_nothing_aside(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fs, session, failovers = both.one.fs, both.one.meta.session, [both.harness.fail_over]
+    ino, take = (await both.two.find("d/f")).ino, session.take  # this ends the lease
+
+    def fail_over_after_a_commit(responses: Any, now_s: float = 0.0) -> None:
+        take(responses, now_s)
+        if failovers and reads.getattr(both.harness.server.store, ino).size > len(OLD):
+            failovers.pop()()
+
+    opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
+    monkeypatch.setattr("keelfs.client.session.slice_service.COMMIT_SLICES_MAX", 1)
+    monkeypatch.setattr(session, "_limits", replace(session._limits, in_flight_requests=1))
+    monkeypatch.setattr(session, "take", fail_over_after_a_commit)
+    async with both.away():
+        for chunk in (1, 2):
+            await write(fs, ino, opened.fh, chunk * CHUNK_BYTES, MINE)
+        await both.expire()
+    await close(fs, ino, opened.fh)
+    assert (await set_aside(both), failovers) == ({}, [])
+    assert (await both.two.find("d/f")).fields.size == 2 * CHUNK_BYTES + len(MINE)
 
 
 async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:

@@ -357,7 +357,7 @@ async def run(steps: list[Step]) -> None:
 
 @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(STEPS, max_size=40))
-@example([Step("commit_slices", 1, 0, b"a", b"a", 4)])  # only a late append learns the version before it
+@example([Step("commit_slices", 1, 0, b"a", b"a", 4)])  # a lease does not change the answer to an append
 @example([Step("compact_chunk", 1, 0, b"a", b"a", 0), Step("readdir", 0, 0, b"a", b"a", 0)])
 @example(
     [Step("create", 0, 0, b"b", b"a", 0), *(Step(kind, 2, 0, b"a", b"a", 0) for kind in ("commit_slices", "compact_chunk"))]

@@ -1,0 +1,82 @@
+"""Tells a session's own late writes from the writes of other sessions (invariant L4).
+
+Another session has written a file if its contents are newer than all of these versions:
+
+    `Item.seen`              what the mount knew when it made the change
+    `Acked.leased_until`     the session's last change that arrived while its leases held; only for a journal
+    `keys.LATE_WRITES`       the session's last late write of the file, unless that has merged with another session's write
+
+The last two are the versions of whole log entries, so no other session's change follows a late one in its entry
+(metaserver/replica/writes.py).
+
+The leader checks a late change from a journal before it logs it (metaserver/lease/conflicts.py). A late commit without `at_ns`
+has data that was written before its session expired. `apply` checks that one, after the commits that were sent before it.
+
+A session's late writes are spread over PAGES keys, and are deleted with the session. A full page forgets its oldest file, which
+can only cause a needless refusal. The record of a removed file does no harm, because inode numbers are never reused.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.context import Context
+from keelfs.core.entry import CommitSlices, Item, Result, steps_of
+from keelfs.core.txn import ReadTxn, WriteTxn
+
+#: As `Item.seen`: the commit conflicts with any contents.
+NOTHING_SEEN: Final = 1
+REWRITTEN: Final = "another mount has written the file"
+#: Together they hold four times as many files as a journal has changes.
+PAGES: Final = 64
+PAGE_FILES: Final = 128
+
+
+def is_rewritten(txn: ReadTxn, session: int, ino: int, seen: int, *, is_journaled: bool = True) -> bool:
+    """Whether another session has written the file since the version `seen`."""
+    value = txn.get(keys.session_acked(session))
+    acked = codec.Acked(0, 0) if value is None else codec.decode_acked(value)
+    version = _data_version(txn, acked.volume, ino)
+    if version <= max(seen, acked.leased_until if is_journaled else 0):
+        return False
+    return (seen == NOTHING_SEEN and not is_journaled) or version > _page(txn, session, ino).get(ino, 0)
+
+
+def apply(txn: WriteTxn, ctx: Context, item: Item, run: Callable[[], Result]) -> Result:
+    """Apply a late change with `run`, and record the files that it writes and that no other session has written."""
+    op = item.op
+    named = [ino for step in steps_of(op) if (ino := getattr(step, "ino", 0))]
+    own = [ino for ino in named if not is_rewritten(txn, item.session, ino, item.seen, is_journaled=bool(item.at_ns))]
+    if type(op) is CommitSlices and not (item.at_ns or own) and (not op.append or item.seen == NOTHING_SEEN):
+        return Result(errno.EIO, REWRITTEN)
+    result = run()
+    for ino in () if result.errno else own:
+        if _data_version(txn, ctx.volume, ino) == ctx.version:
+            _record(txn, item.session, ino, ctx.version)
+    return result
+
+
+def repeat(txn: WriteTxn, item: Item, first: Result) -> None:
+    """Record a commit that is late only as a copy: it took effect before its session expired, and the answer was lost."""
+    if type(item.op) is CommitSlices and not (item.at_ns or item.op.append) and first.inode is not None:
+        _record(txn, item.session, first.inode.ino, first.inode.data_version)
+
+
+def _data_version(txn: ReadTxn, volume: int, ino: int) -> int:
+    """The version of a file's contents; 0 if the volume has no such file. A mirror may lack the other volumes."""
+    inode = None if (value := txn.get(keys.inode(ino))) is None else codec.decode_inode(ino, value)
+    return inode.data_version if inode is not None and inode.is_reg and inode.volume == volume else 0
+
+
+def _page(txn: ReadTxn, session: int, ino: int) -> dict[int, int]:
+    """The versions in the file's page, by inode, oldest first."""
+    return dict(codec.decode_ranges(txn.get(keys.late_writes(session, ino % PAGES)) or codec.MARK))
+
+
+def _record(txn: WriteTxn, session: int, ino: int, version: int) -> None:
+    page = _page(txn, session, ino)
+    page[ino] = max(page.pop(ino, 0), version)
+    txn.put(keys.late_writes(session, ino % PAGES), codec.encode_ranges([*page.items()][-PAGE_FILES:]))
