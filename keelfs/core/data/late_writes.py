@@ -30,9 +30,9 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 #: As `Item.seen`: the commit conflicts with any contents.
 NOTHING_SEEN: Final = 1
 REWRITTEN: Final = "another mount has written the file"
-#: Together they hold four times as many files as a journal has changes.
-PAGES: Final = 64
-PAGE_FILES: Final = 128
+#: Together they hold four times as many files as a journal has changes. Pages are small, because each late write rewrites one.
+PAGES: Final = 256
+PAGE_FILES: Final = 32
 
 
 def is_rewritten(txn: ReadTxn, session: int, ino: int, seen: int, *, is_journaled: bool = True) -> bool:
