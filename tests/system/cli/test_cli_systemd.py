@@ -19,6 +19,7 @@ pytestmark = [
 ROOT = Path(__file__).resolve().parents[3]
 
 #: The machine is an overlay on this one. The units cannot see /home and /tmp, so the code appears below /opt.
+#: nspawn must read the console, or systemd blocks as soon as it is full.
 HOST = """
 cgroups=($(awk -v own=/keelfs.$SRANDOM '$3 == "cgroup2" || $4 ~ /name=systemd/ { print $2 own }' /proc/mounts))
 mkdir ${cgroups[@]}
@@ -39,7 +40,7 @@ cp "$1"/packaging/systemd/*.service root/check.service etc/systemd/system/
 cp "$1"/packaging/systemd/keelfs.sysusers.conf usr/lib/sysusers.d/keelfs.conf
 for step in install late again; do
     cp root/$step.sh root/step.sh
-    (enter systemd-nspawn -q -D . --register=no --keep-unit --private-network --link-journal=no --console=passive \
+    (enter systemd-nspawn -q -D . --register=no --keep-unit --private-network --link-journal=no --console=read-only \
         --bind /dev/fuse --bind-ro "$1":/opt/source --bind-ro "$3":/opt/libraries --boot systemd.unit=check.service) >/dev/null
     cat root/step.log
     rm root/passed root/step.log
