@@ -28,6 +28,7 @@ from collections.abc import Callable, Coroutine
 from typing import Final, Protocol, cast
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.access import caller
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
 from keelfs.metaserver.port.standbys import Standbys
@@ -94,6 +95,7 @@ class FramedListener(Listener):
     ) -> None:
         super().__init__(lambda opening: _Connection(self, opening), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls)
         self.refusals: Final = _Refusals()
+        self.waits: Final = BackgroundTasks()  # of the connections: for a session, or for room
         self.proxying: Final = proxying
         self.standbys: Final = Standbys(proxying.may_stand_by if proxying is not None else lambda session, secret: False)
         self.refused.update(dict.fromkeys(_REFUSED, 0))
@@ -106,6 +108,7 @@ class FramedListener(Listener):
         while self.standbys.close_one():
             pass
         await super().close(grace_s)
+        await self.waits.close()
 
     def _close_spare(self) -> bool:
         return self.standbys.close_one()
@@ -328,7 +331,12 @@ class _Connection(asyncio.Protocol):
 
     def _wait(self, body: Coroutine[None, None, None]) -> None:
         self._transport.pause_reading()
-        self._waiting = self._loop.create_task(body)
+        self._waiting = self._port.waits.start(body)
+        self._waiting.add_done_callback(self._abort_if_failed)
+
+    def _abort_if_failed(self, waited: asyncio.Task[None]) -> None:
+        if not waited.cancelled() and waited.exception() is not None:
+            self.abort()  # nothing would resume reading
 
     async def _attach(self, raw: bytes) -> None:
         streams, session = self._streams, self._session  # of the stream before. The next may be with other SessionStreams

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import grpc
 import grpc.aio
@@ -531,3 +532,23 @@ async def test_tls_openings_are_bounded_in_time_and_number(certificates: Path) -
         answer = await plain.all()
         assert not answer.startswith(MAGIC)
         await until(lambda: port.listener.counts()[0] == 0, "no openings are left")
+
+
+async def test_a_connection_whose_attach_fails_is_closed_and_the_error_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    reported: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context["exception"]))
+    async with listening() as port:
+        monkeypatch.setattr(port.service, "begin", AsyncMock(side_effect=(bug := RuntimeError("a bug"))))
+        raw = await port.raw(MAGIC + ATTACH)
+        assert await raw.next() is None
+        assert reported == [bug]
+        await until(lambda: port.listener.counts() == (0, 0, 0))
+
+
+async def test_closing_the_port_ends_an_attach_that_still_waits() -> None:
+    before = asyncio.all_tasks()
+    async with listening() as port:
+        port.service.gate = gate = asyncio.Event()
+        await port.raw(MAGIC + ATTACH)
+        await until(lambda: gate._waiters)  # noqa: SLF001
+    assert asyncio.all_tasks() == before
