@@ -515,8 +515,8 @@ _DRIVERS: Final = {"kernel": _kernel_driver, "pyfuse3": _pyfuse3_driver}
 
 async def _serve_driver(driver: Driver, ready: Callable[[], None]) -> None:
     """Serve until the mount is unmounted or a signal arrives."""
-    serving = asyncio.create_task(driver.serve(), name="fuse driver")
-    async with BackgroundTasks() as tasks:
+    async with BackgroundTasks(awaited=True) as awaited, BackgroundTasks() as tasks:
+        serving = awaited.start(driver.serve(), "fuse driver")
         stop_once = cache(lambda: tasks.start(driver.stop()))  # two unmounts at once could also remove the mount below
         for number in signals.stopping():
             asyncio.get_running_loop().add_signal_handler(number, stop_once)

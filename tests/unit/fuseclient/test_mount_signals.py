@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -18,3 +18,13 @@ async def test_two_signals_unmount_only_once(monkeypatch: pytest.MonkeyPatch) ->
     driver.serve.side_effect = lambda: [handler() for handler in handlers.values()]
     await mount._serve_driver(driver, lambda: None)  # noqa: SLF001
     assert driver.stop.await_count == 1
+
+
+async def test_the_driver_stops_serving_if_announcing_the_mount_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio.get_running_loop(), "add_signal_handler", Mock())
+    driver, before = AsyncMock(ready=asyncio.Event()), asyncio.all_tasks()
+    driver.serve.side_effect = asyncio.Event().wait
+    driver.ready.set()
+    with pytest.raises(BrokenPipeError):
+        await mount._serve_driver(driver, Mock(side_effect=BrokenPipeError))  # noqa: SLF001
+    assert asyncio.all_tasks() == before
