@@ -53,15 +53,15 @@ class Supervision:
 
     def _on_grant_changed(self, item: Item, _: Result) -> None:
         """Apply a new or revoked grant, or a revoked token, before the caller gets the answer."""
-        if isinstance(item.op, RevokeToken):
-            self._resources.policy.suspended_tokens.discard(item.op.token)
-            self.review_token(item.op.token)
-            return
-        assert isinstance(item.op, AddGrant | RevokeGrant)
-        name = item.op.name if isinstance(item.op, RevokeGrant) else grants.decode(item.op.grant_json).name
-        if isinstance(item.op, AddGrant):
-            self._resources.policy.suspended_grants.discard(grants.decode(item.op.grant_json))
-        self.review_name(name)
+        match item.op:
+            case AddGrant(grant_json=text):
+                self._resources.policy.suspended_grants.discard(grant := grants.decode(text))
+                self.review_name(grant.name)
+            case RevokeGrant(name=name):
+                self.review_name(name)
+            case RevokeToken(token=token):
+                self._resources.policy.suspended_tokens.discard(token)
+                self.review_token(token)
 
     def review_token(self, token_id: str) -> None:
         """Check the sessions that have shown this token."""

@@ -42,8 +42,6 @@ CONFIRMED_S: Final = 0.5
 SILENT_S: Final = 3.0
 REQUEST_MAX: Final = 1 << 40
 
-_LIMITING: Final = (ops.SetQuota, ops.SetVolume, ops.CreateVolume)
-
 Accounts = tuple[tuple[bytes, int], ...]
 
 
@@ -187,7 +185,9 @@ class Reservations:
         return {
             ops.CommitSlices: self._on_commit,
             ops.Run: self._on_commit,
-            **dict.fromkeys(_LIMITING, self._on_limits),
+            ops.CreateVolume: self._on_volume_created,
+            ops.SetVolume: self._on_volume_set,
+            ops.SetQuota: self._on_quota_set,
         }
 
     def _on_commit(self, item: Item, _: Result) -> None:
@@ -197,27 +197,33 @@ class Reservations:
         if pool is not None and pool.session == item.session:
             self._change(pool, -min(size, pool.held))
 
-    def _on_limits(self, item: Item, result: Result) -> None:
-        """Note a new limit at once. The removal of the last limit is found later, by the survey."""
-        op = item.op
-        assert isinstance(op, _LIMITING)
+    def _on_volume_created(self, _: Item, result: Result) -> None:
         self.changes += 1
-        if isinstance(op, ops.CreateVolume):
-            self._limited[result.first] = self._has_capacity(result.first)
-            self.no_account_limits(result.first)
-            self.owners_unlimited.add(result.first)
-            return
-        if isinstance(op, ops.SetQuota) or "capacity_" in op.settings_json:
+        self._limited[result.first] = self._has_capacity(result.first)
+        self.no_account_limits(result.first)
+        self.owners_unlimited.add(result.first)
+
+    def _on_volume_set(self, item: Item, _: Result) -> None:
+        op = item.op
+        assert isinstance(op, ops.SetVolume)
+        if "capacity_" in op.settings_json:
             self.unlimited.discard(op.volume)
-        if isinstance(op, ops.SetQuota):
-            if op.kind != ops.QUOTA_DIRECTORY:
-                self.owners_unlimited.discard(op.volume)
-            limits = op.limits is not None and bool(op.limits.bytes or op.limits.soft_bytes)
-        else:
-            limits = "capacity_bytes" in op.settings_json
-        self._limited[op.volume] = limits or self.limited(op.volume)
-        if self.limited(op.volume):
-            self._mounts.announce_limits(op.volume, True)
+        self._note_limits(op.volume, limits_bytes="capacity_bytes" in op.settings_json)
+
+    def _on_quota_set(self, item: Item, _: Result) -> None:
+        op = item.op
+        assert isinstance(op, ops.SetQuota)
+        self.unlimited.discard(op.volume)
+        if op.kind != ops.QUOTA_DIRECTORY:
+            self.owners_unlimited.discard(op.volume)
+        self._note_limits(op.volume, limits_bytes=op.limits is not None and bool(op.limits.bytes or op.limits.soft_bytes))
+
+    def _note_limits(self, volume: int, *, limits_bytes: bool) -> None:
+        """Note a new limit at once. The removal of the last limit is found later, by the survey."""
+        self.changes += 1
+        self._limited[volume] = limits_bytes or self.limited(volume)
+        if self.limited(volume):
+            self._mounts.announce_limits(volume, True)
 
     # --- internals ---
 
