@@ -26,7 +26,7 @@ from keelfs.core.inode import ancestors
 from keelfs.core.inode.acl import NAMES
 from keelfs.core.lock import lock_table
 from keelfs.core.model import CHUNK_BYTES, CLOSING, FILE_SIZE_MAX, NAME_MAX
-from keelfs.core.operations import OPERATIONS
+from keelfs.core.operations import OPERATIONS, types_that
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
@@ -242,6 +242,7 @@ _ESTIMATES: Final[dict[type, Callable[[Work, Any], int]]] = {
     ops.SetXattr: lambda _, op: len(op.value) // (128 if op.name in NAMES else 4096),
     ops.AllocateIds: lambda _, op: 8 + op.count // 4096,
 }
+assert types_that(Does.WRITE | Does.LOCK) <= _ESTIMATES.keys(), "an operation on extents or locks needs an estimate"
 
 
 class _Shape(NamedTuple):

@@ -41,6 +41,8 @@ from keelfs.raft.api import Replicator
 
 _BRINGING: Final = types_that(Does.BRING_DATA)
 
+assert types_that(Does.ADD_SLICES) == {ops.CommitSlices, ops.CreateFile, ops.CompactChunk, ops.Repack}, "add it to `observe`"
+
 _log = get_logger(__name__)
 
 ARRIVALS_MAX: Final = 200_000

@@ -15,9 +15,11 @@ from typing import Any, Final
 
 from keelfs.core import footprint, keys, name_order, reads
 from keelfs.core.data import digests
+from keelfs.core.declaration import Depends
 from keelfs.core.entry import ROOT
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.model import NAME_MAX
+from keelfs.core.operations import requests_with
 from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
@@ -99,6 +101,7 @@ READS: Final[dict[str, _Row]] = {
     "listxattr": lambda txn, _, m: reads.listxattr(txn, m.ino),
     "resolve": lambda txn, _, m: reads.resolve(txn, getattr(m, "from"), m.path[: wire.PATH_BYTES_MAX]),
 }
+assert requests_with(Depends.INODE) <= READS.keys(), "without a row, a read would block the event loop on a cold page"
 _ROWS: Final[dict[str, _Row]] = {
     **{kind: partial(_change, kind) for kind in footprint.FIELDS},
     "acquire_lease": _acquire_lease,
