@@ -63,6 +63,8 @@ READS: Final[Mapping[str, ReadFacts]] = {
     "report_owner": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
     "take_deletes": ReadFacts(Does.NOTHING, Mode.READ_WRITE, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=False),
 }  # fmt: skip
+#: The field with the inode that a read concerns, if it names one.
+SUBJECTS: Final[Mapping[str, str]] = {kind: read.uses[0].field for kind, read in READS.items() if read.uses}
 
 OPERATIONS: Final[Mapping[str, type[Op]]] = DECLARED
 #: The operations that clients send.

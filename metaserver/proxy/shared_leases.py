@@ -19,14 +19,13 @@ from keelfs.core import footprint, reads
 from keelfs.core.declaration import Depends
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Inode
-from keelfs.core.operations import requests_with
+from keelfs.core.operations import SUBJECTS, requests_with
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.session.local_sessions import FIRST_SESSION
 from keelfs.metaserver.session.streams import Stream
-from keelfs.protocol import wire
 from keelfs.protos import link_pb2, meta_pb2
 
 #: The reads that depend only on the inode that they name, and on its entries.
@@ -37,7 +36,7 @@ LEASES_MAX: Final = 1 << 18
 
 def subject(kind: str, message: Any) -> int:
     """The inode that a read names; 0 if there is none."""
-    number: int = message.parent if kind == "lookup" else getattr(message, "from" if kind == "resolve" else "ino", 0)
+    number: int = getattr(message, SUBJECTS[kind]) if kind in SUBJECTS else 0
     return number
 
 
@@ -52,7 +51,7 @@ def stays_in_snapshot(stream: Stream, kind: str, message: Any) -> bool:
 
 
 def _reads_live(stream: Stream, kind: str, message: Any) -> bool:
-    names_inode = kind not in wire.CHANGES and subject(kind, message) != 0
+    names_inode = subject(kind, message) != 0
     return kind == "list_removed" or (names_inode and not stays_in_snapshot(stream, kind, message))
 
 

@@ -33,7 +33,7 @@ from keelfs.core.entry import RENAME_WHITEOUT, NoteReads, Result
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import SPILL_MAX, Ino
-from keelfs.core.operations import changes_that, changes_with
+from keelfs.core.operations import SUBJECTS, changes_that, changes_with
 from keelfs.core.snapshots import namespace
 from keelfs.core.tree import trash
 from keelfs.protocol.wire import accept, encode_success
@@ -111,7 +111,7 @@ class Router:
             return self.journal.after(self.journal.last, partial(self._ask, request, tick))
         if kind not in footprint.FIELDS:
             return self._link.sender.send(request, change=False)
-        ino = request.lookup.parent if kind == "lookup" else getattr(request, kind).ino
+        ino = getattr(message, SUBJECTS[kind])
         answer = self._read_here(kind, message) if ino in self.state.inodes else None
         answer = answer or self.journal.after(self._needed(ino, request), partial(self._ask, request, tick))
         if kind == "reserve_quota" and request.reserve_quota.renews:
