@@ -72,34 +72,32 @@ _REFUSED: Final = (
 Refer = Callable[[bytes, caller.RemoteCaller], Ending | None]
 
 
-class Proxying(Protocol):
-    """The part of Leadership that concerns proxies."""
+class ServingNode(Protocol):
+    """The part of Leadership that the port uses."""
 
+    def current(self) -> SessionStreams | Ending: ...
     def proxy(self, *, if_in_use: bool) -> SessionStreams | None: ...
     def downlinks(self) -> Downlinks | None: ...
     def may_stand_by(self, session: int, secret: bytes) -> bool: ...
 
 
 class FramedListener(Listener):
-    """The port for clients. `current` returns what serves their streams now, or the reason why nothing does. `tls` returns the
-    context for the next connection."""
+    """The port for clients. `tls` returns the context for the next connection."""
 
     def __init__(
         self,
-        current: Callable[[], SessionStreams | Ending],
+        node: ServingNode,
         on_fatal: Callable[[BaseException], None],
         tls: Callable[[], ssl.SSLContext] | None = None,
         limits: PortLimits | None = None,
-        proxying: Proxying | None = None,
         refer: Refer = lambda raw, who: None,
     ) -> None:
         super().__init__(lambda opening: _Connection(self, opening), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls)
         self.refusals: Final = _Refusals()
         self.waits: Final = BackgroundTasks()  # of the connections: for a session, or for room
-        self.proxying: Final = proxying
-        self.standbys: Final = Standbys(proxying.may_stand_by if proxying is not None else lambda session, secret: False)
+        self.node: Final = node
+        self.standbys: Final = Standbys(node.may_stand_by)
         self.refused.update(dict.fromkeys(_REFUSED, 0))
-        self._current = current
         self._refer = refer
         self._redirects = (0, 0)  # a second, and how many it has had
         self._batch = asyncio.Semaphore(ATTACH_BATCH)
@@ -116,7 +114,7 @@ class FramedListener(Listener):
     def _sheds(self) -> bool:
         """Whether to drop new connections without a TLS handshake. After a failover, thousands of clients ask a node that does
         not lead, and they try the next one even without its answer."""
-        return self._tls is not None and isinstance(self._current(), Ending) and self._redirected() >= REDIRECTS_PER_S
+        return self._tls is not None and isinstance(self.node.current(), Ending) and self._redirected() >= REDIRECTS_PER_S
 
     def _redirected(self) -> int:
         second, count = self._redirects
@@ -129,7 +127,7 @@ class FramedListener(Listener):
 
     async def begin(self, raw: bytes, who: caller.RemoteCaller) -> tuple[SessionStreams, LiveSession, Stream] | Ending:
         """Attach a client with its first frame: as the leader, or else as a proxy."""
-        own = self._current()
+        own = self.node.current()
         if own is not STARTING and (referral := self._refer(raw, who)) is not None:
             return referral
         streams = self._proxy_for(raw) if isinstance(own, Ending) else own
@@ -154,9 +152,8 @@ class FramedListener(Listener):
     def _proxy_for(self, raw: bytes) -> SessionStreams | None:
         with contextlib.suppress(wire.FrameError):
             attach = wire.decode_frame(raw).attach
-            may_be_proxied = (attach.any_node or attach.any_proxy) and attach.acknowledges and not attach.relayed
-            if self.proxying is not None and may_be_proxied:
-                return self.proxying.proxy(if_in_use=not attach.any_node)
+            if (attach.any_node or attach.any_proxy) and attach.acknowledges and not attach.relayed:
+                return self.node.proxy(if_in_use=not attach.any_node)
         return None
 
 
@@ -272,7 +269,7 @@ class _Connection(asyncio.Protocol):
             self._has_capacity()
 
     def _become_link(self) -> None:
-        downlinks = self._port.proxying.downlinks() if self._port.proxying is not None else None
+        downlinks = self._port.node.downlinks()
         if downlinks is None or not downlinks.admits(self._caller):
             self._end(Ending(End.UNAVAILABLE, "not-leader", "only the leader takes links, and only from its cluster's nodes"))
             return

@@ -91,9 +91,7 @@ class Ports:
         if contexts is not None and config.dashboard_command:
             tls = contexts.browsers
         limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
-        self._clients = FramedListener(
-            self._leadership.current, self._on_fatal, for_clients, limits.clients, self._leadership, self._refer
-        )
+        self._clients = FramedListener(self._leadership, self._on_fatal, for_clients, limits.clients, self._refer)
         self._grpc = AdminPort(
             self._make_grpc,
             config.data_dir / SOCKETS,

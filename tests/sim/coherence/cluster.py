@@ -44,7 +44,7 @@ class _Ports:
 
     def __init__(self, config, leadership, *rest) -> None:
         self._config = config
-        self._listener = FramedListener(leadership.current, rest[-1], proxying=leadership)
+        self._listener = FramedListener(leadership, rest[-1])
 
     async def start(self) -> ServedAddresses:
         asyncio.get_running_loop().ports[_CLIENT] = self._listener._admit

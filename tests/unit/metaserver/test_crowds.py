@@ -37,6 +37,7 @@ from keelfs.protos import packed_entries
 from keelfs.protos.framing import MAGIC, framed
 from tests.kit.servers.bare_stream import bare_stream
 from tests.kit.servers.granted import secured
+from tests.kit.servers.lone_node import LoneNode
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
 from tests.kit.waiting import until
 
@@ -259,7 +260,7 @@ async def test_the_defaults_allow_one_identity_ten_thousand_sessions(tmp_path: P
 @contextlib.asynccontextmanager
 async def port_of(current: Any, limits: PortLimits) -> AsyncIterator[Any]:
     """Yields the listener, and a function that connects from a source."""
-    port = client_port.FramedListener(current, pytest.fail, None, limits)
+    port = client_port.FramedListener(LoneNode(current), pytest.fail, None, limits)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(port.close, 0.0)
         address = await port.start("127.0.0.1", 0)

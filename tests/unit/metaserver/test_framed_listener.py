@@ -10,7 +10,7 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from unittest.mock import AsyncMock
 
 import grpc
@@ -19,13 +19,13 @@ import pytest
 
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.port.listener import PortLimits
-from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import DETACHED, STARTING, Ending
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, PING, Deframer, framed
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from tests.kit.servers.bare_stream import bare_stream
+from tests.kit.servers.lone_node import LoneNode
 from tests.kit.waiting import let_pass_async, until
 
 DEADLINE_S = 60.0
@@ -152,7 +152,7 @@ class Port:
 async def listening(limits: PortLimits | None = None, tls: ssl.SSLContext | None = None) -> AsyncIterator[Port]:
     service = FakeService()
     context = (lambda: tls) if tls is not None else None
-    listener = FramedListener(lambda: cast("SessionStreams", service), pytest.fail, context, limits)
+    listener = FramedListener(LoneNode(lambda: service), pytest.fail, context, limits)
     port = Port(service, listener, await listener.start("127.0.0.1", 0))
     try:
         yield port
@@ -455,14 +455,14 @@ async def test_first_frames_together_have_a_bound() -> None:
 
 async def test_a_port_that_is_taken() -> None:
     async with listening() as port:
-        other = FramedListener(lambda: cast("SessionStreams", FakeService()), pytest.fail)
+        other = FramedListener(LoneNode(FakeService), pytest.fail)
         with pytest.raises(OSError, match="in use"):
             await other.start(port.host, port.port)
         await other.close(0.0)
 
 
 async def test_a_name_is_listened_on_at_all_its_addresses() -> None:
-    listener = FramedListener(lambda: cast("SessionStreams", FakeService()), pytest.fail)
+    listener = FramedListener(LoneNode(FakeService), pytest.fail)
     host, port = await listener.start("localhost", 0)
     assert (host, port > 0) == ("localhost", True)
     _, writer = await asyncio.open_connection("127.0.0.1", port)

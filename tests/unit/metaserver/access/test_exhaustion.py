@@ -20,6 +20,7 @@ from keelfs.protos.framing import MAGIC, framed
 from keelfs.raft.errors import Refused
 from keelfs.tls.certificates import make_missing
 from tests.kit.servers.granted import Site, secured
+from tests.kit.servers.lone_node import LoneNode
 from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import until
 from tests.unit.metaserver.access.intruder import intrude
@@ -90,7 +91,10 @@ async def test_anonymous_openings_displace_only_each_other(tmp_path: Path, limit
     server.verify_mode = ssl.CERT_OPTIONAL
     anonymous, named = (ssl.create_default_context(cafile=tmp_path / "ca.crt") for _ in range(2))
     named.load_cert_chain(tmp_path / "bob.crt", tmp_path / "bob.key")
-    listener, first = FramedListener(lambda: STARTING, pytest.fail, lambda: server, limits), MAGIC + framed(bytes(20_000))
+    listener, first = (
+        FramedListener(LoneNode(lambda: STARTING), pytest.fail, lambda: server, limits),
+        MAGIC + framed(bytes(20_000)),
+    )
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(listener.close, 0.0)
         address = await listener.start("127.0.0.1", 0)
