@@ -45,13 +45,12 @@ from keelfs.metaserver.admin import session_calls, stall_notices
 from keelfs.metaserver.admin.activity_service import ActivityService
 from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.admin.changelog_service import ChangelogService
-from keelfs.metaserver.admin.gate import Gate
 from keelfs.metaserver.admin.mirror_service import MirrorService
 from keelfs.metaserver.admin.status import next_slice
 from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig, ServerError
-from keelfs.metaserver.groups import mirror_nodes, referrals
+from keelfs.metaserver.groups import mirror_nodes
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.watchdog import WATCHDOG
@@ -183,10 +182,7 @@ class Server:
         self._feed = ChangelogService(resources, self._leadership, changelog)
         resources.admin_calls.methods.update(session_calls.methods(resources, self.admin, self._feed))
         mirrors = MirrorService(resources, self._leadership)
-        gate, refer = Gate(resources, self._leadership), partial(referrals.for_attach, resources)
-        self.ports: Final = Ports(
-            config, self._leadership, gate, self.admin, activity, self._feed, mirrors, self._health.answers, self._fatal, refer
-        )
+        self.ports: Final = Ports(resources, self._leadership, self.admin, activity, self._feed, mirrors, self._health.answers)
 
     @property
     def leader_state(self) -> ElectedState | None:

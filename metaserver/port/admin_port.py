@@ -32,6 +32,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.access.caller import RemoteCaller, of_connection
 from keelfs.metaserver.admin.call import AdminConnection
+from keelfs.metaserver.admin.gate import Gate
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
 from keelfs.metaserver.port.request_heads import SETTINGS, BadHead, NotHttp2, RequestHeads
@@ -58,24 +59,23 @@ _NO_DASHBOARD: Final = b"HTTP/1.1 503 Unavailable\r\nRefresh: 2\r\nConnection: c
 
 class AdminPort:
     """The admin port. `make` returns a new gRPC server with its services, not started. `directory` is for this port only. Call
-    `start`, and `stop` in any case. The port keeps its `connections` by gRPC's name of the peer."""
+    `start`, and `stop` in any case. The port keeps the `connections` of the gate up to date."""
 
     def __init__(
         self,
         make: Callable[[], grpc.aio.Server],
         directory: Path,
+        gate: Gate,
         *,
         limits: PortLimits,
         on_fatal: Callable[[BaseException], None],
         tls: Callable[[], ssl.SSLContext] | None = None,
-        connections: dict[str, AdminConnection] | None = None,
         dashboard: bool = False,
-        is_trusted: Callable[[RemoteCaller], bool] = lambda caller: True,
     ) -> None:
-        self._is_trusted = is_trusted
+        self._gate = gate
         self._unfinished: dict[str, int] = {}  # bytes, by name
         self.has_dashboard: Final = dashboard
-        self.connections: Final = {} if connections is None else connections
+        self.connections: Final = gate.connections
         self._make = make
         self._directory = directory
         self._on_fatal = on_fatal
@@ -118,7 +118,7 @@ class AdminPort:
         """Count more or fewer bytes of unfinished requests. False if the caller's name has grown beyond its limit."""
         if held := self._unfinished.pop(caller.name, 0) + more:
             self._unfinished[caller.name] = held
-        return more <= 0 or held <= UNFINISHED_BYTES_MAX or (held <= TRUSTED_BYTES_MAX and self._is_trusted(caller))
+        return more <= 0 or held <= UNFINISHED_BYTES_MAX or (held <= TRUSTED_BYTES_MAX and self._gate.is_trusted(caller))
 
     def counts(self) -> tuple[int, int, int]:
         return self._listener.counts()

@@ -8,6 +8,7 @@ next connection.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import grpc
@@ -21,11 +22,13 @@ from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.admin.changelog_service import ChangelogService
 from keelfs.metaserver.admin.gate import Gate
 from keelfs.metaserver.admin.mirror_service import MirrorService
-from keelfs.metaserver.config import SOCKETS, ServerConfig, ServerError, split_address
+from keelfs.metaserver.config import SOCKETS, ServerError, split_address
+from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
-from keelfs.metaserver.port.client_port import FramedListener, Refer
+from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc, decoding
 from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
 
@@ -60,47 +63,37 @@ class Ports:
 
     def __init__(
         self,
-        config: ServerConfig,
+        resources: ServerResources,
         leadership: Leadership,
-        gate: Gate,
         admin: AdminService,
         activity: ActivityService,
         feed: ChangelogService,
         mirror: MirrorService,
         health_answers: health.aio.HealthServicer,
-        on_fatal: Callable[[BaseException], None],
-        refer: Refer,
     ) -> None:
-        self._refer = refer
-        self._config = config
+        self._resources = resources
         self._leadership = leadership
-        self._gate = gate
+        self._gate = Gate(resources, leadership)
         self._admin = admin
         self._activity = activity
         self._feed = feed
         self._mirror = mirror
         self._health = health_answers
-        self._on_fatal = on_fatal
         self._clients: FramedListener | None = None
         self._grpc: AdminPort | None = None
 
     async def start(self) -> ServedAddresses:
         """Bind both ports, then serve. Raises ServerError."""
-        config, contexts = self._config, _contexts(self._config.tls)
+        config, on_fatal = self._resources.config, self._resources.on_fatal
+        contexts, refer = _contexts(config.tls), partial(referrals.for_attach, self._resources)
         for_clients, tls = (contexts.client_port, contexts.server) if contexts is not None else (None, None)
         if contexts is not None and config.dashboard_command:
             tls = contexts.browsers
         limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
-        self._clients = FramedListener(self._leadership, self._on_fatal, for_clients, limits.clients, self._refer)
+        self._clients = FramedListener(self._leadership, on_fatal, for_clients, limits.clients, refer)
+        sockets, has_dashboard = config.data_dir / SOCKETS, bool(config.dashboard_command)
         self._grpc = AdminPort(
-            self._make_grpc,
-            config.data_dir / SOCKETS,
-            limits=limits.admin,
-            on_fatal=self._on_fatal,
-            tls=tls,
-            connections=self._gate.connections,
-            dashboard=bool(config.dashboard_command),
-            is_trusted=self._gate.is_trusted,
+            self._make_grpc, sockets, self._gate, limits=limits.admin, on_fatal=on_fatal, tls=tls, dashboard=has_dashboard
         )
         listen = await _listen(self._clients, "listen", config.listen)
         return ServedAddresses(listen, await _listen(self._grpc, "admin", config.admin))

@@ -42,9 +42,9 @@ _WAL = wal.WalOptions(segment_bytes=1 << 20, first_segment_bytes=1 << 16)
 class _Ports:
     """The client port without its sockets. There is no admin port."""
 
-    def __init__(self, config, leadership, *rest) -> None:
-        self._config = config
-        self._listener = FramedListener(leadership, rest[-1])
+    def __init__(self, resources, leadership, *rest) -> None:
+        self._config = resources.config
+        self._listener = FramedListener(leadership, resources.on_fatal)
 
     async def start(self) -> ServedAddresses:
         asyncio.get_running_loop().ports[_CLIENT] = self._listener._admit

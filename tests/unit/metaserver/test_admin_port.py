@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -73,7 +74,14 @@ async def serving(tmp_path: Path, limits: PortLimits | None = None, *, dashboard
         servers.append(make_server())
         return servers[-1]
 
-    port = AdminPort(make, tmp_path / "admin", limits=limits or PortLimits(), on_fatal=fatal.append, dashboard=dashboard)
+    port = AdminPort(
+        make,
+        tmp_path / "admin",
+        Mock(connections={}),
+        limits=limits or PortLimits(),
+        on_fatal=fatal.append,
+        dashboard=dashboard,
+    )
     try:
         yield Port(port, await port.start("127.0.0.1", 0), servers)
         assert not fatal
@@ -126,7 +134,7 @@ async def test_a_port_that_does_not_stay_up_ends_the_server(tmp_path: Path, monk
 
     monkeypatch.setattr(admin_port, "_ended", ended)
     fatal: list[BaseException] = []
-    port = AdminPort(make_server, tmp_path / "admin", limits=PortLimits(), on_fatal=fatal.append)
+    port = AdminPort(make_server, tmp_path / "admin", Mock(connections={}), limits=PortLimits(), on_fatal=fatal.append)
     await port.start("127.0.0.1", 0)
     await until(lambda: fatal)
     assert "does not stay up" in str(fatal[0])
