@@ -28,7 +28,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from keelfs.base.clock import Timer
+from keelfs.base.clock import Alarm, Clock
 from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 
@@ -74,19 +74,18 @@ class Checkpointer:
         on_durable: Callable[[int], None],
         on_failed: Callable[[StoreError], None],
         bounds: CheckpointBounds = CheckpointBounds(),
-        call_later: Callable[[float, Callable[[], None]], Timer] | None = None,
+        clock: Clock | None = None,
         beside: Beside | None = None,
     ) -> None:
-        """`call_later` is the timer: that of the running loop, unless a test provides its own."""
         self._store = store
         self._bounds: Final = bounds
         self._on_durable = on_durable
         self._on_failed = on_failed
-        self._call_later = call_later
         self._beside = beside
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="checkpoint")
         self._one_at_a_time = asyncio.Lock()
         self._due = asyncio.Event()
+        self._interval = Alarm(self._due.set, clock)
         self._moved = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._failed: StoreError | None = None
@@ -182,18 +181,14 @@ class Checkpointer:
 
     async def _run(self) -> None:
         while not self._closing and self._failed is None:
-            timer = self._arm()
+            self._interval.set(self._bounds.interval_s)
             try:
                 await self._due.wait()
             finally:
-                timer.cancel()
+                self._interval.cancel()
             self._due.clear()
             if not self._closing:
                 await self._attempt()
-
-    def _arm(self) -> Timer:
-        call_later = self._call_later or asyncio.get_running_loop().call_later
-        return call_later(self._bounds.interval_s, self._due.set)
 
     async def _attempt(self) -> StoreError | None:
         """Write one checkpoint if there is anything to write. Returns the error if it failed."""

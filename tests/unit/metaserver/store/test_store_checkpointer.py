@@ -85,7 +85,7 @@ class Rig:
             on_durable=self.durable.append,
             on_failed=self.failures.append,
             bounds=CheckpointBounds(**bounds),
-            call_later=self.clock.call_later,
+            clock=self.clock,
         )
 
     def apply(self, keys: int = 1, size: int = 10) -> None:
