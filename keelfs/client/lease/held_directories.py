@@ -9,7 +9,8 @@ When an inode leaves the local state, the service answers for it again. Two thin
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+import time
+from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -41,12 +42,12 @@ _log = get_logger(__name__)
 
 
 class HeldDirectories:
-    """The leases of one mount. `clock_ns` is monotonic."""
+    """The leases of one mount."""
 
-    def __init__(self, link: SessionLink, clock_ns: Callable[[], int]) -> None:
+    def __init__(self, link: SessionLink) -> None:
         self.state = LocalState()
         self.journal = Journal(link, self._applied, self.return_all)
-        self.demand = Demand(lambda: clock_ns() / 1e9)
+        self.demand = Demand(time.monotonic)
         self.rotation = Rotation(link)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0  # the last change of the journal that may concern an inode which has left the state

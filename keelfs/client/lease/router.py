@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
@@ -53,8 +52,8 @@ _log = get_logger(__name__)
 class Router:
     """Implements LeaseRouter (session/meta_client.py). Pass the class to `MetaClient.connect`."""
 
-    def __init__(self, link: SessionLink, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
-        self.held = HeldDirectories(link, clock_ns)
+    def __init__(self, link: SessionLink) -> None:
+        self.held = HeldDirectories(link)
         self.state = self.held.state
         self.journal = self.held.journal
         self.leased = self.state.inodes
