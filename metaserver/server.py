@@ -175,7 +175,7 @@ class Server:
 
         # The services of the admin port, and the ports.
         self._health = HealthService()
-        local = NodeState(config.data_dir, self._applier, self._cluster, lambda: self._replicator.identity)
+        local = NodeState(config.data_dir, self._applier, self._cluster, self._replicator)
         self.admin: Final = AdminService(resources, self._leadership, local)
         self._history = UsageHistory(self.store, config.data_dir, self._time)
         activity = ActivityService(resources, self._leadership, self._history)

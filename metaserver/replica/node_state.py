@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.replica.replication import NodeReplicator
 from keelfs.metaserver.store.marks import StateDigest
 from keelfs.raft.api import ClusterControl
 from keelfs.raft.image.file import ImageHeader, ImageReader, file_name, sweep, write
 from keelfs.raft.image.transfer import SAVE_PREFIX
 from keelfs.raft.log.atomic_file import DRAFT_SUFFIX
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.matching import SINGLE_TERM
 from keelfs.raft.membership import Membership
 
@@ -35,13 +34,11 @@ class SavedImage:
 class NodeState:
     """Digests and images of this node's state. `cluster` is None on a single node."""
 
-    def __init__(
-        self, directory: Path, applier: Applier, cluster: ClusterControl | None, identity: Callable[[], NodeIdentity]
-    ) -> None:
+    def __init__(self, directory: Path, applier: Applier, cluster: ClusterControl | None, replicator: NodeReplicator) -> None:
         self._directory = directory
         self._applier = applier
         self._cluster = cluster
-        self._identity = identity
+        self._replicator = replicator
         self._disk = RealDisk()
         self._marked = -1
 
@@ -82,7 +79,7 @@ class NodeState:
         capture = await self._applier.capture()
         try:
             header = ImageHeader(
-                self._identity().cluster_id,
+                self._replicator.identity.cluster_id,
                 capture.index,
                 SINGLE_TERM if capture.index else 0,
                 Membership(),
