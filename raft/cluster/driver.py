@@ -41,13 +41,12 @@ class DriverOwner(Protocol):
     on_ready: Callable[[], None]  # see api.Replicator
     on_leading: Callable[[bool], None]  # see api.ClusterControl
 
-    def ticked(self) -> None:
-        """Called after the node has ticked, while no sync runs."""
-
 
 class NodeDriver:
     #: Set by the owner before any input. The node is made last, because its transport and its events need the driver.
     node: RaftNode
+    #: Set likewise. Called after the node has ticked, while no sync runs.
+    on_tick: Callable[[], None]
 
     def __init__(
         self, owner: DriverOwner, state: StateMachine, calls: PendingCalls, syncer: Syncer, batch_bytes_max: int
@@ -115,7 +114,7 @@ class NodeDriver:
 
     def _tick(self) -> None:
         delay = self.node.tick()
-        self.owner.ticked()
+        self.on_tick()
         self._next_tick.reset(delay)
 
     def _contained(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:

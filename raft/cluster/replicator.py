@@ -53,7 +53,7 @@ from keelfs.tls.contexts import TlsFiles
 
 log = get_logger(__name__)
 
-_BOOK_INTERVAL_S: Final = 1.0
+_RECORD_INTERVAL_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,8 +97,6 @@ class ClusterReplicator:
         self._policy = policy
         self._rng = rng or random.Random()
         self._calls = PendingCalls()
-        self._book_at = 0.0
-        self._is_recording_moves = False
         # `start` creates the rest.
         self._syncer: Syncer
         self._raft_log: RaftLog
@@ -166,6 +164,7 @@ class ClusterReplicator:
             state_format=options.state_format,
             addresses=options.addresses,
         )
+        driver.on_tick = _MemberRecords(driver, calls, transport, self._book).update
         mark_diverged = partial(diverged.mark, self._disk, self._directory)
         self._events = events = EventHandler(
             options.name, state, calls, driver, transport, raft_log.membership, self.failed, mark_diverged
@@ -184,36 +183,6 @@ class ClusterReplicator:
             timing=options.timing,
             flow=options.flow,
         )
-
-    def ticked(self) -> None:
-        """Record the followers' progress and their new addresses, if this node leads."""
-        now = time.monotonic()
-        if self._node.role == LEADER and now >= self._book_at:
-            self._book_at = now + _BOOK_INTERVAL_S
-            self._keep_book()
-            self._loop.call_soon(self._record_moves)  # not within the driver's tick
-
-    def _record_moves(self) -> None:
-        """Put the addresses that the members announce into the membership. After a refusal, the next call tries again."""
-        moved = partial(move, found=self._transport.announced())
-        if self._is_recording_moves or self._calls.stopped is not None or moved(self._node.members) == self._node.members:
-            return
-
-        def done(outcome: object) -> None:
-            self._is_recording_moves = False
-            if isinstance(outcome, Membership):
-                log.info("nodes have new addresses: %s", ", ".join(f"{one.name} at {one.client}" for one in outcome.members))
-
-        self._is_recording_moves = True
-        self._driver.input(partial(self._node.change, moved, force=True), self._calls.add(done))  # the voters stay the same
-
-    def _keep_book(self) -> None:
-        """Record how far each follower's log is committed and durable: it can lose that only by losing its disk."""
-        node = self._node
-        for name, peer in node.peers.items():
-            index = min(peer.match, node.commit_index)
-            if index > self._raft_log.base_index:
-                self._book.note_committed(name, self._raft_log.term_at(index), index)
 
     async def _close(self) -> None:
         """Close whatever `start` has created: it may have failed at any point."""
@@ -371,6 +340,47 @@ class ClusterReplicator:
         future: asyncio.Future[Any] = self._loop.create_future()
         self._driver.input(question, self._calls.add(partial(settle, future)))
         return await future
+
+
+class _MemberRecords:
+    """What a leader records about the other members: how far their logs are, and their new addresses."""
+
+    def __init__(self, driver: NodeDriver, calls: PendingCalls, transport: PeerTransport, book: PeerBook) -> None:
+        self._driver = driver
+        self._calls = calls
+        self._transport = transport
+        self._book = book
+        self._due_at = 0.0
+        self._is_recording_moves = False
+
+    def update(self) -> None:
+        """Update the records, if this node leads and they are due."""
+        now = time.monotonic()
+        if self._driver.node.role == LEADER and now >= self._due_at:
+            self._due_at = now + _RECORD_INTERVAL_S
+            self._record_progress()
+            asyncio.get_running_loop().call_soon(self._record_moves)  # not within the driver's tick
+
+    def _record_progress(self) -> None:
+        """Record how far each follower's log is committed and durable: it can lose that only by losing its disk."""
+        node = self._driver.node
+        for name, peer in node.peers.items():
+            index = min(peer.match, node.commit_index)
+            if index > node.raft_log.base_index:
+                self._book.note_committed(name, node.raft_log.term_at(index), index)
+
+    def _record_moves(self) -> None:
+        """Put the addresses that the members announce into the membership. After a refusal, the next call tries again."""
+        node, moved = self._driver.node, partial(move, found=self._transport.announced())
+        if self._is_recording_moves or self._calls.stopped is not None or moved(node.members) == node.members:
+            return
+        self._is_recording_moves = True
+        self._driver.input(partial(node.change, moved, force=True), self._calls.add(self._moved))  # the voters stay the same
+
+    def _moved(self, outcome: object) -> None:
+        self._is_recording_moves = False
+        if isinstance(outcome, Membership):
+            log.info("nodes have new addresses: %s", ", ".join(f"{one.name} at {one.client}" for one in outcome.members))
 
 
 def _no_identity(disk: Disk, directory: str) -> str:
