@@ -86,7 +86,6 @@ class ClusterReplicator:
         *,
         disk: Disk | None = None,
         policy: SyncPolicy | None = None,
-        rng: random.Random | None = None,
     ) -> None:
         self.on_leading: Callable[[bool], None] = lambda leading: None
         self.on_ready: Callable[[], None] = lambda: None
@@ -95,7 +94,7 @@ class ClusterReplicator:
         self._options = options
         self._disk = disk or RealDisk()
         self._policy = policy
-        self._rng = rng or random.Random()
+        self._rng = random.Random()
         self._calls = PendingCalls()
         # `start` creates the rest.
         self._syncer: Syncer

@@ -18,7 +18,6 @@ import errno
 import json
 import os
 import uuid
-from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 
 from keelfs.raft import membership as members
@@ -59,13 +58,11 @@ def look(disk: Disk, directory: str, state_index: int) -> Survivor:
         raft_log.close()
 
 
-def make_alone(
-    disk: Disk, directory: str, state_index: int, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4, *, first: bytes = b""
-) -> tuple[Survivor, Survivor]:
+def make_alone(disk: Disk, directory: str, state_index: int, *, first: bytes = b"") -> tuple[Survivor, Survivor]:
     """Make it a cluster of one; returns its data before and after. `first`: an entry that the new cluster applies before it
     serves. Errors as for `look`, and Refused(ENOSPC)."""
     was = look(disk, directory, state_index)
-    fresh = replace(was.identity, cluster_id=str(new_uuid()))
+    fresh = replace(was.identity, cluster_id=str(uuid.uuid4()))
     replace_file(disk, directory, identities.FILE_NAME, json.dumps(asdict(fresh), indent=1).encode() + b"\n")
     raft_log = RaftLog.open(directory, disk=disk, identity=fresh, state_index=state_index)
     try:
