@@ -29,6 +29,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from keelfs.base.clock import Alarm, Clock
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 
@@ -87,7 +88,7 @@ class Checkpointer:
         self._due = asyncio.Event()
         self._interval = Alarm(self._due.set, clock)
         self._moved = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
         self._failed: StoreError | None = None
         self._full: StoreFull | None = None
         self._closing = False
@@ -117,7 +118,7 @@ class Checkpointer:
         return store.dirty_keys > share * self._bounds.hard_keys or waiting_bytes > share * self._bounds.hard_bytes
 
     def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run(), name="checkpointer")
+        self._tasks.start(self._run(), "checkpointer")
 
     def nudge(self) -> None:
         """Start a checkpoint if a soft limit is exceeded. Call this after entries were applied; it costs almost nothing."""
@@ -152,7 +153,7 @@ class Checkpointer:
 
         Cancelling the caller does not cancel the checkpoint, because the worker thread cannot be stopped.
         """
-        error = await asyncio.shield(asyncio.get_running_loop().create_task(self._attempt()))
+        error = await asyncio.shield(self._tasks.start(self._attempt()))
         if error is not None:
             raise error
         return self._store.index_durable
@@ -174,8 +175,7 @@ class Checkpointer:
         are in the log, and `full_reason` or `failed` has the reason."""
         self._closing = True
         self._due.set()
-        if self._task is not None:
-            await self._task
+        await self._tasks.wait()
         await self._attempt()
         self._worker.shutdown()
 

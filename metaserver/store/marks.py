@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.overlay import GROUP_BYTES
@@ -88,7 +89,7 @@ class Marks:
         self._expected: dict[int, _Mark] = {}  # requested indexes that are not reached yet
         self._waiting: deque[View] = deque()
         self._current: View | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._computing = BackgroundTasks()
 
     def add(self, view: View, wanted: KeyRange) -> None:
         """Compute the digest of a range of `view` when its turn comes, then close the view."""
@@ -101,8 +102,8 @@ class Marks:
         self._waiting.append(view)
         if len(self._waiting) > WAITING_MAX:
             self._give_up(self._waiting.popleft(), "too many were marked after it")
-        if self._task is None or self._task.done():
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="marks")
+        if not self._computing.is_busy:
+            self._computing.start(self._run(), "marks")
 
     def refuse(self, index: int, reason: str) -> None:
         """Record that there is no digest of the state at `index`."""
@@ -139,8 +140,7 @@ class Marks:
             self._give_up(self._waiting.popleft(), "the server ends")
         if self._current is not None:
             self._current.close()
-        if self._task is not None:
-            await self._task
+        await self._computing.wait()
         for mark in (*self._marks.values(), *self._expected.values()):
             mark.settle(None, "the server ends")
 
