@@ -28,7 +28,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from keelfs.base.clock import Timer
+from keelfs.base.clock import Alarm, Clock
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 
@@ -74,21 +75,20 @@ class Checkpointer:
         on_durable: Callable[[int], None],
         on_failed: Callable[[StoreError], None],
         bounds: CheckpointBounds = CheckpointBounds(),
-        call_later: Callable[[float, Callable[[], None]], Timer] | None = None,
+        clock: Clock | None = None,
         beside: Beside | None = None,
     ) -> None:
-        """`call_later` is the timer: that of the running loop, unless a test provides its own."""
         self._store = store
         self._bounds: Final = bounds
         self._on_durable = on_durable
         self._on_failed = on_failed
-        self._call_later = call_later
         self._beside = beside
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="checkpoint")
         self._one_at_a_time = asyncio.Lock()
         self._due = asyncio.Event()
+        self._interval = Alarm(self._due.set, clock)
         self._moved = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
         self._failed: StoreError | None = None
         self._full: StoreFull | None = None
         self._closing = False
@@ -118,7 +118,7 @@ class Checkpointer:
         return store.dirty_keys > share * self._bounds.hard_keys or waiting_bytes > share * self._bounds.hard_bytes
 
     def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._run(), name="checkpointer")
+        self._tasks.start(self._run(), "checkpointer")
 
     def nudge(self) -> None:
         """Start a checkpoint if a soft limit is exceeded. Call this after entries were applied; it costs almost nothing."""
@@ -153,7 +153,7 @@ class Checkpointer:
 
         Cancelling the caller does not cancel the checkpoint, because the worker thread cannot be stopped.
         """
-        error = await asyncio.shield(asyncio.get_running_loop().create_task(self._attempt()))
+        error = await asyncio.shield(self._tasks.start(self._attempt()))
         if error is not None:
             raise error
         return self._store.index_durable
@@ -175,25 +175,20 @@ class Checkpointer:
         are in the log, and `full_reason` or `failed` has the reason."""
         self._closing = True
         self._due.set()
-        if self._task is not None:
-            await self._task
+        await self._tasks.wait()
         await self._attempt()
         self._worker.shutdown()
 
     async def _run(self) -> None:
         while not self._closing and self._failed is None:
-            timer = self._arm()
+            self._interval.set(self._bounds.interval_s)
             try:
                 await self._due.wait()
             finally:
-                timer.cancel()
+                self._interval.cancel()
             self._due.clear()
             if not self._closing:
                 await self._attempt()
-
-    def _arm(self) -> Timer:
-        call_later = self._call_later or asyncio.get_running_loop().call_later
-        return call_later(self._bounds.interval_s, self._due.set)
 
     async def _attempt(self) -> StoreError | None:
         """Write one checkpoint if there is anything to write. Returns the error if it failed."""

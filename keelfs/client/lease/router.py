@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
@@ -33,7 +32,7 @@ from keelfs.core.entry import RENAME_WHITEOUT, NoteReads, Result
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import SPILL_MAX, Ino
-from keelfs.core.operations import changes_that, changes_with
+from keelfs.core.operations import SUBJECTS, changes_that, changes_with
 from keelfs.core.snapshots import namespace
 from keelfs.core.tree import trash
 from keelfs.protocol.wire import accept, encode_success
@@ -53,8 +52,8 @@ _log = get_logger(__name__)
 class Router:
     """Implements LeaseRouter (session/meta_client.py). Pass the class to `MetaClient.connect`."""
 
-    def __init__(self, link: SessionLink, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
-        self.held = HeldDirectories(link, clock_ns)
+    def __init__(self, link: SessionLink) -> None:
+        self.held = HeldDirectories(link)
         self.state = self.held.state
         self.journal = self.held.journal
         self.leased = self.state.inodes
@@ -111,7 +110,7 @@ class Router:
             return self.journal.after(self.journal.last, partial(self._ask, request, tick))
         if kind not in footprint.FIELDS:
             return self._link.sender.send(request, change=False)
-        ino = request.lookup.parent if kind == "lookup" else getattr(request, kind).ino
+        ino = getattr(message, SUBJECTS[kind])
         answer = self._read_here(kind, message) if ino in self.state.inodes else None
         answer = answer or self.journal.after(self._needed(ino, request), partial(self._ask, request, tick))
         if kind == "reserve_quota" and request.reserve_quota.renews:
