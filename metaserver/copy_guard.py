@@ -3,8 +3,8 @@
 A copy has the IDs of the original. So it would take over the backups, and delete objects that the original still needs.
 
 The file `copy-guard` contains its own birth time and inode number. A copy of it has the same contents, but was born later.
-Renaming the directory, changing its owner, or attaching its disk to another machine changes neither. Nor does a snapshot of the
-disk or of the file system, which therefore goes unnoticed. The operator confirms a copy by deleting the file.
+Renaming the directory, changing its owner, or attaching its disk to another machine keeps both values. So does a snapshot of
+the disk or of the file system, which therefore goes unnoticed. The operator confirms a copy by deleting the file.
 
 Only the first Raft group's directory has the file, because its server starts those of the others.
 """
@@ -29,7 +29,7 @@ _STATX: Final = struct.Struct("=I76xqI164x")  # of struct statx: stx_mask, and t
 
 
 def is_copy(directory: Path) -> bool:
-    """Whether the directory is a copy that nobody has confirmed. An unreadable record counts as one. Raises OSError."""
+    """Whether the directory is a copy that nobody has confirmed. A malformed record counts as one. Raises OSError."""
     try:
         with open(directory / FILE_NAME, "rb") as file:
             text, born_ns, inode = file.read(_SIZE_MAX), _birth_ns(file.fileno()), os.fstat(file.fileno()).st_ino

@@ -4,6 +4,8 @@ The guard is a bind mount with `nosymfollow`, in a mount namespace of its own. I
 another user can change. Only root can rename or replace that directory, so nobody can lead the path around the guard.
 
 The guard applies to the calling thread, and to the threads and processes that it starts later, until they end.
+
+A command whose mounts must appear on the machine cannot use that namespace. It calls `require_unexposed` instead.
 """
 
 from __future__ import annotations
@@ -76,7 +78,7 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
 
 def require_unexposed(path: Path) -> None:
     """Raise ClientError if root runs this, and another user can change the directory or the way to it. The user who has called
-    sudo does not count. This is for commands that cannot use the guard, because their mounts must appear on the machine."""
+    sudo does not count."""
     if os.geteuid() != 0:
         return
     with failing_as(f"cannot use {path}"):
@@ -144,25 +146,28 @@ def _has_program(directory: Path) -> bool:
 
 
 def _is_exposed(directory: Path, names: list[str], trusted: _Trusted) -> bool:
-    """Whether another user can replace the first of these names in the directory, or without names create any."""
+    """Whether another user can replace the first of these names in the directory, or without names create any.
+
+    In a sticky directory such as /tmp, a name belongs to the first who takes it. So this creates a missing directory there."""
     if not os.path.isdir(directory):  # the command creates it, or reports it
         return False
     found = directory.stat()
     owners = (0, os.stat("/").st_uid, trusted.uid)  # in a user namespace, the machine's root has another ID
-    others = stat.S_IWOTH if found.st_gid == trusted.gid and not _has_acl(directory) else stat.S_IWGRP | stat.S_IWOTH
-    if found.st_uid in owners and not found.st_mode & others:
+    is_group_trusted = found.st_gid == trusted.gid and not _has_acl(directory)
+    others_write = stat.S_IWOTH if is_group_trusted else stat.S_IWGRP | stat.S_IWOTH
+    if found.st_uid in owners and not found.st_mode & others_write:
         return False
     if not found.st_mode & stat.S_ISVTX:
         return not _has_program(directory)  # a user who can replace this program needs no link
     if not names or found.st_uid not in owners:
         return True
-    with contextlib.suppress(FileExistsError):  # in /tmp, a name belongs to the first who takes it
-        (directory / names[0]).mkdir(0o755 if names[1:] else 0o700)
+    with contextlib.suppress(FileExistsError):
+        (directory / names[0]).mkdir(0o755 if names[1:] else 0o700)  # as `mkdir -p -m 700` would
     return (directory / names[0]).lstat().st_uid not in owners
 
 
 def _has_acl(directory: Path) -> bool:
-    """Whether the directory has an ACL. Its group's permission bits then apply to further users."""
+    """Whether the directory has an ACL. Its group bits are then the ACL's mask, and may let other users write."""
     with ignoring(errno.EOPNOTSUPP, of=OSError):
         return "system.posix_acl_access" in os.listxattr(directory)
     return False

@@ -40,7 +40,7 @@ class Command(TyperCommand):
 
     setting_options: ClassVar[tuple[type[SettingOptions], ...]] = ()
     usage_code: ClassVar[int] = ExitCode.USAGE
-    failure_code: ClassVar[int] = ExitCode.FAILURE  # the general code means "repaired" in fsck
+    failure_code: ClassVar[int] = ExitCode.FAILURE  # fsck has another, because its 1 means "repaired"
     sets_up: ClassVar[bool] = False
 
     def __init__(self, *arguments: Any, **named: Any) -> None:

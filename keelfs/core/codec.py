@@ -440,7 +440,7 @@ def decode_acl(value: bytes) -> KeptAcl:
 
 
 def encode_ranges(ranges: list[tuple[int, int]]) -> bytes:
-    """Encode the first and last number of each range, in the order given."""
+    """Encode pairs of numbers in the order given, such as the first and last number of each range."""
     return bytes((VERSION,)) + b"".join([_PAIR.pack(*one) for one in ranges])
 
 

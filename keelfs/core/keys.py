@@ -194,7 +194,9 @@ TABLE: Final = (
     KeyKind(POLICY, "directory with a policy", "volume u32, ino u64", "version u8"),
     KeyKind(USE_PAGE, "days of the last reads", "volume u32, ino / 256 u64", "version u8, 256 days"),
     KeyKind(CLOCK_STEPS, "steps of the clock", "volume u32", "version u8; pairs of a steady time and an offset, i64 each"),
-    KeyKind(LATE_WRITES, "late writes of a session", "session u64, ino % 256 u64", "pairs of ino and version, u64 each"),
+    KeyKind(
+        LATE_WRITES, "late writes of a session", "session u64, ino % 256 u64", "version u8; pairs of ino and version, u64 each"
+    ),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.

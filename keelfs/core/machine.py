@@ -3,7 +3,7 @@
 Rules
  - Items are applied in order. Each one checks everything before it writes, so a refused item leaves only its result.
  - Exactly once: the result of an item with seq > 0 is kept under (session, seq). If the item is sent again, it gets that result
-   and changes nothing. `acked_seq` drops the results up to it; asking for a dropped one is EINVAL.
+   and is not applied again. `acked_seq` drops the results up to it; asking for a dropped one is EINVAL.
  - An item from a session that is not open (never was, closed, expired) is refused with ESTALE and leaves nothing at all. This
    fences off expired clients.
  - An item with `at_ns` comes from a mount's journal. Later items build on it, and name it in `after`. If it has not taken
@@ -264,17 +264,20 @@ def _apply_item(
     key = keys.result(session, seq)
     kept = txn.get(key)
     if kept is not None:
+        first = codec.decode_result(kept)
         if item.is_late and refusal is None:
-            late_writes.repeat(txn, item, codec.decode_result(kept))
-        return codec.decode_result(kept)._replace(again=True)
+            late_writes.record_resent(txn, item, first)
+        return first._replace(again=True)
     if refusal is not None:
         return refusal
     made_ns = journal_time(item.at_ns, now_ns)
     ctx = Context(version, made_ns, session, volume, seq, accounting, entry_ns, now_ns, is_late=item.is_late)
-    if item.is_late and item.after <= journaled:
+    if item.after > journaled:
+        result = _CANCELLED
+    elif item.is_late:
         result = late_writes.apply(txn, ctx, item, partial(_run, txn, ctx, item.op))
     else:
-        result = _run(txn, ctx, item.op) if item.after <= journaled else _CANCELLED
+        result = _run(txn, ctx, item.op)
     if session and item.at_ns and not result.errno:
         leased_until = leased_until if item.is_late else version
         txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled), leased_until))

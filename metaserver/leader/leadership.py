@@ -239,8 +239,8 @@ class Leadership:
         assert self.leader_state is not None
         self._renewal.start(self._renew_when_answered(self.leader_state))
 
-    async def _renew_when_answered(self, ending: LeaderState | MirrorState) -> None:
-        await ending.writes.wait_for_answers()  # or a promotion that has succeeded would be reported as failed
+    async def _renew_when_answered(self, leader_state: LeaderState | MirrorState) -> None:
+        await leader_state.writes.wait_for_answers()  # or a promotion that has succeeded would be reported as failed
         self._change(leading=True)
 
     def _end(self, ending: Ending, error: NotLeader | Stopped) -> None:

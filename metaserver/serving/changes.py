@@ -148,7 +148,8 @@ class LoggedChanges:
         if is_ahead and not self.clones.is_running(session.id, acked_seq + 1):
             stream.end(UNACKNOWLEDGED)
             return
-        if self.leases.is_late(session.id) if request.at_ns else request.seen:
+        is_late = self.leases.is_late(session.id) if request.at_ns else bool(request.seen)
+        if is_late:
             request.late = True
             raw = request.SerializeToString()
         try:

@@ -1,4 +1,4 @@
-"""Ends processes: this one's children, and others by the files that they have locked."""
+"""Finds the process that has locked a file, and ends such processes and this one's children."""
 
 from __future__ import annotations
 
@@ -76,13 +76,13 @@ def _may_have_open(pid: int, file: Path) -> bool:
         return isinstance(error, PermissionError)
     for descriptor in descriptors:
         try:
-            if descriptor.readlink().name == file.name and descriptor.samefile(file):  # stat can hang on a mount
+            if descriptor.readlink().name == file.name and descriptor.samefile(file):  # names first: stat can hang on a mount
                 return True
         except PermissionError:
             return True
         except OSError:  # it was closed
             continue
-    return not descriptors
+    return not descriptors  # it is exiting
 
 
 def end(locks: Iterable[Path]) -> None:

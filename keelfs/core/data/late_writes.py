@@ -1,16 +1,19 @@
 """Tells a session's own late writes from the writes of other sessions (invariant L4).
 
+A change is *late* if the lease or the session under which the mount accepted it may have ended. It is either journaled, and
+then has `at_ns`, or it commits data that was buffered before the session expired.
+
 Another session has written a file if its contents are newer than all of these versions:
 
     `Item.seen`              what the mount knew when it made the change
     `Acked.leased_until`     the session's last change that arrived while its leases held; only for a journal
     `keys.LATE_WRITES`       the session's last late write of the file, unless that has merged with another session's write
 
-The last two are the versions of whole log entries, so no other session's change follows a late one in its entry
-(metaserver/replica/writes.py).
+The last two are the versions of whole log entries. The leader therefore ends an entry after a late change, so that no other
+session's write shares its version (metaserver/replica/writes.py).
 
-The leader checks a late change from a journal before it logs it (metaserver/lease/conflicts.py). A late commit without `at_ns`
-has data that was written before its session expired. `apply` checks that one, after the commits that were sent before it.
+The leader checks a journaled change before it logs it (metaserver/lease/conflicts.py). `apply` checks the other kind, because
+its verdict depends on the commits that were sent before it.
 
 A session's late writes are spread over PAGES keys, and are deleted with the session. A full page forgets its oldest file, which
 can only cause a needless refusal. The record of a removed file does no harm, because inode numbers are never reused.
@@ -30,7 +33,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 #: As `Item.seen`: the commit conflicts with any contents.
 NOTHING_SEEN: Final = 1
 REWRITTEN: Final = "another mount has written the file"
-#: Together they hold four times as many files as a journal has changes. Pages are small, because each late write rewrites one.
+#: The pages hold four times as many files as a journal has changes. They are small, because each late write rewrites one.
 PAGES: Final = 256
 PAGE_FILES: Final = 32
 
@@ -47,20 +50,23 @@ def is_rewritten(txn: ReadTxn, session: int, ino: int, seen: int, *, is_journale
 
 def apply(txn: WriteTxn, ctx: Context, item: Item, run: Callable[[], Result]) -> Result:
     """Apply a late change with `run`, and record the files that it writes and that no other session has written."""
-    op = item.op
-    named = [ino for step in steps_of(op) if (ino := getattr(step, "ino", 0))]
-    own = [ino for ino in named if not is_rewritten(txn, item.session, ino, item.seen, is_journaled=bool(item.at_ns))]
-    if type(op) is CommitSlices and not (item.at_ns or own) and (not op.append or item.seen == NOTHING_SEEN):
-        return Result(errno.EIO, REWRITTEN)
+    op, is_journaled = item.op, bool(item.at_ns)
+    named = [ino for step in steps_of(op) if (ino := getattr(step, "ino", 0))]  # a run has no `seen`: it writes only new files
+    untouched = [ino for ino in named if not is_rewritten(txn, item.session, ino, item.seen, is_journaled=is_journaled)]
+    if type(op) is CommitSlices and not is_journaled:
+        may_merge = op.append and item.seen != NOTHING_SEEN
+        if not (untouched or may_merge):
+            return Result(errno.EIO, REWRITTEN)
     result = run()
-    for ino in () if result.errno else own:
+    for ino in () if result.errno else untouched:
         if _data_version(txn, ctx.volume, ino) == ctx.version:
             _record(txn, item.session, ino, ctx.version)
     return result
 
 
-def repeat(txn: WriteTxn, item: Item, first: Result) -> None:
-    """Record a commit that is late only as a copy: it took effect before its session expired, and the answer was lost."""
+def record_resent(txn: WriteTxn, item: Item, first: Result) -> None:
+    """Record a commit that was applied in time, but is sent again after its session has expired. Another session's write may
+    share its version. That does not break L4, because such a write came before the expiry."""
     if type(item.op) is CommitSlices and not (item.at_ns or item.op.append) and first.inode is not None:
         _record(txn, item.session, first.inode.ino, first.inode.data_version)
 
