@@ -1,6 +1,7 @@
 """What `keelfs up` runs in a directory, and where it keeps what. Ports are chosen once, so that URLs stay the same.
 
 DIR/objects/        file data of the volume `main`
+DIR/path            the path of DIR itself, which the volume and the settings of the nodes contain
 DIR/up.lock         locked by the running `keelfs up`; holds its process number
 DIR/*.log           one for each server; mount.log, up.log
 
@@ -48,6 +49,7 @@ from keelfs.tls.contexts import TlsFiles
 VOLUME: Final = "main"
 META: Final = "meta"
 ADDRESS: Final = "address"
+PATH: Final = "path"
 FILE_NAME: Final = "cluster.json"
 FORMAT: Final = 1
 SIZES: Final = (1, 3, 5)
@@ -126,15 +128,33 @@ def plan(directory: Path, count: int | None = None, groups: int = 1) -> LocalPla
         holds = "a single server" if has == 1 else f"a cluster of {has} nodes"
         raise ClientError(f"{directory} holds {holds}; leave --nodes out, or use another directory", exit_code=ExitCode.USAGE)
     if found is not None:
+        _require_same_path(directory)
         return found
     if group_directory.lock(directory).exists():
         advice = f"start it with: {command('server', '--data', directory)}"
         raise ClientError(f"{directory} is the data directory of a server; {advice}", exit_code=ExitCode.USAGE)
+    _write(directory, PATH, f"{json.dumps(os.path.abspath(directory))}\n")
     if count is not None and count > 1:
         return make_cluster(directory, count, groups)
     address = f"127.0.0.1:{free_ports(1, PORTS * groups)[0]}"
     _write(directory, ADDRESS, f"{address}\n")
     return _single(directory, address)
+
+
+def _require_same_path(directory: Path) -> None:
+    """Raise ClientError if the directory was moved or copied. Its volume would keep new data in the former place."""
+    try:
+        former = Path(json.loads((directory / PATH).read_bytes()))
+    except FileNotFoundError:
+        return
+    except (OSError, ValueError, TypeError) as error:
+        raise ClientError(f"cannot read {directory / PATH}: {error}") from error
+    if os.path.realpath(former) != os.path.realpath(directory):
+        raise ClientError(
+            f"{directory} was set up as {former}, and its volume and settings still name that path. Move it there, or make "
+            "that path a symbolic link to it",
+            exit_code=ExitCode.USAGE,
+        )
 
 
 def load(directory: Path) -> LocalPlan | None:

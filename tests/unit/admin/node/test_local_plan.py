@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -94,6 +95,19 @@ def test_a_lost_certificate_is_made_again(tmp_path: Path) -> None:
     settings = made.settings(made.nodes[0])
     assert settings.tls is not None
     server_context(settings.tls)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_copy_is_refused_until_the_former_path_leads_to_it(tmp_path: Path, nodes: int) -> None:
+    made = local_plan.plan(former := tmp_path / "old", nodes)
+    copy = shutil.copytree(former, tmp_path / "new")
+    with pytest.raises(ClientError, match=f"was set up as {former},"):
+        local_plan.plan(copy)
+    shutil.rmtree(former)
+    with pytest.raises(ClientError, match=f"was set up as {former},"):
+        local_plan.plan(copy)
+    former.symlink_to(copy)
+    assert local_plan.plan(copy).url == local_plan.plan(former).url == made.url
 
 
 def test_down_signals_no_process_but_the_one_that_has_the_lock(tmp_path: Path) -> None:
