@@ -386,9 +386,10 @@ def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
         )
     behind = max(reply.source_index - reply.index, 0)
     if reply.trouble or force:
+        amount = f"at least {behind} log entries" if behind else "the mirror cannot tell how many"
         return (
-            f"Changes that the source {reply.source} acknowledged and this mirror has not received will be lost: at least "
-            f"{behind} log entries. The source stops accepting writes as soon as it learns of the promotion. Promote?"
+            f"Changes that the source {reply.source} acknowledged and this mirror has not received will be lost: "
+            f"{amount}. The source stops accepting writes as soon as it learns of the promotion. Promote?"
         )
     return f"The source {reply.source} stops accepting writes, and this mirror accepts them once it has all changes. Promote?"
 
