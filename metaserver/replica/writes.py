@@ -98,19 +98,24 @@ def _size(waiting: _Waiting) -> int:
 
 def _by_volume(batch: list[_Waiting], is_late: Callable[[int], bool]) -> list[tuple[int, list[_Waiting]]]:
     """Group operations by volume, keeping their order. A step that may freeze a volume gets an entry of its own, because the
-    state machine and the observers look once for each entry whether the volume is frozen. An entry also ends after changes
-    that are late or whose session has lost its leases, so that its version stands for these alone (data/late_writes.py)."""
+    state machine and the observers look once for each entry whether the volume is frozen. If a session has a late change
+    in an entry, or has lost its leases, no other session's change follows in that entry (core/data/late_writes.py)."""
     done: list[tuple[int, list[_Waiting]]] = []
     parts: dict[int, list[_Waiting]] = {}
+    with_late: set[int] = set()  # the volumes whose part has a late change
     for waiting in batch:
-        if type(waiting.item.op) is ops.LeaveVolume:
-            done += [*parts.items(), (waiting.volume, [waiting])]
-            parts = {}
+        item, volume = waiting.item, waiting.volume
+        if type(item.op) is ops.LeaveVolume:
+            done += [*parts.items(), (volume, [waiting])]
+            parts, with_late = {}, set()
         else:
-            last = parts[waiting.volume][-1].item if waiting.volume in parts else waiting.item
-            if last.session and last.session != waiting.item.session and (last.is_late or is_late(last.session)):
-                done.append((waiting.volume, parts.pop(waiting.volume)))
-            parts.setdefault(waiting.volume, []).append(waiting)
+            last = parts[volume][-1].item.session if volume in parts else 0
+            if last and last != item.session and (volume in with_late or is_late(last)):
+                done.append((volume, parts.pop(volume)))
+                with_late.discard(volume)
+            parts.setdefault(volume, []).append(waiting)
+            if item.is_late:
+                with_late.add(volume)
     return [*done, *parts.items()]
 
 

@@ -347,12 +347,16 @@ async def shared_file(held: Scene) -> tuple[int, int]:
     return ino, reads.getattr(held.harness.server.store, ino).data_version
 
 
-async def test_a_late_commit_does_not_hide_a_write_that_arrives_right_after_it(held: Scene) -> None:
+@pytest.mark.parametrize("between", ["nothing", "an ordinary change"])
+async def test_a_late_commit_does_not_hide_a_write_that_arrives_right_after_it(held: Scene, between: str) -> None:
     """Invariant L4. In one log entry, both would give the file the same version."""
     ino, seen = await shared_file(held)
-    in_one_turn(held.harness, (held.mine, commit(ino, 100, 1, seen)), (held.theirs, commit(ino, 100, 2)))
+    mine = [commit(ino, 100, 1, seen)]
+    if between != "nothing":
+        mine.append(pb.Request(seq=101, setattr=pb.SetAttr(ino=ino, valid=1, mode=0o640)))
+    in_one_turn(held.harness, *[(held.mine, one) for one in mine], (held.theirs, commit(ino, 100, 2)))
     await until(lambda: reads.getattr(held.harness.server.store, ino).size == 2)
-    assert (await held.mine.ask([commit(ino, 101, 3, seen)]))[0].errno == errno.EIO
+    assert (await held.mine.ask([commit(ino, 102, 3, seen)]))[0].errno == errno.EIO
 
 
 async def test_a_commit_whose_lock_was_lost_is_refused_also_after_an_earlier_late_one(held: Scene) -> None:
