@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.admin.doctor.probes import machine
+from keelfs.admin.doctor.scope import DataDirectory
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.cli.commands.csi import meta
 from keelfs.csi.meta import membership
@@ -48,6 +50,13 @@ async def test_a_copy_starts_only_after_the_command_in_the_message(tmp_path: Pat
     for _ in range(2):
         await start(copy)
     await refusal(shutil.copytree(copy, tmp_path / "copy of the copy"))
+
+
+async def test_the_doctor_says_why_no_server_starts_on_a_copy(tmp_path: Path) -> None:
+    await start(data := tmp_path / "data")
+    copy = shutil.copytree(data, tmp_path / "copy")
+    blockers = [machine._server(DataDirectory(one, "")).blocker for one in (data, copy)]  # noqa: SLF001
+    assert blockers == ["", f"{copy} is a copy of a data directory"]
 
 
 @pytest.mark.usefixtures("_file_system")

@@ -32,6 +32,7 @@ from keelfs.base.errors import ClientError
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.protocol import Opcode
+from keelfs.metaserver import copy_guard
 from keelfs.raft.offline import diverged
 
 _TIME_ERROR: Final = 5  # adjtimex(2)
@@ -115,6 +116,9 @@ def _clock_sync() -> facts.ClockSync | facts.Unknown:
 
 def _server(directory: DataDirectory) -> facts.ServerFacts:
     blocker = next((why for name, why in _BLOCKERS.items() if (directory.path / name).exists()), "")
+    with contextlib.suppress(OSError):  # only its owner can read the file
+        if not blocker and copy_guard.is_copy(directory.path):
+            blocker = f"{directory.path} is a copy of a data directory"
     node = None
     try:
         node = node_settings.read(directory.path)
