@@ -106,7 +106,7 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | No
 def start_in_background(arguments: Sequence[str], log: Path, env: Mapping[str, str | None] | None = None) -> int:
     """Start the same command without its background flag; returns the process ID."""
     with failing_as(f"cannot create {log.parent}"):
-        log.parent.mkdir(parents=True, exist_ok=True)
+        log.parent.mkdir(0o755, parents=True, exist_ok=True)
     kept = [argument for argument in arguments if argument not in _FLAGS]
     child = spawn(kept, log, env)
     child.returncode = 0  # it lives on by itself; keeps Popen's destructor from warning

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from keelfs.base import libc
+from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
 
@@ -76,11 +77,15 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
 
 def require_unexposed(path: Path) -> None:
     """Raise ClientError if root runs this, and another user can change the directory or the way to it. The user who has called
-    sudo does not count. This is for commands that cannot use the guard, because their mounts must appear on the machine."""
+    sudo does not count. This is for commands that cannot use the guard, because their mounts must appear on the machine.
+
+    It creates the missing parents, because root's umask might let other users change them."""
     if os.geteuid() != 0:
         return
     with failing_as(f"cannot use {path}"):
         top, rest = _first_exposed(path, _sudo_caller())
+        for parent in reversed(top.parents) if rest is None else ():
+            make_directory(parent, 0o755)
     if rest is not None:
         raise ClientError(
             f"another user can create symbolic links in {top}, which would make root write to other files. Choose a directory "

@@ -18,6 +18,7 @@ import pytest
 
 from keelfs.admin.mirror import mirroring
 from keelfs.base import link_guard
+from keelfs.base.background import start_in_background
 from keelfs.base.errors import ClientError
 from keelfs.cli.data_owner import kept_for_owner
 from keelfs.cli.main import make_app
@@ -318,3 +319,18 @@ def test_they_accept_one_that_only_the_caller_of_sudo_can_change(
         subprocess.run(["setfacl", "-m", acl, home], check=True)
     with pytest.raises(ClientError, match="another user") if is_refused else contextlib.nullcontext():
         link_guard.require_unexposed(home / "keel")
+
+
+@pytest.mark.parametrize("path", ["keel", "new/keel"])
+def test_up_does_not_refuse_the_directories_that_it_has_created_itself(
+    tmp_path: Path, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With --background, a second process checks them."""
+    monkeypatch.setattr("keelfs.base.background.spawn", Mock())
+    before = os.umask(0o002)
+    try:
+        link_guard.require_unexposed(directory := tmp_path / path)
+        start_in_background([], directory / "up.log")
+    finally:
+        os.umask(before)
+    link_guard.require_unexposed(directory)
