@@ -55,7 +55,7 @@ def test_a_single_server_and_a_cluster_leave_each_others_directories_alone(tmp_p
         done = keelfs("up", *background, "--nodes", 1, cluster, check=False)
         assert done.returncode == 2
         assert "holds a cluster of 3 nodes" in done.stderr
-    assert {path.name for path in cluster.iterdir()} == {"cluster.json", "up.lock", "up.log"}
+    assert {path.name for path in cluster.iterdir()} == {"cluster.json", "path", "up.lock", "up.log"}
     assert local_plan.plan(cluster) == made
     with pytest.raises(ClientError, match="holds a single server"):
         local_plan.plan(single, 3)
