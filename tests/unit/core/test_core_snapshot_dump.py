@@ -28,6 +28,8 @@ def test_a_dump_is_the_same_whatever_happens_meanwhile(seed: int, tmp_path: Path
         written.update(world.txn.data)
 
     checkpoint(100)
+    for name in (b"dumped 1", b"dumped 2"):  # the steps may have left the volume empty
+        world.do(e.Create(world.root, name, 0o644, 0, True, e.ROOT))
     number = world.serve(e.CreateSnapshot(world.root, b"task", e.ROOT, scope=Scope.TASK)).first
     checkpoint(0)
     store.renew()
