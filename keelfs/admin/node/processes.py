@@ -70,19 +70,15 @@ def confirmed_holder(lock: Path) -> int | None:
 
 def _may_have_open(pid: int, file: Path) -> bool:
     """Whether the process has the file open, is exiting, or cannot be inspected."""
+    descriptors = Path(f"/proc/{pid}/fd")
     try:
-        descriptors = list(Path(f"/proc/{pid}/fd").iterdir())
+        for one in descriptors.iterdir():
+            with contextlib.suppress(FileNotFoundError):  # it was closed
+                if one.readlink().name == file.name and one.samefile(file):  # names first: stat can hang on a mount
+                    return True
+        return not any(descriptors.iterdir())  # it is exiting
     except OSError as error:
         return isinstance(error, PermissionError)
-    for descriptor in descriptors:
-        try:
-            if descriptor.readlink().name == file.name and descriptor.samefile(file):  # names first: stat can hang on a mount
-                return True
-        except PermissionError:
-            return True
-        except OSError:  # it was closed
-            continue
-    return not descriptors  # it is exiting
 
 
 def end(locks: Iterable[Path]) -> None:
