@@ -569,13 +569,15 @@ class AdminClient(FileCalls):
         return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": self.metadata}
 
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:
-        """A node's streamed answer. It has no deadline: the node ends one that stalls, and keepalive notices a dead node."""
-        return self._referred(partial(AdminClient._pieces_here, method=method, request=request))
+        """The pieces of a streamed answer, from the node that `_call` would find. The stream has no deadline: the node ends one
+        that stalls, and keepalive notices a dead node."""
+        return self._referred(lambda client: AdminClient._call_leader(client, method, request, math.inf, reads=True))
 
-    def _pieces_here(self, method: str, request: Any) -> Iterator[Any]:
-        node = self._first_reachable()
+    def _continued(self, node: str, first: list[Any], rest: Iterator[Any]) -> Iterator[Any]:
+        """Yield the pieces of a stream that has begun. Raises ClientError."""
+        yield from first
         try:
-            yield from getattr(admin_pb2_grpc.AdminStub(self._channel(node)), method)(request, **self._options(None))
+            yield from rest
         except grpc.RpcError as error:
             if _BROKE in str(failure := self._failure(node, error, reads=True).error):  # these calls only read
                 failure = ClientError(f"the connection to {node} broke; repeat the command", exit_code=failure.exit_code)
@@ -629,18 +631,6 @@ class AdminClient(FileCalls):
                 time.sleep(_AGAIN_S)
             may_be_stale = False
 
-    def _first_reachable(self) -> str:
-        failure: _NotHere | None = None
-        for node in self.addresses:
-            try:
-                self._reach(node)
-            except _NotHere as refused:
-                failure = refused
-            else:
-                return node
-        assert failure is not None
-        raise failure.error
-
     def _at(self, node: str, method: str, request: Any, timeout_s: float | None, *, reads: bool) -> Any:
         """Call this node. Raises _NotHere when the call had no effect (or only reads), otherwise ClientError."""
         self._reach(node)
@@ -648,6 +638,8 @@ class AdminClient(FileCalls):
         call: Callable[..., Any] = getattr(_SERVICES.get(service, admin_pb2_grpc.AdminStub)(self._channel(node)), name)
         try:
             answer = call(request, **self._options(timeout_s or self._timeout_s))
+            if isinstance(call, grpc.UnaryStreamMultiCallable):  # a refusal comes in place of the first piece
+                answer = self._continued(node, list(itertools.islice(answer, 1)), answer)
         except grpc.RpcError as error:
             failure = self._failure(node, error, reads=reads)
             if isinstance(failure.error, _Referred):

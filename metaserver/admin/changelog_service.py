@@ -113,7 +113,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
         log = self._log()
         if request.once or request.now or request.path:
-            await self._reported(request.volume, call)
+            await self._reported(request.volume, call, at_any_node=True)
         wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
         await self._require_own_position(request, wanted.volume, log)
         describer = Describer(self._txn, log.history, PastPaths(self._txn, log.history, call.entries_max), wanted)

@@ -10,12 +10,13 @@ import grpc
 import pytest
 
 from keelfs.metaserver.store import marks
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, policy_pb2
 from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
-from tests.kit.servers.stream_peer import serving
+from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.admin_calls import refused
+from tests.unit.metaserver.archived import ask
 from tests.unit.metaserver.fake_cluster import CLUSTER_ID, cluster
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -82,6 +83,9 @@ async def test_a_follower_refuses_the_leaders_calls_and_names_its_admin_address(
             stub.RemoveMember(admin_pb2.MemberRequest(name="n2")),
             stub.TransferLeadership(admin_pb2.MemberRequest(name="n2")),
             stub.MarkDigest(admin_pb2.MarkDigestRequest()),
+            stub.ListVolumes(admin_pb2.ListVolumesRequest()),  # these three would lack the changes in the mounts' journals
+            stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol")),
+            stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"/")),
         ]
         for call in calls:
             assert await refused(call, "keelfs-leader") == (Code.UNAVAILABLE, "not-leader", errno.EAGAIN, nodes["n1"].admin)
@@ -92,13 +96,27 @@ async def test_a_follower_refuses_the_leaders_calls_and_names_its_admin_address(
 async def test_a_follower_reads_after_asking_the_leader(tmp_path):
     async with cluster(tmp_path) as nodes, nodes["n2"].admin_stub() as stub:
         before = nodes.node("n2").barriers
-        assert [volume.name for volume in (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes] == ["vol"]
-        assert (await stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol"))).name == "vol"
-        assert (await stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"/"))).attr
-        assert nodes.node("n2").barriers == before + 3
+        await stub.ListGrants(admin_pb2.ListGrantsRequest())
+        assert not (await stub.GetBackups(admin_pb2.GetBackupsRequest())).store
+        assert nodes.node("n2").barriers == before + 2
         status = await stub.Status(admin_pb2.StatusRequest())
         assert (status.name, status.role, status.leader) == ("n2", "follower", "n1")
         assert status.index_applied == status.index_committed == status.index_last == len(nodes.log.entries)
+
+
+async def test_a_command_that_names_a_follower_sees_what_leaseholders_have_not_sent_yet(tmp_path, monkeypatch):
+    """`mkdir DIR; keelfs policy set DIR` failed with ENOENT, and a dump lacked the newest files."""
+    async with cluster(tmp_path) as nodes:
+        peer, made = await nodes["n1"].peer(), []
+
+        async def reported(*_):  # as a leaseholder would, when the leader asks
+            made.append(await peer.create(b"%d" % len(made)))
+
+        monkeypatch.setattr(nodes.leader_state("n1").leases, "reported", reported)
+        summary = await ask(nodes["n2"], lambda client: client.summary("vol", path=b"0", ino=0, depth=0, entries=0))
+        assert summary.ListFields()
+        preview = policy_pb2.PreviewRequest(volume="vol", path=b"1")
+        assert (await ask(nodes["n2"], lambda client: list(client.preview_policy(preview))))[-1].ino == ino_of(made[1])
 
 
 async def test_leadership_is_handed_over_on_request(tmp_path):
