@@ -1,8 +1,8 @@
 """The Admin service: volumes, status, inode details. Its calls are for people and tools; none is performance-critical.
 
-The leader makes the changes. It also answers the questions about volumes and files, because only it can ask the leaseholders for
-their newest changes. Every node answers the other reads, from a state that includes everything acknowledged before the call.
-Calls about the cluster itself are in cluster_admin.py. base_service.py converts refusals to a gRPC status.
+The leader makes the changes. It also answers the questions about volumes and files, because only it can ask the leaseholders
+for their newest changes. Every node answers the other reads, from a state that includes everything acknowledged before the
+call. Calls about the cluster itself are in cluster_admin.py. base_service.py converts refusals to a gRPC status.
 """
 
 from __future__ import annotations
