@@ -20,6 +20,6 @@ def test_a_server_in_another_pid_namespace_does_not_count_as_stopped(tmp_path: P
     lock.write_text(f"{_NO_PROCESS}\n")
     with lock.open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        with pytest.raises(ClientError, match="does not stop"):
+        with pytest.raises(ClientError, match="stop it there"):
             mirroring.stop(tmp_path)
     mirroring.stop(tmp_path)

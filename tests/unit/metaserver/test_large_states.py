@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,7 +20,6 @@ from keelfs.core.chain import NO_DIGEST
 from keelfs.core.cluster import formats
 from keelfs.metaserver import child_process
 from keelfs.metaserver.store import disk_space, lmdb_store, marks, state_copy, state_stream
-from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import admin_pb2
 from tests.kit.servers.stream_peer import ino_of, serving
@@ -185,7 +185,7 @@ async def test_ranges_cover_every_key_once(layered: Node, monkeypatch: pytest.Mo
 
 async def test_the_log_restores_a_checkpoint_that_the_disk_has_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data, names = tmp_path / "state" / "data.mdb", [b"%0250d" % number for number in range(100)]
-    monkeypatch.setattr(Checkpointer, "_arm", lambda _: SimpleNamespace(cancel=lambda: None))  # only the stop writes one
+    monkeypatch.setattr("keelfs.metaserver.store.checkpointer.Alarm", Mock())  # only the stop writes one
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         await stub.Checkpoint(admin_pb2.CheckpointRequest())

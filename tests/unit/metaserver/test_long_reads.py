@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import threading
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -16,7 +17,6 @@ from keelfs.core.snapshots import catalog
 from keelfs.metaserver.admin import cluster_admin, dumps
 from keelfs.metaserver.replica import applier, node_state, slices_in_use
 from keelfs.metaserver.store import spool
-from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.objects.garbage import ObjectKind
 from keelfs.protos import admin_pb2
@@ -104,7 +104,7 @@ async def test_a_search_fails_without_its_spool_and_the_node_goes_on(tmp_path, m
     def is_full(path, cost_bytes):
         raise OSError(errno.ENOSPC, "full")
 
-    monkeypatch.setattr(Checkpointer, "_arm", lambda _: asyncio.Future())  # no timer: the search causes the checkpoint
+    monkeypatch.setattr("keelfs.metaserver.store.checkpointer.Alarm", Mock())  # no timer: the search causes the checkpoint
     monkeypatch.setattr(spool, "fills_disk", is_full)
     monkeypatch.setattr(slices_in_use, "OWNERS", (b"",))  # so that every checkpoint writes to it
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:

@@ -8,6 +8,7 @@ import ssl
 import grpc
 import pytest
 
+from keelfs.core import reads
 from keelfs.core.access import grant_table
 from keelfs.metaserver.config import ServerError
 from keelfs.metaserver.limits.watchdog import WATCHDOG
@@ -45,8 +46,8 @@ async def test_a_session_outlives_its_leader_and_every_op_happens_once(tmp_path)
 
         await first.start()
         assert len(await digests(nodes)) == 1
+        assert reads.statfs(first.harness.server.store, back.attached.volume_id).usage.inodes == 4
         async with first.harness.admin_stub() as stub:  # a follower now
-            assert (await stub.GetVolume(admin_pb2.GetVolumeRequest(name="vol"))).inodes_used == 4
             pieces = [piece async for piece in stub.SaveImage(admin_pb2.SaveImageRequest()) if piece.data]
             assert sum(len(piece.data) for piece in pieces) == pieces[0].size
         assert not [path for path in (first.data / "images").rglob("*") if path.is_file()]

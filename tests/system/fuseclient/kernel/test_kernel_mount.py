@@ -97,7 +97,7 @@ def test_refusals_of_the_kernel_carry_a_hint(tmp_path: Path, monkeypatch: pytest
 
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(m, "DEVICE", "/dev/null")
-    monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: SimpleNamespace(mount=refuse))
+    monkeypatch.setattr("keelfs.base.libc._LIBC", SimpleNamespace(mount=refuse))
     with pytest.raises(MountError, match=message):
         mount(tmp_path)
 
