@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import shlex
 import struct
 from pathlib import Path
 from typing import Final
@@ -57,8 +58,9 @@ def protect(directory: Path) -> None:
     sync_directory(directory, strict=True)
 
 
-def refusal(directory: Path, remove: str) -> str:
-    """Why no server starts on this copy, and what to do. `remove`: the command that deletes the file."""
+def refusal(directory: Path, remove: str = "") -> str:
+    """Why no server starts on this copy, and what to do. `remove`: the command that deletes the file, if `rm` cannot."""
+    remove = remove or shlex.join(["rm", os.fspath(directory.absolute() / FILE_NAME)])
     return (
         f"{directory} is a copy of a data directory. A server on it would take over the backups, and delete data that the "
         f"original needs. If it replaces the original, make sure that the original never runs again, and then run: {remove}"

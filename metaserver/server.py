@@ -215,8 +215,7 @@ class Server:
         if self.config.group != catalog.FIRST:
             return
         if copy_guard.is_copy(directory):
-            remove = shlex.join(["rm", os.fspath(directory.absolute() / copy_guard.FILE_NAME)])
-            raise ServerError(copy_guard.refusal(directory, remove), ServerExitCode.CONFIG)
+            raise ServerError(copy_guard.refusal(directory), ServerExitCode.CONFIG)
         copy_guard.protect(directory)
 
     def _open_changelog(self) -> Changelog | None:

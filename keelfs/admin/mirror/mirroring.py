@@ -36,6 +36,7 @@ from keelfs.core.access.grant import NODE
 from keelfs.core.cluster import mirror
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.volumes import keep_only
+from keelfs.metaserver import copy_guard
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import changelog_pb2
 from keelfs.raft.image.file import ImageHeader
@@ -86,6 +87,8 @@ def create(
     if own is not None:
         mirror_store.take_ownership(own.url, f"{made.name} at {made.listen}", source.volumes(), adopt=own.adopt)
     plan = _Plan(node_directory.begin_restore(data), own, volumes)
+    with node_directory.explained(data):
+        copy_guard.protect(data)  # somebody may copy the directory before its first start
     for group, client in list(clients.items())[1:]:
         place = group_directory.path(data, group)
         if place.exists():  # from an earlier attempt, whose ID the source knows
@@ -218,6 +221,8 @@ def renew(
         raise ClientError(
             f"{data} cannot be renamed, because it is a link, a mount point or not a directory", exit_code=ExitCode.USAGE
         )
+    # The source would forget the original mirror, and delete data that it needs.
+    node_directory.require_original(data, "nothing was replaced")
     before = {group: node_directory.cluster_id(place) for group, place in group_directory.chosen(data, None).items()}
     fresh = data.with_name(f"{data.name}.new")
     if fresh.exists():

@@ -29,6 +29,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.core import machine
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import Item, SkipNumbers
+from keelfs.metaserver import copy_guard
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.replica import distances, log_format, waivers
 from keelfs.metaserver.replica.applier import Applier
@@ -107,6 +108,14 @@ def require_finished(directory: Path) -> None:
             f"remove {directory / SETUP_NAME}",
             exit_code=ExitCode.USAGE,
         )
+
+
+def require_original(directory: Path, failure: str) -> None:
+    """Raise ClientError if the data directory is a copy that the operator has not confirmed. The message begins with
+    `failure`."""
+    with explained(directory):
+        if copy_guard.is_copy(directory):
+            raise ClientError(f"{failure}: {copy_guard.refusal(directory)}", exit_code=ExitCode.USAGE)
 
 
 def check_settings(directory: Path, made: NodeSettings) -> None:

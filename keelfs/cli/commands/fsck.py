@@ -67,7 +67,10 @@ def volume_of(target: str) -> str:
 def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings:
     from keelfs.admin.fsck.run import run
     from keelfs.admin.fsck.source import StoppedNode
-    from keelfs.admin.node import group_directory
+    from keelfs.admin.node import group_directory, node_directory
+
+    if options.objects:  # the original may have deleted objects since, and a repair would take them for lost
+        node_directory.require_original(data, "cannot check the objects, which --metadata-only skips")
 
     def check(directory: Path) -> Findings:
         with contextlib.closing(StoppedNode(directory)) as node:

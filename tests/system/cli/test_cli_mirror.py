@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -64,6 +65,8 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     sites.ok("mount", "-d", f"keel://{old}/home", sites.mountpoint)
     (sites.mountpoint / "kept").write_text("kept")
     sites.ok("mirror", "create", "--source", old, "--data", home / "new", "--name", "m", "--listen", new)
+    copy = shutil.copytree(home / "new", home / "copy")  # before the first start
+    sites.refused(2, "is a copy of a data directory", "mirror", "create", "--replace", "--data", copy)
     [known] = sites.json("mirror", "list", old)
     sites.serve("new")
     sites.await_mirror(new)

@@ -9,11 +9,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import typer
 
 from keelfs.admin.doctor.probes import machine
 from keelfs.admin.doctor.scope import DataDirectory
-from keelfs.base.exit_codes import ServerExitCode
+from keelfs.base.exit_codes import FsckExitCode, ServerExitCode
 from keelfs.cli.commands.csi import meta
+from keelfs.cli.commands.fsck import fsck
 from keelfs.csi.meta import membership
 from keelfs.metaserver import copy_guard
 from keelfs.metaserver.config import ServerError
@@ -66,6 +68,16 @@ async def test_a_directory_that_was_renamed_or_touched_is_no_copy(tmp_path: Path
     os.utime(moved / copy_guard.FILE_NAME, (1, 1))
     (moved / copy_guard.FILE_NAME).chmod(0o660)
     await start(moved)
+
+
+async def test_fsck_does_not_compare_a_copy_with_the_store(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    await start(tmp_path / "data")
+    copy = shutil.copytree(tmp_path / "data", tmp_path / "copy")
+    for metadata_only, code in ((True, 0), (False, FsckExitCode.USAGE)):
+        with pytest.raises(typer.Exit) as ended:
+            await asyncio.to_thread(fsck, data=copy, metadata_only=metadata_only, processes=1)
+        assert ended.value.exit_code == code
+    assert "is a copy of a data directory" in capsys.readouterr().err
 
 
 async def test_a_damaged_record_counts_as_a_copy(tmp_path: Path) -> None:
