@@ -56,11 +56,12 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
             return top
         rest = []
     if os.pardir in rest:  # it could lead out of the guard
-        raise ClientError(f"another user can change where {path} leads; give a path without '..'")
+        raise ClientError(f"another user can change where {path} leads; give a path without '..'", exit_code=ExitCode.USAGE)
     if _has_program(top):
         raise ClientError(
             f"another user can create symbolic links in {top}, and root cannot turn them off, because KeelFS "
-            "is installed there. Run the command as the directory's owner"
+            "is installed there. Run the command as the directory's owner",
+            exit_code=ExitCode.USAGE,
         )
     here = Path(os.readlink("/proc/thread-self/cwd"))  # unlike getcwd, this works if it was removed
     try:
@@ -68,7 +69,8 @@ def guard(path: Path, *, with_subdirectories: bool) -> Path:
     except OSError as error:
         raise ClientError(
             f"another user can create symbolic links in {top}, and root cannot turn them off: {error.strerror}. That needs "
-            "Linux 5.14 and CAP_SYS_ADMIN. Run the command as the directory's owner, or let only root write to it"
+            "Linux 5.14 and CAP_SYS_ADMIN. Run the command as the directory's owner, or let only root write to it",
+            exit_code=ExitCode.USAGE,
         ) from error
     _guarded.add(top)
     if here.is_relative_to(top):
@@ -193,5 +195,6 @@ def _explain_links(top: Path, rest: list[str]) -> None:
     if link := next(filter(os.path.islink, chain(way, inside)), None):
         raise ClientError(
             f"{os.fspath(link)!r} is a symbolic link that another user can replace, so root does not follow it. Run the "
-            "command as the directory's owner. If you made the link yourself, use a bind mount instead"
+            "command as the directory's owner. If you made the link yourself, use a bind mount instead",
+            exit_code=ExitCode.USAGE,
         )

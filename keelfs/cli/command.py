@@ -88,19 +88,15 @@ class Command(TyperCommand):
 
         try:
             with ExitStack() as stack:
-                try:
-                    stack.enter_context(kept_for_owner(data := Path(ctx.params["data"])))
-                except ClientError as error:
-                    error.exit_code = self.usage_code
-                    raise
+                stack.enter_context(kept_for_owner(data := Path(ctx.params["data"])))
                 if self.sets_up:
                     from keelfs.admin.node.node_directory import setting_up
 
                     stack.enter_context(setting_up(data))
                 return super().invoke(ctx)
         except ClientError as error:
-            if error.exit_code == ExitCode.FAILURE:
-                error.exit_code = self.failure_code
+            own: dict[int, int] = {ExitCode.USAGE: self.usage_code, ExitCode.FAILURE: self.failure_code}
+            error.exit_code = own.get(error.exit_code, error.exit_code)
             raise
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
