@@ -126,8 +126,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if result.errno:
             raise AdminError(result.errno, "refused", result.detail)
         _log.warning("this cluster has replaced its source", source=at.source, index=at.index, complete=complete)
-        if self._leadership.leader_state is leader_state:  # it refuses every change, and the caller adopts the objects next
-            self._leadership.renew()
+        await self._leadership.settled()  # a mirror's leadership refuses changes, and the caller adopts the objects next
         return changelog_pb2.PromoteReply(index=at.index, epoch=result.first, complete=complete)
 
     async def _take_back(self, leader_state: ElectedState, *, force: bool) -> changelog_pb2.PromoteReply:

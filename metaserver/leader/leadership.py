@@ -166,7 +166,8 @@ class Leadership:
         self._change(leading=True)
 
     async def settled(self) -> None:
-        """Return when this node serves, if it leads and nothing prevents it."""
+        """Wait for a leadership that is about to begin, after an election or a promotion."""
+        await self._renewal.wait()
         await self._asking.wait()
 
     def renew(self) -> None:
