@@ -160,7 +160,10 @@ class Changes:
         last_contact_s, had_contact = time.monotonic(), False
         while True:
             try:
-                for told in self._client.watch(self._request()):
+                request = self._request()
+                if not had_contact and (request.once or request.now or request.path):  # these refer to the present
+                    self._client.sync_changelog(request.volume)
+                for told in self._client.watch(request):
                     last_contact_s, had_contact = time.monotonic(), True
                     yield from self._take(told)
             except ClientError as error:

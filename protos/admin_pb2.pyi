@@ -1650,24 +1650,20 @@ class InodeInfoRequest(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
-    AT_LEADER_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     path: _builtins.bytes
     ino: _builtins.int
     """path below the volume's root, or ino"""
-    at_leader: _builtins.bool
-    """only the leader answers: it alone knows `open_by` and the lease"""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
         path: _builtins.bytes = ...,
         ino: _builtins.int = ...,
-        at_leader: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_leader", b"at_leader", "ino", b"ino", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "path", b"path", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

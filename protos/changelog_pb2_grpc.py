@@ -49,6 +49,11 @@ class ChangelogStub:
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.StatRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_changelog__pb2.StatReply.FromString,
                 _registered_method=True)
+        self.Sync = channel.unary_unary(
+                '/keelfs.changelog.v1.Changelog/Sync',
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.SyncRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.SyncReply.FromString,
+                _registered_method=True)
 
 
 class ChangelogServicer:
@@ -72,6 +77,13 @@ class ChangelogServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Sync(self, request, context):
+        """Returns when the log has the changes that the mounts had made under their leases. Only the leader answers it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ChangelogServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -89,6 +101,11 @@ def add_ChangelogServicer_to_server(servicer, server):
                     servicer.Stat,
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.StatRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_changelog__pb2.StatReply.SerializeToString,
+            ),
+            'Sync': grpc.unary_unary_rpc_method_handler(
+                    servicer.Sync,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.SyncRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.SyncReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -172,6 +189,33 @@ class Changelog:
             '/keelfs.changelog.v1.Changelog/Stat',
             keelfs_dot_protos_dot_changelog__pb2.StatRequest.SerializeToString,
             keelfs_dot_protos_dot_changelog__pb2.StatReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Sync(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.changelog.v1.Changelog/Sync',
+            keelfs_dot_protos_dot_changelog__pb2.SyncRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.SyncReply.FromString,
             options,
             channel_credentials,
             insecure,

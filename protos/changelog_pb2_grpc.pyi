@@ -43,6 +43,8 @@ class ChangelogStub:
     Follow: _grpc.UnaryStreamMultiCallable[_changelog_pb2.FollowRequest, _changelog_pb2.Batch]
     Watch: _grpc.UnaryStreamMultiCallable[_changelog_pb2.WatchRequest, _changelog_pb2.Changes]
     Stat: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.StatRequest, _changelog_pb2.StatReply]
+    Sync: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.SyncRequest, _changelog_pb2.SyncReply]
+    """Returns when the log has the changes that the mounts had made under their leases. Only the leader answers it."""
 
 @_typing.type_check_only
 class ChangelogAsyncStub(ChangelogStub):
@@ -50,6 +52,8 @@ class ChangelogAsyncStub(ChangelogStub):
     Follow: _aio.UnaryStreamMultiCallable[_changelog_pb2.FollowRequest, _changelog_pb2.Batch]  # type: ignore[assignment]
     Watch: _aio.UnaryStreamMultiCallable[_changelog_pb2.WatchRequest, _changelog_pb2.Changes]  # type: ignore[assignment]
     Stat: _aio.UnaryUnaryMultiCallable[_changelog_pb2.StatRequest, _changelog_pb2.StatReply]  # type: ignore[assignment]
+    Sync: _aio.UnaryUnaryMultiCallable[_changelog_pb2.SyncRequest, _changelog_pb2.SyncReply]  # type: ignore[assignment]
+    """Returns when the log has the changes that the mounts had made under their leases. Only the leader answers it."""
 
 class ChangelogServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -72,6 +76,14 @@ class ChangelogServicer(metaclass=_abc_1.ABCMeta):
         request: _changelog_pb2.StatRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_changelog_pb2.StatReply, _abc.Awaitable[_changelog_pb2.StatReply]]: ...
+
+    @_abc_1.abstractmethod
+    def Sync(
+        self,
+        request: _changelog_pb2.SyncRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_changelog_pb2.SyncReply, _abc.Awaitable[_changelog_pb2.SyncReply]]:
+        """Returns when the log has the changes that the mounts had made under their leases. Only the leader answers it."""
 
 def add_ChangelogServicer_to_server(servicer: ChangelogServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -539,7 +539,7 @@ WORST: Final[dict[str, Row]] = {
     **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Checkpoint", "SlicesInUse", "SaveImage")},
     **_rows("Admin.MarkDigest Admin.Digest", _digest),
     "Activity.History": _in_volume("Activity.History", span_s=1 << 30),
-    **{name: _once(name) for name in ("Activity.Timeline", "Activity.NearlyFull", "Changelog.Stat")},
+    **{name: _once(name) for name in ("Activity.Timeline", "Activity.NearlyFull", "Changelog.Stat", "Changelog.Sync")},
     "Changelog.Watch": _in_volume("Changelog.Watch", path=_WIDE, once=True),
     "Changelog.Follow": _follow,
     **_rows("Admin.Repair Repair", _repair),

@@ -23,6 +23,7 @@ REPLIES: Final[dict[str, Any]] = {
     "InodeInfo": admin_pb2.InodeInfoReply,
     "ListJunctions": admin_pb2.JunctionPage,
     "Changelog.Stat": changelog_pb2.StatReply,
+    "Changelog.Sync": changelog_pb2.SyncReply,
     "Changelog.Watch": changelog_pb2.Changes,
 }
 
@@ -30,9 +31,9 @@ REPLIES: Final[dict[str, Any]] = {
 class FileCalls(abc.ABC):
     """The base class of AdminClient and MountCalls. Blocking; errors are raised as ClientError."""
 
-    def inode_info(self, volume: str, *, path: bytes = b"", ino: int = 0, at_leader: bool = False) -> admin_pb2.InodeInfoReply:
-        """Describe an inode. Only with `at_leader` does that include who has it open or holds it exclusively."""
-        request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino, at_leader=at_leader)
+    def inode_info(self, volume: str, *, path: bytes = b"", ino: int = 0) -> admin_pb2.InodeInfoReply:
+        """Describe an inode, and say who has it open or holds it exclusively."""
+        request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino)
         return self._call("InodeInfo", request, reads=True)  # type: ignore[no-any-return]
 
     def policies(self, volume: str, path: bytes, *, nearest: bool = False) -> list[policy_pb2.PolicyInfo]:
@@ -83,6 +84,10 @@ class FileCalls(abc.ABC):
         """The volume's own junctions below a directory, by path."""
         pages = self._pieces("ListJunctions", admin_pb2.ListJunctionsRequest(volume=volume, path=path))
         return sorted((one for page in pages for one in page.junctions), key=lambda one: one.path)
+
+    def sync_changelog(self, volume: str = "") -> None:
+        """Wait until the changelog has the changes that are now in the mounts' journals: of one volume, or of all."""
+        self._call("Changelog.Sync", changelog_pb2.SyncRequest(volume=volume), reads=True)
 
     @abc.abstractmethod
     def changelog_stat(self, volume: str = "") -> changelog_pb2.StatReply: ...

@@ -380,6 +380,5 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     @answering
     async def InodeInfo(self, request: admin_pb2.InodeInfoRequest, call: Call) -> admin_pb2.InodeInfoReply:
         await self._reported(request.volume, call)
-        leader_state = self._leader_state() if request.at_leader else self._leadership.leader_state
         inode, scope = self._seen(request, call)
-        return await inode_info.described(self._txn, inode, leader_state, scope)
+        return await inode_info.described(self._txn, inode, self._leader_state(), scope)

@@ -154,21 +154,18 @@ class AdminPortService:
         path = request.path.strip(b"/")
         return reads.at_path(self._txn, root, path)
 
-    async def _reported(self, volume: str = "", call: Call | None = None, *, at_any_node: bool = False) -> None:
-        """Like `_current`, and with what mounts have answered under leases: in one volume, or in all. With a tenant's `call`,
-        only in its directories. Only the leader can ask the mounts, so another node raises an AdminError that names it.
+    async def _reported(self, volume: str = "", call: Call | None = None) -> None:
+        """Like `_current`, but first collect the changes in the mounts' journals: of one volume, or of all. With a tenant's
+        `call`, only those in its directories. Only the leader can ask the mounts, so another node raises AdminError.
 
-        These calls stay at their node instead, and may lack the last second: one with `at_any_node`, one of a session, which
-        cannot follow, and that of a dashboard's page."""
-        leader_state, is_polling = self._leadership.leader_state, call is not None and call.is_polling
-        if leader_state is None:
-            is_of_session = call is not None and call.tenant is not None and call.tenant.session_top != 0
-            if self.leader_admin() and not (at_any_node or is_of_session or is_polling):
-                raise not_leader(self.leader_admin())
-        elif not is_polling:
+        A dashboard's page asks no mount. Any node answers it, and it may lack the last second."""
+        if call is None or not call.is_polling:
+            leader_state = self._leader_state()
             with contextlib.suppress(AdminError, Denied, CorruptState):  # the call itself meets these, and reports them
                 tops = call.tops(volume) if call is not None else []
                 await leader_state.leases.reported(self._find(volume).id if volume else 0, tops)
+            if self._leadership.leader_state is not leader_state:  # the end of a leadership also ends the wait
+                raise not_leader(self.leader_admin())
         await self._current()
 
     async def _current(self) -> None:

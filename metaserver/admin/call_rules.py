@@ -145,7 +145,7 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Admin", "SetPolicy RunPolicies", CallRule(_MOUNT, logged=True, shows=True)),
     **_rows("Admin", "ListPolicies PreviewPolicy", CallRule(_MOUNT)),
     "Changelog.Follow": CallRule(_MIRROR),
-    "Changelog.Watch": CallRule(_MOUNT),
+    **_rows("Changelog", "Sync Watch", CallRule(_MOUNT)),
     "Changelog.Stat": CallRule(_MIRROR + _OPERATOR + _MOUNT),
     **_rows("Mirror", "Promote SetStore", CallRule(logged=True)),
     **_rows("Mirror", "Arrived Copied", CallRule()),

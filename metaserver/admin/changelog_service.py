@@ -74,6 +74,11 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             readers=len(self._readers),
         )
 
+    @answering
+    async def Sync(self, request: changelog_pb2.SyncRequest, call: Call) -> changelog_pb2.SyncReply:
+        await self._reported(request.volume, call)
+        return changelog_pb2.SyncReply()
+
     @streaming
     async def Follow(self, request: changelog_pb2.FollowRequest, context: object) -> AsyncGenerator[changelog_pb2.Batch, None]:
         if request.of:
@@ -113,7 +118,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
         log = self._log()
         if request.once or request.now or request.path:
-            await self._reported(request.volume, call, at_any_node=True)
+            await self._current()
         wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
         await self._require_own_position(request, wanted.volume, log)
         describer = Describer(self._txn, log.history, PastPaths(self._txn, log.history, call.entries_max), wanted)

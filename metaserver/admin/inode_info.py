@@ -33,7 +33,7 @@ PATHS_BYTES_MAX: Final = 1 << 20
 
 
 async def described(
-    txn: ReadTxn, inode: Inode, leader_state: ElectedState | None, scope: GrantScope | None
+    txn: ReadTxn, inode: Inode, leader_state: ElectedState, scope: GrantScope | None
 ) -> admin_pb2.InodeInfoReply:
     """Describe an inode; with `scope`, only as far as that mount grant may see it."""
     is_session = scope is not None and scope.is_session
@@ -49,8 +49,6 @@ async def described(
         if has_sources(volume.settings_json) and not is_session:  # a mount's user has no access to the store
             reply.settings_json = volume.settings_json
     reply.paths.extend(await _paths(txn, inode.ino, scope))
-    if leader_state is None:
-        return reply
     reply.open_by = leader_state.tables.open_files.count_of_inode(inode.ino)
     if (held := leader_state.leases.leaseholder(inode)) is not None:
         reply.leased_to = held.client if scope is None else "a mount"

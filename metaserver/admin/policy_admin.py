@@ -83,8 +83,7 @@ class PolicyAdmin(AdminPortService):
 
     @answering
     async def ListPolicies(self, request: policy_pb2.ListPoliciesRequest, call: Call) -> policy_pb2.PolicyPage:
-        if call.tenant is None or not call.tenant.session_top:
-            self._leader_state()  # only it knows the passes. A session cannot follow it to another node
+        self._leader_state()  # only it knows the passes
         await self._reported(request.volume, call)
         target = self._target(request.volume, request.path, call)
         if request.nearest:

@@ -45,6 +45,7 @@ def methods(
         "InodeInfo": (admin.InodeInfo, admin_pb2.InodeInfoRequest),
         "ListJunctions": (admin.ListJunctions, admin_pb2.ListJunctionsRequest),
         "Changelog.Stat": (changelog.Stat, changelog_pb2.StatRequest),
+        "Changelog.Sync": (changelog.Sync, changelog_pb2.SyncRequest),
         "Changelog.Watch": (changelog.Watch, changelog_pb2.WatchRequest),
     }
     return {name: partial(_replies, resources, *handler) for name, handler in handlers.items()}

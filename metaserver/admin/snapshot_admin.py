@@ -71,7 +71,7 @@ async def change(
         if message.ino != directory.ino:
             raise FsError(errno.ESTALE, "the path now leads to another directory")
         op = ops.CreateSnapshot(directory.ino, message.name, wire.decode_cred(message.cred), message.path)
-        await leader_state.leases.settled(directory.volume, [directory.ino])
+        await leader_state.leases.reported(directory.volume, [directory.ino])
     else:
         one = catalog.by_number(txn, directory.volume, message.number)
         if one is None or (one.directory, one.scope) != (directory.ino, catalog.Scope.USER):

@@ -143,7 +143,7 @@ class Schedules:
             await self._delete(volume.id, number)
         if not due.create or not await self._is_reachable(volume, ino):
             return
-        await self._leases.settled(volume.id, [ino])
+        await self._leases.reported(volume.id, [ino])
         path = await self._path(volume, ino, existing[-1].path if existing else b"")
         for period, name in due.create.items():
             if await self._is_reachable(volume, ino) and schedule.of_directory(txn, volume.id, ino) == keep:

@@ -358,7 +358,7 @@ class VolumeBackups:
 
     async def _create_snapshot(self, timeline: Timeline, volume: Volume) -> _Unlisted:
         """Create the snapshot of a new backup. It has everything that mounts had answered under leases."""
-        await self._leases.settled(volume.id)
+        await self._leases.reported(volume.id)
         about, now_s = self._about(volume), self._resources.time.wall_ns() // 10**9
         others = [*self._listed[about.uuid].earlier, *[one.entry for one in self._unlisted.get(volume.id, ())]]
         number, base = max([one.number for one in others], default=0) + 1, timeline.base

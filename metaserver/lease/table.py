@@ -300,14 +300,12 @@ class LeaseTable:
 
     async def reported(self, volume: int = 0, tops: Collection[int] = ()) -> None:
         """Return when the state has everything that leaseholders had changed before this call. They keep their leases.
-        `volume` 0: in all volumes."""
-        await self.answered([(session, REPORT) for session in (self.leaseholders_near(volume, tops) if volume else self._held)])
 
-    async def settled(self, volume: int, tops: Collection[int] = ()) -> None:
-        """Like `reported`, and with the changes under the leases of an earlier leadership. A snapshot waits for this."""
+        After an election, this waits for the volume's grace period. With `volume` 0, it asks the leaseholders of all volumes
+        and waits for no grace period, so that a lost mount does not delay a list of the volumes."""
         while wanted := self.grace(volume):
             await self.answered(wanted)
-        await self.reported(volume, tops)
+        await self.answered([(session, REPORT) for session in (self.leaseholders_near(volume, tops) if volume else self._held)])
 
     def _ask(self, key: Wanted, waiting: list[Callable[[], None]]) -> None:
         session, what = key

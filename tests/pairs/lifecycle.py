@@ -69,7 +69,7 @@ def last_use(place: Place) -> Check:
             volume.write_bytes(os.fsdecode(_in_volume(place, "unread")), b"")
         inodes = [(place.there / name).stat().st_ino for name in ("file", "unread")]
         with place.stage.cluster.admin() as admin:
-            assert [admin.inode_info(VOLUME, ino=ino, at_leader=True).read_day > 0 for ino in inodes] == [True, False]
+            assert [admin.inode_info(VOLUME, ino=ino).read_day > 0 for ino in inodes] == [True, False]
         (place.here / "unread").unlink()
 
     return check

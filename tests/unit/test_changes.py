@@ -26,6 +26,9 @@ class Node:
         self.per_message = per_message
         self.closed = False
 
+    def sync_changelog(self, volume: str) -> None:
+        """Nothing is in a journal."""
+
     def watch(self, request: changelog_pb2.WatchRequest) -> Iterator[changelog_pb2.Changes]:
         """As the service: whole records, and the position behind the last one with each message."""
         if request.digest:

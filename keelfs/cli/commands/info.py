@@ -122,26 +122,26 @@ def _ask_by_path(client: FileCalls, mount: MountTableEntry, what: str) -> admin_
     another mount that holds the directory exclusively would have to return it."""
     if isinstance(client, MountCalls):
         url, path = volume_path(what)
-        return client.inode_info(url.volume, path=path, at_leader=True)
+        return client.inode_info(url.volume, path=path)
     volume, place = VolumeUrl.parse(mount.source).volume, located(what)
     with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EXDEV, of=ClientError):
-        return client.inode_info(volume, path=mount.in_volume(place), at_leader=True)
+        return client.inode_info(volume, path=mount.in_volume(place))
     if entered(mount, place) is not mount:
         url, ino = inode_at(what, "", may_be_link=True)
-        return client.inode_info(url.volume, ino=ino, at_leader=True)
+        return client.inode_info(url.volume, ino=ino)
     with failing_as(f"{what}"):
         ino = int(os.getxattr(place, INODE, follow_symlinks=False))
-    return client.inode_info(volume, ino=ino, at_leader=True)
+    return client.inode_info(volume, ino=ino)
 
 
 def _ask_by_url(client: FileCalls, url: str, what: str) -> admin_pb2.InodeInfoReply:
     volume = VolumeUrl.parse(url).volume
     if not (what.isascii() and what.isdigit()):
-        return client.inode_info(volume, path=os.fsencode(what.strip("/")), at_leader=True)
+        return client.inode_info(volume, path=os.fsencode(what.strip("/")))
     ino = int(what) if len(what) <= _INO_DIGITS_MAX else _INO_MAX + 1
     if ino > _INO_MAX:
         raise ClientError(f"{what[:40]} is not an inode number; the largest is {_INO_MAX}", exit_code=ExitCode.USAGE)
-    return client.inode_info(volume, ino=ino, at_leader=True)
+    return client.inode_info(volume, ino=ino)
 
 
 def _sources(reply: admin_pb2.InodeInfoReply) -> list[str]:

@@ -35,7 +35,7 @@ class Flood:
         self._views = views
         self._cluster = cluster
         with cluster.admin() as admin:  # only once, because a path recalls the lease
-            self._ino = Attr(admin.inode_info(VOLUME, path=path.encode(), at_leader=True).attr).ino
+            self._ino = Attr(admin.inode_info(VOLUME, path=path.encode()).attr).ino
         self._ended = threading.Event()
         self._files: dict[str, bytes] = {}
         self._claims: list[str] = []
@@ -63,7 +63,7 @@ class Flood:
         last, end_s = "", time.monotonic() + limit_s
         with self._cluster.admin() as admin:
             while (asked_s := time.monotonic()) < end_s and not self._ended.is_set():
-                if holder := admin.inode_info(VOLUME, ino=self._ino, at_leader=True).leased_to:
+                if holder := admin.inode_info(VOLUME, ino=self._ino).leased_to:
                     if holder != last and holder in seen_s and time.monotonic() < seen_s[holder] + QUIET_S:
                         return True
                     last, seen_s[holder] = holder, asked_s

@@ -1,10 +1,15 @@
-"""One reader follows three nodes while leaders are killed and nodes return: it receives every change once, in order."""
+"""Readers of a cluster with three nodes and a mount miss no change, whichever node they ask."""
 
 from __future__ import annotations
 
+import io
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
+from keelfs.admin.dump import dump_file
 from keelfs.admin_client import AdminClient
 from keelfs.changes import Changes, Position
 from tests.kit.real.cluster import VOLUME, Cluster
@@ -12,30 +17,50 @@ from tests.kit.real.cluster import VOLUME, Cluster
 FILES = 120
 
 
-def test_a_reader_survives_the_loss_of_nodes(home: Path) -> None:
-    with Cluster(home, 3) as cluster:
-        cluster.start()
-        mount = cluster.mount("one")
-        client = AdminClient(cluster.plan.admin_addresses, tls=cluster.plan.client_tls)
-        seen: list[bytes | None] = []
+@pytest.fixture(scope="module")
+def cluster(module_home: Path) -> Iterator[Cluster]:
+    with Cluster(module_home, 3) as running:
+        running.start_mounted()
+        yield running
+        running.unmount("mnt")
 
-        def follow() -> None:
-            with Changes(client, volume=VOLUME, after=Position(0), done=True) as changes:
-                for change in changes:
-                    if change.op == "create":
-                        seen.append(change.path)
-                        if len(seen) == FILES:
-                            return
 
-        reader = threading.Thread(target=follow)
-        reader.start()
-        for number in range(FILES):
-            (mount / f"f{number}").touch()
-            if number % 40 == 20:  # the node that is read from is the first one that answers
-                victim = next(node.name for node in cluster.plan.nodes) if number == 20 else cluster.leader()
-                cluster.kill(victim)
-                cluster.nodes[victim].start()
-                cluster.healthy()
-        reader.join(120)
-        assert seen == [b"/f%d" % number for number in range(FILES)]
-        cluster.unmount("one")
+def test_a_followers_changelog_and_dump_have_what_a_mount_has_just_made(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    (top := cluster.mountpoint / "top").mkdir()
+    with cluster.admin(next(name for name in cluster.nodes if name != leader)) as client:
+        for number in range(5):  # the mount may send its journal in time by chance
+            start = Position(client.changelog_stat().last)
+            (top / f"logged{number}").mkdir()
+            changes = Changes(client, volume=VOLUME, after=start, once=True)
+            assert b"/top/logged%d" % number in [one.path for one in changes]
+            (top / f"dumped{number}").mkdir()
+            frames = dump_file.checked(io.BytesIO(b"".join(client.dump(VOLUME, b""))), "the dump")
+            assert any(b"dumped%d" % number in frame.message for frame in frames)
+
+
+def test_a_reader_survives_the_loss_of_nodes(cluster: Cluster) -> None:
+    """It receives every change once and in order, while leaders are killed and nodes return."""
+    mount = cluster.mountpoint
+    client = AdminClient(cluster.plan.admin_addresses, tls=cluster.plan.client_tls)
+    seen: list[bytes | None] = []
+
+    def follow() -> None:
+        with Changes(client, volume=VOLUME, after=Position(0), done=True) as changes:
+            for change in changes:
+                if change.op == "create":
+                    seen.append(change.path)
+                    if len(seen) == FILES:
+                        return
+
+    reader = threading.Thread(target=follow)
+    reader.start()
+    for number in range(FILES):
+        (mount / f"f{number}").touch()
+        if number % 40 == 20:  # the node that is read from is the first one that answers
+            victim = next(node.name for node in cluster.plan.nodes) if number == 20 else cluster.leader()
+            cluster.kill(victim)
+            cluster.nodes[victim].start()
+            cluster.healthy()
+    reader.join(120)
+    assert seen == [b"/f%d" % number for number in range(FILES)]

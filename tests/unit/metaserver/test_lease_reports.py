@@ -53,7 +53,7 @@ async def test_inode_info_names_the_holder_and_recalls_nothing(tmp_path: Path) -
         await holder.create(b"f", parent=await mkdir(holder, b"d"))
         leased, free = ("host:/mnt", b"/d"), ("", b"")
         for path, found in ((b"d", leased), (b"d/f", leased), (b"free", free), (b"", free)):
-            info = await stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=path, at_leader=True))
+            info = await stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=path))
             assert (info.leased_to, info.leased_directory) == found, path
         assert not holder.wanted()
 

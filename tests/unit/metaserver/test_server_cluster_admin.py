@@ -93,6 +93,25 @@ async def test_a_follower_refuses_the_leaders_calls_and_names_its_admin_address(
         assert (await refused(stub.AddMember(learner()), "keelfs-leader"))[3] == ""
 
 
+async def test_a_node_that_knows_no_leader_answers_nothing_about_files(tmp_path):
+    """It waited for the election, and then answered without the changes in the mounts' journals."""
+    async with cluster(tmp_path) as nodes, nodes["n2"].admin_stub() as stub:
+        nodes.log.lead(None)
+        call = stub.Summary(admin_pb2.SummaryRequest(volume="vol"))
+        assert await refused(call, "keelfs-leader") == (Code.UNAVAILABLE, "not-leader", errno.EAGAIN, "")
+
+
+async def test_a_leader_that_steps_down_while_it_asks_the_mounts_refers_to_its_successor(tmp_path, monkeypatch):
+    async with cluster(tmp_path) as nodes, nodes["n1"].admin_stub() as stub:
+
+        async def reported(*_):
+            nodes.log.lead("n2")
+
+        monkeypatch.setattr(nodes.leader_state("n1").leases, "reported", reported)
+        call = stub.Summary(admin_pb2.SummaryRequest(volume="vol"))
+        assert await refused(call, "keelfs-leader") == (Code.UNAVAILABLE, "not-leader", errno.EAGAIN, nodes["n2"].admin)
+
+
 async def test_a_follower_reads_after_asking_the_leader(tmp_path):
     async with cluster(tmp_path) as nodes, nodes["n2"].admin_stub() as stub:
         before = nodes.node("n2").barriers

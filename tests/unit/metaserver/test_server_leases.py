@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -469,10 +470,31 @@ async def test_a_new_leader_waits_for_the_reports_of_the_others(tmp_path: Path) 
         holder.frozen = True
         await holder.attach(session=mine.session, secret=mine.secret, leases=True, acknowledges=True)
         await holder.until(lambda: EVERYTHING in holder.recalled)
+        holder.seq = one.mine.seq  # or the create would get the result of an earlier change
         assert not (await holder.create(b"late", one.leased)).errno
         assert not answer.done()
         await holder.send(pb.ClientFrame(returned=[EVERYTHING]))
         assert ino_of(await answer) == one.leased
+
+
+async def test_a_command_at_a_new_leader_waits_for_the_journals_of_earlier_leases(tmp_path: Path) -> None:
+    """A dump right after an election lacked files that had been closed before it."""
+    async with scene(tmp_path) as one:
+        mine, theirs = one.mine.attached, one.theirs.attached
+    async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
+        await mount(harness, session=theirs.session, secret=theirs.secret, leases=False)
+        table = harness.server.leader_state.leases
+        with mock.patch.object(table, "reported", wraps=table.reported) as reported:
+            answer = stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"leased/late"))
+            await until(lambda: reported.called)
+        holder = harness.stranger(Mount)
+        holder.frozen = True
+        await holder.attach(session=mine.session, secret=mine.secret, leases=True, acknowledges=True)
+        await holder.until(lambda: EVERYTHING in holder.recalled)
+        holder.seq = one.mine.seq  # or the create would get the result of an earlier change
+        late = await holder.create(b"late", one.leased)
+        await holder.send(pb.ClientFrame(returned=[EVERYTHING]))
+        assert (await answer).attr == late.attr
 
 
 async def test_a_new_leader_renews_reservations_before_it_grants_new_ones(tmp_path: Path) -> None:

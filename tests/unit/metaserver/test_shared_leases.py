@@ -193,6 +193,6 @@ async def test_info_and_status_show_shared_leases(tmp_path):
         await (await harness.peer(client="author")).create(b"f")
         await reader(harness, client="reader")
         await harness.peer(client="idle")
-        info = await stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"f", at_leader=True))
+        info = await stub.InodeInfo(admin_pb2.InodeInfoRequest(volume="vol", path=b"f"))
         assert (info.shared_by, info.shared_with) == (2, ["author", "reader"])
         assert (await stub.Status(admin_pb2.StatusRequest())).inodes_shared == 1

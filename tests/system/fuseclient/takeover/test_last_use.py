@@ -16,7 +16,7 @@ def read_among(cluster: Cluster, directory: str, volume: str = "") -> set[str]:
     inodes = {one.name: one.inode() for one in os.scandir(cluster.mountpoint / directory)}
     with cluster.admin() as admin:
         volume = volume or cluster.url.rpartition("/")[2]
-        return {name for name, ino in inodes.items() if admin.inode_info(volume, ino=ino, at_leader=True).read_day}
+        return {name for name, ino in inodes.items() if admin.inode_info(volume, ino=ino).read_day}
 
 
 def fill(cluster: Cluster, directory: str, *names: str) -> None:

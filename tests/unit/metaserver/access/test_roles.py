@@ -89,6 +89,7 @@ EXPECTED = {
     "Activity.NearlyFull": ("operator", {}),
     "Changelog.Follow": ("mirror reader", {}),
     "Changelog.Watch": ("mount", VOL),
+    "Changelog.Sync": ("mount", VOL),
     "Changelog.Stat": ("operator mirror reader mount", {}),
     "Mirror.Status": ("operator mirror reader", {}),
     "Mirror.Promote": ("", {"force": True}),
