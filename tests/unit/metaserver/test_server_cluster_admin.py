@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import uuid
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -97,6 +98,7 @@ async def test_a_node_that_knows_no_leader_answers_nothing_about_files(tmp_path)
     """It waited for the election, and then answered without the changes in the mounts' journals."""
     async with cluster(tmp_path) as nodes, nodes["n2"].admin_stub() as stub:
         nodes.log.lead(None)
+        nodes.node("n2").read_barrier = AsyncMock()  # a real one waits for the election, and then succeeds
         call = stub.Summary(admin_pb2.SummaryRequest(volume="vol"))
         assert await refused(call, "keelfs-leader") == (Code.UNAVAILABLE, "not-leader", errno.EAGAIN, "")
 
