@@ -57,7 +57,8 @@ class _Batch:
 
 
 class _Rough:
-    """A ReadTxn for a thread: the disk, and for `get` the layers above it, which the loop goes on changing."""
+    """A ReadTxn for a thread: the disk and the layers above it, which the loop goes on changing. A scan lacks the keys that
+    are only in the layers."""
 
     def __init__(self, store: LayeredStore) -> None:
         self.disk: Final = View(store.disk_reader(), {}, 0, b"")
@@ -66,16 +67,22 @@ class _Rough:
 
     def get(self, key: bytes, /) -> bytes | None:
         self._count()
-        for layer in self._layers:
-            if (value := layer.get(key, ABSENT)) is not ABSENT:
-                return value
-        return self.disk.get(key)
+        value = self._in_memory(key)
+        return self.disk.get(key) if value is ABSENT else value
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[Pair]:
         self._count()
-        for pair in self.disk.scan(prefix, after):
+        for key, on_disk in self.disk.scan(prefix, after):
             self._count()
-            yield pair
+            if (value := self._in_memory(key)) is not None:  # a removed entry would lead to no inode, and end the read
+                yield key, on_disk if value is ABSENT else value
+
+    def _in_memory(self, key: bytes) -> bytes | None:
+        """The key's newest value in the layers: None if it was deleted, and ABSENT if no layer has it."""
+        for layer in self._layers:
+            if (value := layer.get(key, ABSENT)) is not ABSENT:
+                return value
+        return ABSENT
 
     def _count(self) -> None:
         self._keys += 1

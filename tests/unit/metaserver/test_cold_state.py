@@ -104,6 +104,22 @@ def test_a_stray_page_fault_slows_the_node_only_briefly(
     assert seen == [True, True, False]
 
 
+@in_loop
+async def test_a_prefetch_lists_no_key_that_was_deleted_since_the_checkpoint(tmp_path: Path) -> None:
+    """The prefetch for a step of a removal ended at an entry of the step before, and the loop waited for all the pages."""
+    with closing(LayeredStore.open(tmp_path)) as store, closing(Prefetcher(store)) as one:
+        for key in (b"I1", b"I2", b"I3"):
+            store.put(key, b"old")
+        store.mark_applied(1)
+        store.checkpoint()
+        store.delete(b"I1")
+        store.put(b"I2", b"new")
+        store.mark_applied(2)
+        seen: list[tuple[bytes, bytes]] = []
+        await one.prefetch(prefetcher.LOG, [lambda txn: seen.extend(txn.scan(b"I"))])
+    assert seen == [(b"I2", b"new"), (b"I3", b"old")]
+
+
 def test_an_attempt_never_waits_for_the_disk(tmp_path: Path) -> None:
     pairs = {b"I%05d" % number: bytes(9000 if number % 50 == 7 else 100) for number in range(600)}
     with closing(LayeredStore.open(tmp_path)) as store:
