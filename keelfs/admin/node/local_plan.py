@@ -49,7 +49,7 @@ from keelfs.tls.contexts import TlsFiles
 VOLUME: Final = "main"
 META: Final = "meta"
 ADDRESS: Final = "address"
-PATH: Final = "path"
+PATH: Final = "up.path"
 FILE_NAME: Final = "cluster.json"
 FORMAT: Final = 1
 SIZES: Final = (1, 3, 5)
@@ -143,18 +143,26 @@ def plan(directory: Path, count: int | None = None, groups: int = 1) -> LocalPla
 
 def _require_same_path(directory: Path) -> None:
     """Raise ClientError if the directory was moved or copied. Its volume would keep new data in the former place."""
+    if (former := former_path(directory)) is None:
+        return
+    advice = "Move it there, or make that path a symbolic link to it"
+    if former.exists():
+        advice = "That directory still exists, so this one seems to be a copy; use the original"
+    raise ClientError(
+        f"{directory} was set up as {former}, and its volume and settings still name that path. {advice}",
+        exit_code=ExitCode.USAGE,
+    )
+
+
+def former_path(directory: Path) -> Path | None:
+    """Where the directory was set up, if it has been moved or copied since. Raises ClientError."""
     try:
         former = Path(json.loads((directory / PATH).read_bytes()))
     except FileNotFoundError:
-        return
+        return None
     except (OSError, ValueError, TypeError) as error:
         raise ClientError(f"cannot read {directory / PATH}: {error}") from error
-    if os.path.realpath(former) != os.path.realpath(directory):
-        raise ClientError(
-            f"{directory} was set up as {former}, and its volume and settings still name that path. Move it there, or make "
-            "that path a symbolic link to it",
-            exit_code=ExitCode.USAGE,
-        )
+    return former if os.path.realpath(former) != os.path.realpath(directory) else None
 
 
 def load(directory: Path) -> LocalPlan | None:

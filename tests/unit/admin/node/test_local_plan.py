@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -55,7 +56,7 @@ def test_a_single_server_and_a_cluster_leave_each_others_directories_alone(tmp_p
         done = keelfs("up", *background, "--nodes", 1, cluster, check=False)
         assert done.returncode == 2
         assert "holds a cluster of 3 nodes" in done.stderr
-    assert {path.name for path in cluster.iterdir()} == {"cluster.json", "path", "up.lock", "up.log"}
+    assert {path.name for path in cluster.iterdir()} == {"cluster.json", "up.path", "up.lock", "up.log"}
     assert local_plan.plan(cluster) == made
     with pytest.raises(ClientError, match="holds a single server"):
         local_plan.plan(single, 3)
@@ -136,3 +137,17 @@ def test_ports_do_not_overlap() -> None:
     numbers = [port + offset for port in found for offset in range(3)]
     assert len(set(numbers)) == 60
     assert all(1024 < number < 32768 for number in numbers)
+
+
+def test_a_users_file_named_path_is_kept(tmp_path: Path) -> None:
+    (tmp_path / "path").write_text("mine")
+    local_plan.plan(tmp_path)
+    assert (tmp_path / "path").read_text() == "mine"
+
+
+def test_stopping_a_copy_leaves_the_mounts_of_the_original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mount = Mock(source=local_plan.plan(original := tmp_path / "old").url, mountpoint=tmp_path / "mnt")
+    monkeypatch.setattr(stopping, "keelfs_mounts", lambda: [mount])
+    monkeypatch.setattr(stopping, "unmount_and_store", Mock())
+    assert stopping.stop(shutil.copytree(original, tmp_path / "copy")) == []
+    assert stopping.stop(original) == [f"the mount on {mount.mountpoint}"]
