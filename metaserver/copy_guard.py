@@ -23,6 +23,7 @@ from keelfs.base.directory_syncs import sync_directory
 
 FILE_NAME: Final = "copy-guard"
 
+_SERVER_DANGER: Final = "A server on it would take over the backups, and delete data that the original needs"
 _SIZE_MAX: Final = 64
 _AT_EMPTY_PATH: Final = 0x1000
 _STATX_BTIME: Final = 0x800
@@ -58,12 +59,13 @@ def protect(directory: Path) -> None:
     sync_directory(directory, strict=True)
 
 
-def refusal(directory: Path, remove: str = "") -> str:
-    """Why no server starts on this copy, and what to do. `remove`: the command that deletes the file, if `rm` cannot."""
+def refusal(directory: Path, remove: str = "", *, danger: str = _SERVER_DANGER) -> str:
+    """Say why this copy is refused, and what to do. `remove`: the command that deletes the file, if a plain `rm` cannot.
+    `danger`: a sentence about what would go wrong."""
     remove = remove or shlex.join(["rm", os.fspath(directory.absolute() / FILE_NAME)])
     return (
-        f"{directory} is a copy of a data directory. A server on it would take over the backups, and delete data that the "
-        f"original needs. If it replaces the original, make sure that the original never runs again, and then run: {remove}"
+        f"{directory} is a copy of a data directory. {danger}. If it replaces the original, make sure that the original "
+        f"never runs again, and then run: {remove}"
     )
 
 

@@ -221,8 +221,7 @@ def renew(
         raise ClientError(
             f"{data} cannot be renamed, because it is a link, a mount point or not a directory", exit_code=ExitCode.USAGE
         )
-    # The source would forget the original mirror, and delete data that it needs.
-    node_directory.require_original(data, "nothing was replaced")
+    node_directory.require_original(data, "Rebuilding it would let the source delete data that the original mirror needs")
     before = {group: node_directory.cluster_id(place) for group, place in group_directory.chosen(data, None).items()}
     fresh = data.with_name(f"{data.name}.new")
     if fresh.exists():

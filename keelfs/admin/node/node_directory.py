@@ -110,12 +110,14 @@ def require_finished(directory: Path) -> None:
         )
 
 
-def require_original(directory: Path, failure: str) -> None:
-    """Raise ClientError if the data directory is a copy that the operator has not confirmed. The message begins with
-    `failure`."""
+def require_original(directory: Path, danger: str) -> None:
+    """Raise ClientError if the directory of a node, or of one of its Raft groups, is a copy that the operator has not
+    confirmed. `danger`: a sentence about what would go wrong."""
+    above = Path(os.path.abspath(directory)).parent
     with explained(directory):
-        if copy_guard.is_copy(directory):
-            raise ClientError(f"{failure}: {copy_guard.refusal(directory)}", exit_code=ExitCode.USAGE)
+        for place in (directory, above.parent) if above.name == group_directory.GROUPS else (directory,):
+            if copy_guard.is_copy(place):
+                raise ClientError(copy_guard.refusal(place, danger=danger), exit_code=ExitCode.USAGE)
 
 
 def check_settings(directory: Path, made: NodeSettings) -> None:

@@ -69,8 +69,9 @@ def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings
     from keelfs.admin.fsck.source import StoppedNode
     from keelfs.admin.node import group_directory, node_directory
 
-    if options.objects:  # the original may have deleted objects since, and a repair would take them for lost
-        node_directory.require_original(data, "cannot check the objects, which --metadata-only skips")
+    if options.objects:
+        danger = "Objects that the original has deleted since would count as lost, so check the copy with --metadata-only"
+        node_directory.require_original(data, danger)
 
     def check(directory: Path) -> Findings:
         with contextlib.closing(StoppedNode(directory)) as node:

@@ -73,9 +73,10 @@ async def test_a_directory_that_was_renamed_or_touched_is_no_copy(tmp_path: Path
 async def test_fsck_does_not_compare_a_copy_with_the_store(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     await start(tmp_path / "data")
     copy = shutil.copytree(tmp_path / "data", tmp_path / "copy")
-    for metadata_only, code in ((True, 0), (False, FsckExitCode.USAGE)):
+    group = shutil.copytree(copy / "state", copy / "groups" / "2" / "state").parent
+    for data, metadata_only, code in ((copy, True, 0), (copy, False, FsckExitCode.USAGE), (group, False, FsckExitCode.USAGE)):
         with pytest.raises(typer.Exit) as ended:
-            await asyncio.to_thread(fsck, data=copy, metadata_only=metadata_only, processes=1)
+            await asyncio.to_thread(fsck, data=data, group=1, metadata_only=metadata_only, processes=1)
         assert ended.value.exit_code == code
     assert "is a copy of a data directory" in capsys.readouterr().err
 
