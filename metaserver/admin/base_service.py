@@ -157,11 +157,12 @@ class AdminPortService:
     async def _reported(self, volume: str = "", call: Call | None = None) -> None:
         """Like `_current`, but first collect the changes in the mounts' journals: of one volume, or of all. With a tenant's
         `call`, only those in its directories. Only the leader can ask the mounts, so another node raises AdminError.
+        A session's call always arrives at the leader, because proxies pass it on.
 
         A dashboard's page asks no mount. Any node answers it, and it may lack the last second."""
         if call is None or not call.is_polling:
             leader_state = self._leader_state()
-            with contextlib.suppress(AdminError, Denied, CorruptState):  # the call itself meets these, and reports them
+            with contextlib.suppress(AdminError, Denied, FsError, CorruptState):  # the call itself meets and reports these
                 tops = call.tops(volume) if call is not None else []
                 await leader_state.leases.reported(self._find(volume).id if volume else 0, tops)
             if self._leadership.leader_state is not leader_state:  # the end of a leadership also ends the wait

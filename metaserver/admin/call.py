@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from keelfs.core.access.grant import Grant, Role
+from keelfs.core.errors import FsError
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.tenant import Tenant
@@ -43,8 +45,12 @@ class Call:
         return self.grants[0].role if self.grants else None
 
     def tops(self, volume: str) -> list[int]:
-        """A tenant's directories in a volume; none for other callers. Raises Denied."""
-        return [] if self.tenant is None else [one.subtree.top for one in self.tenant.scopes(volume)]
+        """A tenant's directories in a volume. Other callers get none, which means the whole volume. Raises Denied, FsError."""
+        if self.tenant is None:
+            return []
+        if not (scopes := self.tenant.scopes(volume)):
+            raise FsError(errno.ENOENT, "the grant's directory does not exist")
+        return [one.subtree.top for one in scopes]
 
 
 class AdminConnection(NamedTuple):

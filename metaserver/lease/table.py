@@ -216,6 +216,10 @@ class LeaseTable:
             return [(_ALL_BUT_ONE, volume)]
         return [(other, EVERYTHING) for other in awaited if other != session]
 
+    def any_grace(self) -> list[Wanted]:
+        """Like `grace`, for any one of the volumes whose grace period has not ended."""
+        return self.grace(next(iter(self._awaited), 0))
+
     def _client(self, number: int) -> str:
         session = self._sessions.get(number)
         return session.client if session is not None else ""

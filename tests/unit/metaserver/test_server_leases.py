@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from keelfs.base.errors import ClientError
 from keelfs.client.operations import FATTR_UID
 from keelfs.core import entry as ops
 from keelfs.core import footprint, reads
@@ -25,6 +26,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit import acl_text
 from tests.kit.servers.stream_peer import Harness, channel, ino_of, serving
 from tests.kit.waiting import until
+from tests.unit.metaserver import archived
 from tests.unit.metaserver.leased_scene import Mount, Scene, mount, scene
 
 USER = pb.Cred(uid=0, gid=0, enforce=True)
@@ -495,6 +497,16 @@ async def test_a_command_at_a_new_leader_waits_for_the_journals_of_earlier_lease
         late = await holder.create(b"late", one.leased)
         await holder.send(pb.ClientFrame(returned=[EVERYTHING]))
         assert (await answer).attr == late.attr
+
+
+async def test_a_sync_of_all_volumes_waits_for_their_grace_periods(tmp_path: Path, short_lease: None) -> None:
+    async with scene(tmp_path) as one:
+        volume = one.mine.attached.volume_id
+    async with serving(tmp_path, volume=False) as harness:
+        await archived.ask(harness, lambda client: client.sync_changelog())
+        assert not harness.server.leader_state.leases.grace(volume)
+        with pytest.raises(ClientError, match="there is no volume 'mistyped'"):
+            await archived.ask(harness, lambda client: client.sync_changelog("mistyped"))
 
 
 async def test_a_new_leader_renews_reservations_before_it_grants_new_ones(tmp_path: Path) -> None:

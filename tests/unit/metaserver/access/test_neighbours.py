@@ -207,3 +207,17 @@ async def test_a_holder_delays_neither_other_volumes_nor_its_revocation(street: 
         await admin.ok("Admin.RevokeGrant", name="eve")
     assert (await street.hostile.ended()).reason == "denied"
     assert not [one for one in street.hostile.notes if one.HasField("recall")]
+
+
+@pytest.mark.parametrize(("granted", "named"), [("vol", "vol"), ("*", "")])
+async def test_a_tenant_without_a_directory_cannot_make_its_neighbours_report(street: Street, granted: str, named: str) -> None:
+    """No directories meant the whole volume, as they do for an administrator."""
+    root = street.admin.root
+    await street.admin.change(mkdir=pb.MkDir(parent=root, name=b"gone", mode=0o755))
+    await street.site.grant("mal", volume=granted, path=b"gone")
+    await street.admin.change(rename=pb.Rename(parent=root, name=b"gone", parent2=root, name2=b"elsewhere"))
+    await lease(street.bob)
+    async with line(street.site.client("mal")) as call:
+        for refusal in (await call("Changelog.Sync", volume=named), await call("Admin.Summary", volume=named, path=b"gone")):
+            assert "directory does not exist" in refusal.text
+    assert not await recalls(street.bob)
