@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from keelfs.core import codec, invariants, keys, machine, reads
+from keelfs.core import codec, keys, machine, reads
 from keelfs.core import entry as e
 from keelfs.core.data import extents
 from keelfs.core.inode import acl, xattrs
@@ -21,6 +21,7 @@ from keelfs.metaserver.replica import log_format, tree_dump
 from keelfs.protos import dump_frames
 from keelfs.protos.dump_pb2 import End, Header
 from tests.kit.core.core_world import DictTxn
+from tests.kit.core.soundness import require_sound
 
 
 def dumped(txn: ReadTxn, name: str = "vol", path: bytes = b"") -> bytes:
@@ -43,7 +44,7 @@ class Loader:
     def apply(self, op: e.Op) -> e.Result:
         self.index += 1
         result = machine.apply(self.txn, e.Entry(self.index, 1, (e.Item(0, 0, 0, op),)))[0]
-        assert invariants.check(self.txn) == []
+        require_sound(self.txn)
         return result
 
     def begin(self) -> e.Result:

@@ -20,6 +20,7 @@ from keelfs.core.model import CHUNK_BYTES, Ino, Inode
 from keelfs.core.space import quotas
 from keelfs.core.tree import tree_removal
 from tests.kit.core.core_world import DictTxn, World
+from tests.kit.core.soundness import require_sound
 from tests.unit.core.staged_clone import StagedClone
 
 UNIT = 4096
@@ -263,7 +264,7 @@ class Clones(RuleBasedStateMachine):
         if not hasattr(self, "world"):
             return
         txn = self.world.txn
-        assert invariants.check(txn) == []
+        require_sound(txn)
         assert not self.used_slices() & self.deleted
 
     def used_slices(self) -> set[int]:

@@ -17,6 +17,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.lock import lock_table, locks
 from keelfs.core.lock.locks import F_RDLCK, F_UNLCK, F_WRLCK, LAST, Lock, LockOwner, LockSet
 from tests.kit.core.core_world import World
+from tests.kit.core.soundness import require_sound
 
 #: All that a range may name, in parts few enough to list: bytes at the start, bytes at the end, and what is between them.
 PARTS = [*((at, at) for at in range(6)), (6, LAST - 6), *((at, at) for at in range(LAST - 5, LAST + 1))]
@@ -118,7 +119,7 @@ class LockWorld(World):
         """The seq that it was sent under, and its result; every invariant holds afterwards."""
         seq = self.seqs[session] = self.seqs.get(session, 0) + 1
         (result,) = self.apply(Item(session, seq, 0, op))
-        assert invariants.check(self.txn) == []
+        require_sound(self.txn)
         return seq, result
 
     def lock(
@@ -510,7 +511,7 @@ class LocksBesideTable(RuleBasedStateMachine):
             table.setdefault(lock.who, {}).update(parts_of(lock))
         assert table == {owner: types for owner, types in self.held.items() if types}
         assert [(one.seq, one.lock.who) for one in found.waiters] == [one[:2] for one in self.waiting]
-        assert invariants.check(self.world.txn) == []
+        require_sound(self.world.txn)
 
 
 TestLocksBesideTable = LocksBesideTable.TestCase

@@ -14,13 +14,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
 
 from keelfs.core import entry as e
-from keelfs.core import invariants, machine, reads
+from keelfs.core import machine, reads
 from keelfs.core.entry import Cred, Entry, Item, Result
 from keelfs.core.errors import FsError
 from keelfs.core.model import CHUNK_BYTES, INLINE_REACH, Extent
 from keelfs.metaserver.replica import tree_dump
 from tests.kit import acl_text
 from tests.kit.core.core_world import DictTxn, World
+from tests.kit.core.soundness import require_sound
 from tests.unit.core.core_model import No, Node, Tree, User
 from tests.unit.core.dump_and_load import check_reload
 
@@ -247,7 +248,7 @@ class CoreBesideModel(RuleBasedStateMachine):
         if not hasattr(self, "world"):
             return
         txn = self.world.txn
-        assert invariants.check(txn) == []
+        require_sound(txn)
         for node in self.tree.nodes:
             self.compare(node)
             if node.is_dir:

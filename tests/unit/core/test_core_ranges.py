@@ -26,6 +26,7 @@ from keelfs.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, KEEP_SIZE, P
 from keelfs.core.tree import inode_removal
 from keelfs.metaserver.replica import tree_dump
 from tests.kit.core.core_world import DictTxn, World
+from tests.kit.core.soundness import require_sound
 from tests.unit.core.dump_and_load import check_reload
 
 UNIT = 2 << 20
@@ -197,7 +198,7 @@ class Files(RuleBasedStateMachine):
         if not hasattr(self, "world"):
             return
         txn = self.world.txn
-        assert invariants.check(txn) == []
+        require_sound(txn)
         owners: dict[int, set[tuple[int, int]]] = {}
         charged = 0
         for file in self.files:
