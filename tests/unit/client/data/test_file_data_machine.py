@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import mmap
 import os
 
 import pytest
@@ -55,7 +56,7 @@ class FileMachine(RuleBasedStateMachine):
         self.threads = ManualThreads()
         self.clock = ManualClock()
         self.settings = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512, buffer_bytes=64 * BLOCK)
-        self.content = bytearray(CHUNK_BYTES + 8 * NEAR)  # anonymous memory: what is not touched costs nothing
+        self.content = mmap.mmap(-1, CHUNK_BYTES + 8 * NEAR, mmap.MAP_PRIVATE)  # what is not touched costs nothing
         self.size = 0
         self.ticks = 0
         self.flushes: list[asyncio.Task[object]] = []
@@ -84,7 +85,12 @@ class FileMachine(RuleBasedStateMachine):
         return self.loop.run_until_complete(through())
 
     def _expected(self, offset: int, size: int) -> bytes:
-        return bytes(self.content[offset : min(offset + size, self.size)]) if offset < self.size else b""
+        return self.content[offset : min(offset + size, self.size)]
+
+    def _with_data(self, start: int, end: int) -> list[tuple[int, int]]:
+        """Find the pieces of a range of the model that are not all zeros, each as offset and length."""
+        pieces = [(at, min(BLOCK, end - at)) for at in range(start, end, BLOCK)]
+        return [(at, length) for at, length in pieces if self.content[at : at + length] != bytes(length)]
 
     def _has_appended(self) -> bool:
         """Whether appended data is not committed yet. No other write may reach it before."""
@@ -284,8 +290,8 @@ class FileMachine(RuleBasedStateMachine):
         self.truncate(offset + cut)
 
     def _cut(self, size: int) -> None:
-        if size < self.size:
-            self.content[size : self.size] = bytes(self.size - size)
+        for at, length in self._with_data(size, self.size):
+            self.content[at : at + length] = bytes(length)
         self.size = size
 
     @rule(kind=st.sampled_from(["away", "full", "quota"]), times=st.integers(1, 4))
@@ -376,12 +382,12 @@ class FileMachine(RuleBasedStateMachine):
                 _expect(error, errno.ENXIO)
                 assert offset >= self.size or whence == os.SEEK_DATA
                 if offset < self.size:
-                    assert not any(self.content[offset : self.size])
+                    assert not self._with_data(offset, self.size)
                 continue
             assert offset <= found <= self.size
             if whence == os.SEEK_DATA:
                 assert found < self.size
-                assert not any(self.content[offset:found])
+                assert not self._with_data(offset, found)
             elif found < self.size:
                 assert not self.content[found]
 
