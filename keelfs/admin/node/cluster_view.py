@@ -71,7 +71,7 @@ class NodeView:
     answers: bool
     why: str
     reachable: bool  # reported by the leader; False without a leader
-    lag: int | None  # entries that it lacks as far as the leader knows; None without a leader
+    lag: int | None  # entries that it has not received, or not applied yet; None without a leader
     role: str
     term: int
     leader: str
@@ -330,7 +330,9 @@ def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | Non
     told = {name: getattr(member, name) for name in _MEMBER} | {name: getattr(status, name) for name in _STATUS}
     if answer is not None and answer.members is not None and answer.members.own.peer and status.node_id == member.incarnation:
         told |= {name: getattr(answer.members.own, name) for name in ("peer", "client", "admin")}
-    return NodeView(**told, answers=answers, why=why, reachable=led and member.reachable, lag=member.lag if led else None)
+    # A node that was away gets the log in seconds, but may need minutes to apply it, and cannot serve until then.
+    lag = member.lag + max(status.index_committed - status.index_applied, 0)
+    return NodeView(**told, answers=answers, why=why, reachable=led and member.reachable, lag=lag if led else None)
 
 
 def judge(view: ClusterView) -> HealthVerdict:

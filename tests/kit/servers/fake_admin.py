@@ -38,6 +38,7 @@ class FakeCluster:
     term: int = 3
     last: int = 50_000
     lags: dict[str, int] = field(default_factory=dict)
+    unapplied: dict[str, int] = field(default_factory=dict)
     silent: set[str] = field(default_factory=set)
     cut: set[str] = field(default_factory=set)
     read_only: dict[str, str] = field(default_factory=dict)
@@ -87,7 +88,8 @@ class FakeNode:
             role="leader" if leader == name else "follower",
             term=term,
             leader=leader,
-            index_applied=cluster.last - cluster.lags.get(name, 0),
+            index_committed=cluster.last - cluster.lags.get(name, 0),
+            index_applied=cluster.last - cluster.lags.get(name, 0) - cluster.unapplied.get(name, 0),
             index_last=cluster.last,
             read_only=name in cluster.read_only,
             read_only_reason=cluster.read_only.get(name, ""),

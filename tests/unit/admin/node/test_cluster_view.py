@@ -107,6 +107,14 @@ def test_a_voter_may_be_behind_by_so_much(lag: int, level: Level) -> None:
     assert verdict(cluster).level is level
 
 
+def test_a_voter_that_has_the_log_is_behind_until_it_has_applied_it() -> None:
+    """`status --check` let a rolling restart go on, minutes before the node could have served as the leader."""
+    cluster = three()
+    cluster.unapplied = {"n3": LAG_MAX + 1}
+    level, problems, _ = verdict(cluster)
+    assert (level, [(one.kind, one.subject) for one in problems]) == (Level.DEGRADED, [(ProblemKind.NODE_BEHIND, "n3")])
+
+
 def test_learners_count_for_nothing() -> None:
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.silent = {"n2"}
