@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget, bases_for
+from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced, RecoveryTarget, bases_for
 from keelfs.admin.backup.source import why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
@@ -43,6 +43,8 @@ from keelfs.protos import admin_pb2
 
 _DIGEST_S: Final = 600.0  # for each range of keys
 _NAMED_MAX: Final = 5
+#: How often a rehearsal starts over, when a busy cluster prunes the base that it is reading.
+_RESTARTS_MAX: Final = 2
 
 
 @dataclass(slots=True)
@@ -66,6 +68,13 @@ class Rehearsed:
 
 def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
     """Rehearse a group's restore. `live`: its client, if it runs. Raises ClientError or ObjectStoreError if it cannot run."""
+    for _ in range(_RESTARTS_MAX):
+        with contextlib.suppress(BaseReplaced):
+            return _rehearse_once(archive, group, live, progress)
+    return _rehearse_once(archive, group, live, progress)
+
+
+def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
     found, target = Rehearsed(group), RecoveryTarget(group)
     reach: dict[Base, int] = {}
     replayed: Base | None = None
@@ -86,6 +95,8 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
             except ArchiveDamaged:
                 reach[bases[0]] = replay.intact_at
                 raise
+        except BaseReplaced:
+            raise
         except ArchiveDamaged as damage:
             found.errors, found.is_damaged = [str(damage)], True
         else:

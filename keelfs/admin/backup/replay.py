@@ -39,6 +39,10 @@ _TICK_NS: Final = 10**6
 _NAMED_MAX: Final = 20
 
 
+class BaseReplaced(ArchiveDamaged):
+    """Objects are missing only because the running cluster has pruned the base that a replay began with."""
+
+
 @dataclass(frozen=True, slots=True)
 class RecoveryTarget:
     """A state of a Raft group: that of an earlier `backup`, that at the time of day `until_ns`, or else the latest."""
@@ -153,6 +157,7 @@ class ArchiveReplay:
                 self._install(base)
                 return
             except ArchiveDamaged as damage:
+                self._require_kept(base)
                 if base == bases[-1]:
                     raise ArchiveDamaged(f"{damage}. An earlier state may be intact; try --backup or --until") from damage
                 say(f"warning: {damage}; using an older base, and more of the log")
@@ -254,7 +259,16 @@ class ArchiveReplay:
             advance(segment.stored.size, total)
         return backup is not None and store.index_applied >= backup.at
 
+    def _require_kept(self, base: Base) -> None:
+        """Raise BaseReplaced if the store has newer bases in place of this one."""
+        listed = self._archive.bases(base.group)
+        if base not in listed and any(one > base for one in listed):
+            why = "the cluster has written newer backups meanwhile, and has deleted the ones that were being read"
+            raise BaseReplaced(f"{why}; repeat the command")
+
     def _broken(self, why: str) -> ArchiveDamaged:
+        """The error for a log that is damaged or incomplete. Raises BaseReplaced if that explains it."""
+        self._require_kept(self._base)
         before = time_text(self.wall_ns + _TICK_NS)[:23]
         return ArchiveDamaged(
             f"{why}. The backups are intact up to {before} UTC; to restore that state, add --until '{before}'"

@@ -360,13 +360,16 @@ class Cluster:
         return found[0]
 
     def healthy(self) -> None:
-        """Until every voter works."""
+        """Wait until the cluster has no problem. A failure names those that it still has."""
 
-        def look() -> bool:
-            view = self.view()
-            return view is not None and cluster_view.judge(view).level is Level.OK
+        def verdict() -> cluster_view.HealthVerdict | None:
+            return None if (view := self.view()) is None else cluster_view.judge(view)
 
-        wait_for(look, "a healthy cluster", 2 * DEADLINE_S)
+        try:
+            wait_for(lambda: (found := verdict()) and found.level is Level.OK, "a healthy cluster", 2 * DEADLINE_S)
+        except AssertionError as error:
+            error.add_note(str(verdict() or "no node answers"))
+            raise
 
     def same_state(self) -> None:
         """All nodes work, and have the same state at one index."""

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import json
 import shutil
 import threading
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 
 from keelfs.admin.backup.rehearsal import Rehearsed, rehearse
+from keelfs.admin.backup.replay import ArchiveReplay
 from keelfs.admin.fsck.source import StoppedNode
 from keelfs.admin.node import node_directory
 from keelfs.admin.node.node_settings import complete
@@ -221,6 +224,33 @@ async def test_new_bases_replace_the_old_ones_and_every_listed_backup_stays_rest
         await until(lambda: len(bucket.archive.bases()) <= 4)
         assert await bucket.files_of_backups() == [{1, 2, 3}, {1, 2, 3, 4, 5}]
         await bucket.has_all(site)
+
+
+@pytest.mark.parametrize("step", ["install", "advance", "_apply"])
+async def test_a_rehearsal_starts_over_when_the_cluster_prunes_its_base(bucket: Bucket, tmp_path: Path, step: str) -> None:
+    """It reported intact backups as damaged, and advised restoring an older state."""
+    async with bucket.served(tmp_path / "data") as site:
+        peer, loop, numbers = await site.peer(), asyncio.get_running_loop(), itertools.count()
+        await bucket.write(peer, next(numbers))
+        await flush(site)
+        [first] = bucket.archive.bases()
+
+        async def is_pruned() -> bool:
+            await bucket.write(peer, next(numbers))
+            await flush(site)
+            return all(one.after > first.at for one in bucket.archive.segments(1))
+
+        def delayed(replay: ArchiveReplay, *arguments: Any) -> Any:
+            with patch:  # only the first call is delayed
+                patch.enter_context(mock.patch.object(retention, "LOG_BYTES_MIN", 2 * retention.SEGMENT_BYTES_MIN))
+                asyncio.run_coroutine_threadsafe(until(is_pruned), loop).result()
+            return getattr(replay, step)(*arguments)
+
+        with ExitStack() as patch:
+            patch.enter_context(mock.patch.object(ArchiveReplay, step, delayed))
+            found = await rehearsed(bucket, site)
+        assert first not in bucket.archive.bases()
+        assert (found.errors, found.is_compared) == ([], True)
 
 
 @pytest.mark.parametrize("damaged", ["bases/{}.*", "parts/{}/0"])
