@@ -89,6 +89,7 @@ def test_they_outlast_leases_deleted_snapshots_and_reconnects(cluster: Cluster, 
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(3600)  # on a busy machine, the flood alone has taken 1,000 s
 def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Path) -> None:
     top = cluster.mount("paused") / here.name
     with submounts(top) as check:
