@@ -40,7 +40,10 @@ _NAMED_MAX: Final = 20
 
 
 class BaseReplaced(ArchiveDamaged):
-    """Objects are missing only because the running cluster has pruned the base that a replay began with."""
+    """A replay cannot go on, because the running cluster has replaced its base with newer ones. Nothing is damaged."""
+
+    def __init__(self) -> None:
+        super().__init__("the cluster has replaced the backups that were being read with newer ones; repeat the command")
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,8 +160,10 @@ class ArchiveReplay:
                 self._install(base)
                 return
             except ArchiveDamaged as damage:
-                self._require_kept(base)
                 if base == bases[-1]:
+                    listed = self._archive.bases(base.group)
+                    if bases[0] not in listed and any(one > bases[0] for one in listed):
+                        raise BaseReplaced from damage
                     raise ArchiveDamaged(f"{damage}. An earlier state may be intact; try --backup or --until") from damage
                 say(f"warning: {damage}; using an older base, and more of the log")
 
@@ -187,6 +192,7 @@ class ArchiveReplay:
             except ArchiveDamaged as damage:
                 is_reached = self.store.digest == self._digest and self._is_at_time()  # the damage is behind the target
                 if not is_reached:
+                    self._require_unpruned(self._archive.bases(self._target.group))
                     raise self._broken(str(damage)) from damage
             self.store.checkpoint()
         if not is_reached and not self._is_at_time():
@@ -195,9 +201,14 @@ class ArchiveReplay:
     def _require_end(self, beyond: list[ArchiveSegment]) -> None:
         """Raise ArchiveDamaged unless the log really ends here. `beyond`: the segments that do not continue it."""
         group = self._target.group
+        self._require_unpruned(bases := self._archive.bases(group))
         if self._target.backup is not None or any(one.timeline == self._base.timeline for one in beyond):
             raise self._broken(f"the log of Raft group {group} has a gap after index {self.store.index_applied}")
-        if beyond and not self._target.until_ns:
+        if self._target.until_ns:
+            return
+        if any(one.timeline > self._base.timeline for one in bases):
+            raise BaseReplaced
+        if beyond:
             raise self._broken(f"Raft group {group} has a newer log, in timeline {beyond[-1].timeline}, but no base")
 
     def _is_at_time(self) -> bool:
@@ -259,16 +270,15 @@ class ArchiveReplay:
             advance(segment.stored.size, total)
         return backup is not None and store.index_applied >= backup.at
 
-    def _require_kept(self, base: Base) -> None:
-        """Raise BaseReplaced if the store has newer bases in place of this one."""
-        listed = self._archive.bases(base.group)
-        if base not in listed and any(one > base for one in listed):
-            why = "the cluster has written newer backups meanwhile, and has deleted the ones that were being read"
-            raise BaseReplaced(f"{why}; repeat the command")
+    def _require_unpruned(self, bases: list[Base]) -> None:
+        """Raise BaseReplaced if the cluster has pruned the log that continues this state. It keeps the log of a timeline from
+        the first of its `bases` on."""
+        timeline, at = self._base.timeline, self.intact_at
+        first = min((one for one in bases if one.timeline >= timeline), default=None)
+        if first is not None and (first.timeline, first.at) > (timeline, at):
+            raise BaseReplaced
 
     def _broken(self, why: str) -> ArchiveDamaged:
-        """The error for a log that is damaged or incomplete. Raises BaseReplaced if that explains it."""
-        self._require_kept(self._base)
         before = time_text(self.wall_ns + _TICK_NS)[:23]
         return ArchiveDamaged(
             f"{why}. The backups are intact up to {before} UTC; to restore that state, add --until '{before}'"

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from keelfs.admin.backup.rehearsal import Rehearsed, rehearse
-from keelfs.admin.backup.replay import ArchiveReplay
+from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced, RecoveryTarget
 from keelfs.admin.fsck.source import StoppedNode
 from keelfs.admin.node import node_directory
 from keelfs.admin.node.node_settings import complete
@@ -33,6 +33,7 @@ from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
+from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import copied, promote
@@ -251,6 +252,25 @@ async def test_a_rehearsal_starts_over_when_the_cluster_prunes_its_base(bucket: 
             found = await rehearsed(bucket, site)
         assert first not in bucket.archive.bases()
         assert (found.errors, found.is_compared) == ([], True)
+
+
+@pytest.mark.parametrize(("is_pruned", "until_ns"), [(True, 0), (True, 1 << 62), (False, 0)])
+async def test_a_replay_notices_a_new_timeline(bucket: Bucket, tmp_path: Path, is_pruned: bool, until_ns: int) -> None:
+    """The log of the old timeline was pruned as a whole. That left no gap, so the restore ended at the base without a word."""
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(await site.peer(), 1)
+        await flush(site)
+    archive, target = bucket.archive, RecoveryTarget(1, until_ns=until_ns)
+
+    def overtaken() -> None:
+        with ArchiveReplay(archive, target, tmp_path, silent) as replay:
+            replay.install(old := archive.bases())
+            new = archive.add_base(1, "000009-99999999", 100, changelog_pb2.ArchivedBase(), [b"state"])
+            archive.remove_bases(1, [new] if is_pruned else [*old, new])
+            replay.advance()
+
+    with pytest.raises(BaseReplaced):
+        await asyncio.to_thread(overtaken)
 
 
 @pytest.mark.parametrize("damaged", ["bases/{}.*", "parts/{}/0"])
