@@ -143,18 +143,26 @@ def plan(directory: Path, count: int | None = None, groups: int = 1) -> LocalPla
 
 def _require_same_path(directory: Path) -> None:
     """Raise ClientError if the directory was moved or copied. Its volume would keep new data in the former place."""
-    if (former := former_path(directory)) is None:
+    if (former := _former_path(directory)) is None:
         return
     advice = "Move it there, or make that path a symbolic link to it"
-    if former.exists():
-        advice = "That directory still exists, so this one seems to be a copy; use the original"
+    if is_copy(directory):
+        advice = "The original is still there, so use that instead of this copy"
     raise ClientError(
         f"{directory} was set up as {former}, and its volume and settings still name that path. {advice}",
         exit_code=ExitCode.USAGE,
     )
 
 
-def former_path(directory: Path) -> Path | None:
+def is_copy(directory: Path) -> bool:
+    """Whether the directory was copied from one that is still in its place. Raises ClientError."""
+    if (former := _former_path(directory)) is None or not former.is_dir():
+        return False
+    own, original = load(directory), load(former)
+    return own is not None and original is not None and own.url == original.url
+
+
+def _former_path(directory: Path) -> Path | None:
     """Where the directory was set up, if it has been moved or copied since. Raises ClientError."""
     try:
         former = Path(json.loads((directory / PATH).read_bytes()))

@@ -33,8 +33,7 @@ def stop(directory: Path) -> list[str]:
     supervisor = holder(directory / "up.lock")
     own = _children(supervisor) if supervisor is not None else ()
     serves = any(holder(lock) is not None for lock in locks.values())  # if not, another cluster may have the ports
-    former = None if serves else local_plan.former_path(directory)
-    is_copy = former is not None and former.exists()  # the mounts with its URL belong to the original
+    is_copy = not serves and local_plan.is_copy(directory)  # then the mounts with its URL belong to the original
     url = None if plan is None or is_copy else VolumeUrl.parse(plan.url)
     mountpoints = [mount.mountpoint for mount in keelfs_mounts() if url is not None and _is_of(mount, url, or_other=serves)]
     mounts = {mountpoint: MountRecord(mountpoint).pid() for mountpoint in mountpoints}

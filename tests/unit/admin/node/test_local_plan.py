@@ -151,3 +151,6 @@ def test_stopping_a_copy_leaves_the_mounts_of_the_original(tmp_path: Path, monke
     monkeypatch.setattr(stopping, "unmount_and_store", Mock())
     assert stopping.stop(shutil.copytree(original, tmp_path / "copy")) == []
     assert stopping.stop(original) == [f"the mount on {mount.mountpoint}"]
+    moved = original.rename(tmp_path / "moved")
+    original.mkdir()
+    assert stopping.stop(moved) == [f"the mount on {mount.mountpoint}"], "a new directory in the former place is no original"
