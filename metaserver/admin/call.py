@@ -45,7 +45,8 @@ class Call:
         return self.grants[0].role if self.grants else None
 
     def tops(self, volume: str) -> list[int]:
-        """A tenant's directories in a volume. Other callers get none, which means the whole volume. Raises Denied, FsError."""
+        """A tenant's directories in a volume. Other callers get an empty list, which stands for the whole volume.
+        Raises Denied, FsError."""
         if self.tenant is None:
             return []
         if not (scopes := self.tenant.scopes(volume)):

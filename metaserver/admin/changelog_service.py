@@ -76,11 +76,11 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
 
     @answering
     async def Sync(self, request: changelog_pb2.SyncRequest, call: Call) -> changelog_pb2.SyncReply:
-        if not request.volume and call.tenant is None:  # `_reported` waits only for a named volume's grace period
+        if not request.volume and call.tenant is None:  # without a volume, `_reported` waits for no grace period
             while wanted := (leases := self._leader_state().leases).any_grace():
                 await leases.answered(wanted)
         await self._reported(request.volume, call)
-        call.tops(request.volume)  # refuses a stranger before the volume is looked up
+        call.tops(request.volume)  # first, so that a tenant without a grant does not learn whether the volume exists
         if request.volume:
             self._find(request.volume)
         return changelog_pb2.SyncReply()
@@ -123,7 +123,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     @streaming
     async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
         log = self._log()
-        if request.once or request.now or request.path:  # before these, a reader calls Sync (keelfs/changes.py)
+        if request.once or request.now or request.path:  # this node must have what the reader's Sync has collected
             await self._current()
         wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
         await self._require_own_position(request, wanted.volume, log)

@@ -71,7 +71,7 @@ class NodeView:
     answers: bool
     why: str
     reachable: bool  # reported by the leader; False without a leader
-    lag: int | None  # entries that it has not received, or not applied yet; None without a leader
+    lag: int | None  # the leader's entries that it has not applied yet; None without a leader
     role: str
     term: int
     leader: str
@@ -463,8 +463,9 @@ def _of_voter(node: NodeView, leader: str) -> Iterator[Problem]:
         advice = f"check the network and the certificates between {name} and the leader"
         yield Problem(ProblemKind.NODE_DISCONNECTED, name, f"{name} is not connected to the leader {leader}", advice)
     elif node.lag is not None and node.lag > LAG_MAX:
+        ahead = "its own log" if name == leader else "the leader"
         advice = f"wait for {name} to catch up. If the lag grows, check the disk and network there"
-        yield Problem(ProblemKind.NODE_BEHIND, name, f"{name} is {node.lag} entries behind the leader", advice)
+        yield Problem(ProblemKind.NODE_BEHIND, name, f"{name} is {node.lag} entries behind {ahead}", advice)
     if node.read_only:
         advice = f"check the free disk space and the log of {name}"
         if node.read_only_reason.startswith(REPLACED):

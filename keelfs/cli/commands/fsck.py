@@ -70,7 +70,7 @@ def _check_node(data: Path, group: int | None, options: FsckOptions) -> Findings
     from keelfs.admin.node import group_directory, node_directory
 
     if options.objects:
-        danger = "Objects that the original has deleted since would count as lost, so check the copy with --metadata-only"
+        danger = "Objects that the original has deleted meanwhile would count as lost, so check the copy with --metadata-only"
         node_directory.require_original(data, danger)
 
     def check(directory: Path) -> Findings:
