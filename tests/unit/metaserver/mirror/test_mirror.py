@@ -157,7 +157,7 @@ async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_p
 
 async def test_a_promoted_mirror_accepts_changes_as_soon_as_it_has_answered(tmp_path, monkeypatch):
     """`keelfs mirror promote` adopts the objects next, which changes the volumes' settings."""
-    monkeypatch.setattr(Writes, "wait_for_answers", lambda _: asyncio.Event().wait())  # no renewal in the background
+    monkeypatch.setattr(Writes, "wait_for_answers", lambda _: let_pass_async(0.5, "the new leadership begins late"))
     async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub, copy.admin_stub() as admin:
         await equal(source, copy)
         await stub.Promote(changelog_pb2.PromoteRequest())
