@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 
 import pytest
 
@@ -80,6 +81,27 @@ def test_a_drain_may_evict_only_one_pod(release: Release) -> None:
     with pytest.raises(Refused, match="disruption budget"):
         evict(PODS[1])
     release.namespace.wait_ready(*PODS)
+
+
+@pytest.mark.soak
+def test_a_pod_waits_on_a_copied_disk_until_the_operator_runs_the_command_in_its_log(
+    release: Release, namespace: Namespace
+) -> None:
+    own, pod = release.namespace, PODS[1]
+
+    def log() -> str:
+        return own.kubectl("logs", pod, "-c", "join", check=False).stdout
+
+    with writing(namespace, "a copied disk"):
+        # The server is running, so we copy only the file by which it recognizes a copy.
+        own.sh(pod, "cd /data/node && cp -p copy-guard copy && mv copy copy-guard")
+        own.delete("pod", pod)
+        eventually(lambda: "is a copy of a data directory" in log(), "the refusal")
+        own.kubectl(*shlex.split(log().partition("then run: kubectl ")[2]))  # fails unless the init container still waits
+        own.wait_ready(pod)
+    assert "has its data" in log()
+    wait_until_healthy(release)
+    release.keelfs("cluster", "verify")
 
 
 @pytest.mark.soak
