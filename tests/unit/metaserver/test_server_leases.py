@@ -499,12 +499,19 @@ async def test_a_command_at_a_new_leader_waits_for_the_journals_of_earlier_lease
         assert (await answer).attr == late.attr
 
 
-async def test_a_sync_of_all_volumes_waits_for_their_grace_periods(tmp_path: Path, short_lease: None) -> None:
+async def test_a_sync_of_all_volumes_waits_for_their_grace_periods(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
-        volume = one.mine.attached.volume_id
+        mine, theirs = one.mine.attached, one.theirs.attached
     async with serving(tmp_path, volume=False) as harness:
-        await archived.ask(harness, lambda client: client.sync_changelog())
-        assert not harness.server.leader_state.leases.grace(volume)
+        table = harness.server.leader_state.leases
+        with mock.patch.object(table, "answered", wraps=table.answered) as answered:
+            syncing = asyncio.create_task(archived.ask(harness, lambda client: client.sync_changelog()))
+            await until(lambda: answered.called)
+        assert answered.call_args_list[0].args[0], "it waits for nobody"
+        for attached in (mine, theirs):  # their return ends the grace period
+            await mount(harness, session=attached.session, secret=attached.secret, leases=False)
+        await syncing
+        assert not table.grace(mine.volume_id)
         with pytest.raises(ClientError, match="there is no volume 'mistyped'"):
             await archived.ask(harness, lambda client: client.sync_changelog("mistyped"))
 
