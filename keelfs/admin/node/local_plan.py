@@ -158,7 +158,11 @@ def is_copy(directory: Path) -> bool:
     """Whether the directory was copied from one that is still in its place. Raises ClientError."""
     if (former := _former_path(directory)) is None or not former.is_dir():
         return False
-    own, original = load(directory), load(former)
+    own = load(directory)
+    try:
+        original = load(former)
+    except ClientError as error:
+        return isinstance(error.__cause__, OSError)  # a plan that we may not read can be the original's
     return own is not None and original is not None and own.url == original.url
 
 

@@ -68,6 +68,17 @@ def confirmed_holder(lock: Path) -> int | None:
     )
 
 
+def require_own_lock(lock: Path) -> None:
+    """Raise ClientError if the lock's holder has opened it under another name, as when `cp -al` has copied its directory."""
+    if (pid := holder(lock)) is None or lock.stat().st_nlink == 1:
+        return
+    for one in Path(f"/proc/{pid}/fd").glob("*"):
+        with contextlib.suppress(OSError):  # it was closed
+            if (opened := one.readlink()).name == lock.name and one.samefile(lock) and opened != lock.resolve():
+                why = f"{lock} is a hard link to {opened}, which process {pid} has locked"
+                raise ClientError(f"nothing was stopped, because {why}; to stop that process, name its own directory")
+
+
 def _may_have_open(pid: int, file: Path) -> bool:
     """Whether the process has the file open, is exiting, or cannot be inspected."""
     descriptors = Path(f"/proc/{pid}/fd")

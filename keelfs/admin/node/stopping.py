@@ -13,7 +13,7 @@ from pathlib import Path
 from keelfs.admin.mounting.unmounting import require_clean_end, unmount_and_store
 from keelfs.admin.node import group_directory, local_plan
 from keelfs.admin.node.local_plan import META
-from keelfs.admin.node.processes import end, holder
+from keelfs.admin.node.processes import end, holder, require_own_lock
 from keelfs.base import mount_table
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -29,6 +29,8 @@ def stop(directory: Path) -> list[str]:
     locks = {place: group_directory.lock(place) for place in places}
     if plan is None and not any(lock.exists() for lock in locks.values()):
         raise ClientError(f"{directory} is not a directory of 'keelfs up' or 'keelfs server'", exit_code=ExitCode.USAGE)
+    for lock in (directory / "up.lock", *locks.values()):
+        require_own_lock(lock)
     ended = []
     supervisor = holder(directory / "up.lock")
     own = _children(supervisor) if supervisor is not None else ()

@@ -154,3 +154,14 @@ def test_stopping_a_copy_leaves_the_mounts_of_the_original(tmp_path: Path, monke
     moved = original.rename(tmp_path / "moved")
     original.mkdir()
     assert stopping.stop(moved) == [f"the mount on {mount.mountpoint}"], "a new directory in the former place is no original"
+    (original / local_plan.FILE_NAME).write_text("{}")
+    assert stopping.stop(moved) == [f"the mount on {mount.mountpoint}"], "nor is one with another program's file"
+
+
+def test_stopping_a_copy_made_of_hard_links_leaves_the_original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    local_plan.plan(original := tmp_path / "old")
+    monkeypatch.setattr(stopping, "end", Mock())
+    with local_plan.locked(original):
+        with pytest.raises(ClientError, match=f"is a hard link to {original}/"):
+            stopping.stop(shutil.copytree(original, tmp_path / "copy", copy_function=os.link))
+        assert stopping.stop(original) == ["keelfs up and what it has started"]
