@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from keelfs.admin.stores import backup_setup
-from keelfs.base.console import command, counted, second_text
+from keelfs.base.console import command, counted, say, second_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import SCHEME
@@ -40,6 +41,10 @@ class Backup(NamedTuple):
     @property
     def name(self) -> str:
         return self.about.name or LATEST
+
+    def is_of(self, volume: str) -> bool:
+        """Whether its volume has this name or uuid."""
+        return volume in (self.about.volume, self.about.uuid)
 
 
 class WritingCluster(NamedTuple):
@@ -134,25 +139,55 @@ def last_writer(archive: Archive, group: int) -> WritingCluster | None:
 
 
 def backups(archive: Archive, volume: str = "") -> list[Backup]:
-    """The backups of all volumes, or of those with this name or uuid. They come by volume, and then oldest first."""
-    latest, earlier = archive.volumes()
+    """The backups of all volumes, or of those with this name or uuid. They come by volume, and then oldest first. Prints a
+    warning for each damaged description."""
+    entries = _listed(archive)
     if volume:  # a name is only in the contents, and one entry for each volume tells it
-        samples: dict[str, Latest | Earlier] = {one.uuid: one for one in earlier}
-        samples.update({one.uuid: one for one in latest})
-        uuids = {
-            one.about.uuid for one in _described(archive, samples.values()) if volume in (one.about.volume, one.about.uuid)
-        }
-        latest, earlier = [one for one in latest if one.uuid in uuids], [one for one in earlier if one.uuid in uuids]
-    found = _described(archive, [*earlier, *latest])
-    writers = {group: last_writer(archive, group) for group in {one.group for one in latest}}
+        samples = _described(archive, {one.uuid: one for one in entries}.values())
+        others = {one.entry.uuid for one in samples if not one.is_of(volume)}
+        entries = [one for one in entries if one.uuid not in others]
+    found = _described(archive, entries)
+    incomplete = {one.uuid for one in set(entries) - {one.entry for one in found}}
+    found = [one for one in found if one.entry.uuid not in incomplete]
+    found += [one for uuid in sorted(incomplete) for one in _read_again(archive, uuid) if not volume or one.is_of(volume)]
+    groups = {one.entry.group for one in found if isinstance(one.entry, Latest)}
+    writers = {group: last_writer(archive, group) for group in groups}
     for one in found:
         if isinstance(one.entry, Latest) and (writer := writers[one.entry.group]) is not None:
             one.about.created_s = writer.written_s
     return sorted(found, key=lambda one: (one.about.volume, one.about.uuid))
 
 
+def _listed(archive: Archive, uuid: str = "") -> list[Latest | Earlier]:
+    latest, earlier = archive.volumes(uuid)
+    return [*earlier, *latest]
+
+
+def _read_again(archive: Archive, uuid: str) -> list[Backup]:
+    """The backups of a volume with an entry that could not be read. If the cluster has replaced or removed that entry, it is
+    no longer listed. Otherwise it is damaged, but its signed name has all that a restore needs."""
+    entries = _listed(archive, uuid)
+    intact = {one.entry: one for one in _described(archive, entries)}
+    name = next((one.about.volume for one in intact.values()), uuid)
+    damaged = {one: _from_name(one, name) for one in entries if one not in intact}
+    for one in damaged.values():
+        advice = f"you can still restore it with --volume {name}"
+        if one.about.ends_timeline:
+            advice += ", but files that are excluded from backups may then appear without their data"
+        say(f"warning: the description of backup {one.name} of volume {name} is damaged; {advice}")
+    return [intact.get(one) or damaged[one] for one in entries]
+
+
+def _from_name(entry: Latest | Earlier, volume: str) -> Backup:
+    about = admin_pb2.Backup(volume=volume, uuid=entry.uuid, group=entry.group)
+    if isinstance(entry, Earlier):
+        about.name, about.created_s = entry.name, int(datetime.fromisoformat(entry.time).timestamp())
+        about.ends_timeline = True  # unknown. With this value, a restore does not rely on the backup's snapshot
+    return Backup(entry, about)
+
+
 def _described(archive: Archive, entries: Iterable[Latest | Earlier]) -> list[Backup]:
-    """Describe the entries, except those that have expired meanwhile or that the cluster has not written."""
+    """Describe the entries, except those that are missing or damaged."""
     wanted = list(entries)
     try:
         return [Backup(*pair) for pair in zip(wanted, archive.describe(wanted), strict=True)]
@@ -167,7 +202,7 @@ def chosen(source: OpenedArchive, volume: str, name: str) -> Backup:
     every = backups(source.archive, volume)
     fitting = list({one.about.uuid: one for one in every if one.name == name}.values())
     if not fitting:
-        what = f"no backup {name} of volume {volume}" if every else f"no volume {volume}"
+        what = f"no backup {name} of volume {volume} (its newest is {every[-1].name})" if every else f"no volume {volume}"
         why = f"the backups have {what}; see them with: {command('backup', 'list', source.url)}"
         raise ClientError(why, exit_code=ExitCode.NO_VOLUME)
     if len(fitting) > 1:

@@ -108,7 +108,7 @@ def _store_with_data(source: OpenedArchive, backup: Backup, txn: ReadTxn, volume
         if any(store.list(f"{settings.objects(volume.name).prefix}/{sharing.FOLDER}/")):
             return then
     latest = [one.about.store for one in backups_of(source.archive, settings.uuid) if isinstance(one.entry, Latest)]
-    return present or next(iter(latest), then)
+    return present or next(filter(None, latest), then)
 
 
 def _live(client: AdminClient, backup: Backup) -> admin_pb2.Volume | None:

@@ -172,6 +172,20 @@ async def store_of_copy(site: Harness, bucket: Bucket, backup: str) -> str:
     return store_owner.store_urls(done.loaded.volume)[0].rpartition("/")[2]
 
 
+@pytest.mark.parametrize("is_latest", [True, False])
+async def test_a_backup_with_a_damaged_description_is_restored(
+    bucket: Bucket, tmp_path: Path, capsys: pytest.CaptureFixture[str], is_latest: bool
+) -> None:
+    """The rehearsal passed, and the restore found no such backup, or no such volume."""
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(await site.peer(), 1)
+        earlier = await back_up(site)
+        name = "latest" if is_latest else earlier
+        bucket.file(f"volumes/*/{name}_*").write_bytes(b"rot")
+        assert await store_of_copy(site, bucket, name) == bucket.path.name
+    assert f"the description of backup {name} of volume vol is damaged" in capsys.readouterr().err
+
+
 async def test_a_copy_from_a_former_archive_reads_the_former_store(bucket: Bucket, tmp_path: Path) -> None:
     """As after the promotion of a mirror with its own store, which lacks the data of the lost changes."""
     own = Bucket(tmp_path / "own")

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import tracemalloc
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from keelfs.admin.backup import source
+from keelfs.base.errors import ClientError
 from keelfs.metaserver.backup import archive as module
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, ArchiveSegment, Base, Earlier, Latest, archives_in, chain
 from keelfs.objects.key_source import key_id
@@ -178,3 +181,43 @@ def test_destroying_an_archive_leaves_the_others(archive: Archive) -> None:
     archive.add(Latest.of(about := admin_pb2.Backup(uuid="ab", group=1)), about)
     archive.destroy()
     assert [one.key for one in archive.store.list("")] == others
+
+
+def add_latest(archive: Archive, uuid: str, group: int) -> Latest:
+    about = admin_pb2.Backup(volume="private-volume", uuid=uuid, group=group)
+    archive.add(Latest.of(about), about)
+    return Latest.of(about)
+
+
+@pytest.mark.parametrize("read", [0, 1])
+def test_a_volume_that_moves_while_its_backups_are_listed_is_found(
+    archive: Archive, monkeypatch: pytest.MonkeyPatch, read: int
+) -> None:
+    """A restore took another volume with the same name for the only one."""
+    old, expiring, describe, reads = add_latest(archive, "ab", 1), add_backup(archive, 1), archive.describe, itertools.count()
+    add_latest(archive, "cd", 1)
+
+    def overtaken(entries: list[Latest | Earlier]) -> Iterator[admin_pb2.Backup]:
+        if next(reads) == read:
+            add_latest(archive, "ab", 2)
+            archive.remove([old, expiring])
+        return describe(entries)
+
+    monkeypatch.setattr(archive, "describe", overtaken)
+    assert [(one.about.uuid, one.entry.group) for one in source.backups(archive, "private-volume")] == [("ab", 2), ("cd", 1)]
+
+
+def test_a_volume_without_a_latest_state_names_its_newest_backup(archive: Archive) -> None:
+    _, newest = add_backup(archive, 1), add_backup(archive, 2)
+    with pytest.raises(ClientError, match=f"no backup latest .* newest is {newest.name}"):
+        source.chosen(source.OpenedArchive(archive, archive.store.url), "private-volume", "latest")
+
+
+def test_a_volume_without_an_intact_description_is_found_by_its_uuid(
+    archive: Archive, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    entry = add_backup(archive, 1)
+    next(tmp_path.glob("_backups/*/volumes/ab/*")).write_bytes(b"rot")
+    assert not source.backups(archive, "private-volume")
+    assert "--volume ab" in capsys.readouterr().err
+    assert [(one.entry, one.about.created_s) for one in source.backups(archive, "ab")] == [(entry, 1767225600)]
