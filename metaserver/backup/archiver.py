@@ -42,6 +42,7 @@ from keelfs.metaserver.backup.archive import (
     ArchiveDamaged,
     Base,
     Earlier,
+    Latest,
     chain,
     is_timeline_of,
 )
@@ -542,12 +543,22 @@ def _list_end(archive: Archive, end: _End) -> None:
     done = {one.uuid for one in earlier if (one.group, one.timeline, one.at) == (group, timeline, at)}
     last_numbers, time = {one.uuid: one.number for one in earlier}, retention.time_in_name(end.time_s)
     for one in [one for one in own if one.uuid not in done]:
-        with contextlib.suppress(ArchiveDamaged):
-            [about] = archive.describe([one])
-            entry = Earlier(one.uuid, time, last_numbers.get(one.uuid, 0) + 1, group, timeline, at, end.next_slice)
-            about.MergeFrom(admin_pb2.Backup(name=entry.name, created_s=int(end.time_s), ends_timeline=True))
-            archive.add(entry, about)
+        about = _description(archive, one, earlier)
+        entry = Earlier(one.uuid, time, last_numbers.get(one.uuid, 0) + 1, group, timeline, at, end.next_slice)
+        about.MergeFrom(admin_pb2.Backup(group=group, name=entry.name, created_s=int(end.time_s), ends_timeline=True))
+        archive.add(entry, about)
     archive.remove(own)  # the new timeline lists those that it has
+
+
+def _description(archive: Archive, latest: Latest, earlier: list[Earlier]) -> admin_pb2.Backup:
+    """The newest intact description of a volume. If all are damaged, its uuid serves as its name."""
+    with contextlib.suppress(ArchiveDamaged):
+        return next(archive.describe([latest]))
+    for one in reversed(earlier):
+        if one.uuid == latest.uuid:
+            with contextlib.suppress(ArchiveDamaged):
+                return next(archive.describe([one]))
+    return admin_pb2.Backup(volume=latest.uuid, uuid=latest.uuid)
 
 
 def _prune(timeline: Timeline, unlisted: list[Earlier]) -> None:

@@ -80,6 +80,7 @@ def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progr
     replayed: Base | None = None
     if live is not None:
         live.flush_backups()
+    timelines = archive.timelines(group)
     with (
         tempfile.TemporaryDirectory(prefix="keelfs-verify-") as directory,
         ArchiveReplay(archive, target, Path(directory), progress) as replay,
@@ -98,6 +99,8 @@ def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progr
         except BaseReplaced:
             raise
         except ArchiveDamaged as damage:
+            if archive.timelines(group) != timelines:  # a new timeline has no base at first
+                raise BaseReplaced from damage
             found.errors, found.is_damaged = [str(damage)], True
         else:
             found.wall_ns, found.is_compared = replay.wall_ns, live is not None

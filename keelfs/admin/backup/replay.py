@@ -10,6 +10,7 @@ import asyncio
 import math
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -96,7 +97,7 @@ def _base_at(archive: Archive, target: RecoveryTarget, bases: list[Base]) -> Bas
     best = next((one for one in reversed(bases) if _created_ns(archive, one) <= target.until_ns), None)
     nearest = []
     if best is not None:
-        # Those behind the last base have never had a state. Of the others, the store does not tell.
+        # A timeline behind the last base may be that of a failed restore. The replay refuses it only if it has a log.
         later = [one for one in archive.timelines(target.group) if best.timeline < one <= bases[-1].timeline]
         if not later or (ended_ns := archive.describe_timeline(target.group, later[0]).created_ns) > target.until_ns:
             return best
@@ -136,6 +137,7 @@ class ArchiveReplay:
         self._progress = progress
         self._base = Base(target.group, "", 0, "")
         self.wall_ns = self.intact_at = 0
+        self._known: list[Base | Earlier] = []  # listed before the log. Their names show how far each timeline went
         self._digest = b""  # what the cluster had after the last record
         with explained(directory):
             shutil.rmtree(directory / STATE_NAME, ignore_errors=True)
@@ -150,6 +152,8 @@ class ArchiveReplay:
 
     def run(self) -> None:
         """Reach the target, and make the state durable."""
+        group = self._target.group
+        self._known = [*self._archive.bases(group), *[one for one in self._archive.volumes()[1] if one.group == group]]
         self.install(bases_for(self._archive, self._target))
         self.advance()
 
@@ -200,16 +204,39 @@ class ArchiveReplay:
 
     def _require_end(self, beyond: list[ArchiveSegment]) -> None:
         """Raise ArchiveDamaged unless the log really ends here. `beyond`: the segments that do not continue it."""
-        group = self._target.group
+        group, timeline, at = self._target.group, self._base.timeline, self.store.index_applied
         self._require_unpruned(bases := self._archive.bases(group))
-        if self._target.backup is not None or any(one.timeline == self._base.timeline for one in beyond):
-            raise self._broken(f"the log of Raft group {group} has a gap after index {self.store.index_applied}")
-        if self._target.until_ns:
+        if self._target.backup is not None or any(one.timeline == timeline for one in beyond) or self._has_lost_its_end():
+            raise self._broken(f"the log of Raft group {group} has a gap after index {at}")
+        replaced_ns = self._replaced_ns()
+        if 0 < self._target.until_ns < replaced_ns:
             return
-        if any(one.timeline > self._base.timeline for one in bases):
+        if any(one.timeline > timeline for one in bases):
             raise BaseReplaced
         if beyond:
-            raise self._broken(f"Raft group {group} has a newer log, in timeline {beyond[-1].timeline}, but no base")
+            why = f"Raft group {group} has a newer log, in timeline {beyond[-1].timeline}, but no base"
+            why += ". If the cluster runs, it may still be writing that base; repeat the command later"
+            raise self._broken(why, replaced_ns - _TICK_NS)
+
+    def _has_lost_its_end(self) -> bool:
+        """Whether a base or an earlier backup shows that the log once went further.
+
+        An idle cluster can leave a base ahead of its log. So an intact base after the wanted time only causes a warning."""
+        ahead = [one for one in self._known if one.timeline == self._base.timeline and one.at > self.store.index_applied]
+        last = max(ahead, key=lambda one: (one.at, isinstance(one, Base)), default=None)
+        if isinstance(last, Base) and 0 < self._target.until_ns < _created_ns(self._archive, last) < math.inf:
+            when = time_text(self.wall_ns)[:23]
+            say(f"warning: the log of Raft group {last.group} ends at {when} UTC; any later change is not restored")
+            return False
+        return last is not None
+
+    def _replaced_ns(self) -> int:
+        """When the next timeline began; 0 if there is none, or if its record is lost."""
+        group = self._target.group
+        for following in [one for one in self._archive.timelines(group) if one > self._base.timeline][:1]:
+            with suppress(ArchiveDamaged):
+                return self._archive.describe_timeline(group, following).created_ns
+        return 0
 
     def _is_at_time(self) -> bool:
         """Whether the state is that of the wanted time, so that it does not matter what follows."""
@@ -272,14 +299,16 @@ class ArchiveReplay:
 
     def _require_unpruned(self, bases: list[Base]) -> None:
         """Raise BaseReplaced if the cluster has pruned the log that continues this state. It keeps the log of a timeline from
-        the first of its `bases` on."""
+        the first of its `bases` on, and deletes a base before its log."""
         timeline, at = self._base.timeline, self.intact_at
         first = min((one for one in bases if one.timeline >= timeline), default=None)
         if first is not None and (first.timeline, first.at) > (timeline, at):
             raise BaseReplaced
 
-    def _broken(self, why: str) -> ArchiveDamaged:
-        before = time_text(self.wall_ns + _TICK_NS)[:23]
+    def _broken(self, why: str, unchanged_ns: int = 0) -> ArchiveDamaged:
+        """An error that advises the latest time that works, because all Raft groups go back to it. `unchanged_ns`: until when
+        this group is known to have had no further change."""
+        before = time_text(max(self.wall_ns + _TICK_NS, unchanged_ns))[:23]
         return ArchiveDamaged(
             f"{why}. The backups are intact up to {before} UTC; to restore that state, add --until '{before}'"
         )

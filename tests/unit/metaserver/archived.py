@@ -106,13 +106,13 @@ class Bucket:
         await peer.send(pb.ClientFrame(released=[ino]))
         return first
 
-    async def state(self, backup: Earlier | None = None) -> dict[bytes, bytes]:
-        """The latest state of the first Raft group, or that of an earlier backup."""
+    async def state(self, backup: Earlier | None = None, until_ns: int = 0) -> dict[bytes, bytes]:
+        """The latest state of the first Raft group, or that of an earlier backup or time."""
 
         def replayed() -> dict[bytes, bytes]:
             with (
                 tempfile.TemporaryDirectory() as place,
-                ArchiveReplay(self.archive, RecoveryTarget(1, backup), Path(place), silent) as replay,
+                ArchiveReplay(self.archive, RecoveryTarget(1, backup, until_ns), Path(place), silent) as replay,
             ):
                 replay.run()
                 return dict(replay.store.full_scan())

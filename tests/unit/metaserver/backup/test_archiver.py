@@ -8,7 +8,9 @@ import itertools
 import json
 import shutil
 import threading
+import time
 from contextlib import ExitStack, closing
+from datetime import datetime
 from pathlib import Path
 from typing import Any, cast
 from unittest import mock
@@ -29,6 +31,8 @@ from keelfs.core.model import KeyChange
 from keelfs.core.ops.repair import digest
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.backup import retention
+from keelfs.metaserver.backup.archive import ArchiveDamaged, Base
+from keelfs.metaserver.backup.archiver import keep_end
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.objects.local_dir import LocalDir
@@ -254,7 +258,91 @@ async def test_a_rehearsal_starts_over_when_the_cluster_prunes_its_base(bucket: 
         assert (found.errors, found.is_compared) == ([], True)
 
 
-@pytest.mark.parametrize(("is_pruned", "until_ns"), [(True, 0), (True, 1 << 62), (False, 0)])
+async def test_a_rehearsal_starts_over_when_the_cluster_begins_a_timeline(bucket: Bucket, tmp_path: Path) -> None:
+    """The new timeline has its log before its first base, which looked like damage."""
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+    advance = ArchiveReplay.advance
+
+    def overtaken(replay: ArchiveReplay, *arguments: Any) -> None:
+        add_log_without_a_base(bucket, time.time_ns())
+        advance(replay, *arguments)
+
+    with mock.patch.object(ArchiveReplay, "advance", overtaken), pytest.raises(BaseReplaced):  # each attempt is overtaken
+        await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)
+
+
+def add_log_without_a_base(bucket: Bucket, created_ns: int) -> None:
+    timeline = bucket.archive.add_timeline(1, "other", changelog_pb2.ArchivedTimeline(created_ns=created_ns))
+    (segment := changelog_pb2.ArchivedSegment()).batches.add(last=105)
+    bucket.archive.add_segment(Base(1, timeline, 100, ""), 100, segment)
+
+
+def advised_ns(error: Exception) -> int:
+    """The time after `--until` in a message."""
+    text = str(error).rpartition("--until ")[2].strip("'")
+    return round(datetime.fromisoformat(f"{text}Z").timestamp() * 1000) * 10**6
+
+
+async def test_a_restore_to_a_time_does_not_end_in_a_timeline_that_was_replaced_by_then(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(await site.peer(), 1)
+        await flush(site)
+    add_log_without_a_base(bucket, begun_ns := time.time_ns() + 10**10)
+    with pytest.raises(ArchiveDamaged, match="has a newer log") as refused:
+        await bucket.state(until_ns=begun_ns)
+    assert advised_ns(refused.value) > begun_ns - 10**7, "other Raft groups would lose what they did while this one was idle"
+    for until_ns in (begun_ns - 1, advised_ns(refused.value)):
+        assert files_in(await bucket.state(until_ns=until_ns)) == {1}
+
+
+@pytest.mark.parametrize("until_ns", [0, 1 << 62])
+@pytest.mark.parametrize("later", ["base", "backup"])
+async def test_a_restore_notices_that_the_end_of_the_log_is_lost(
+    bucket: Bucket, tmp_path: Path, later: str, until_ns: int
+) -> None:
+    """That left no gap, so the restore gave a state older than a damaged base, or than a listed backup."""
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(peer := await site.peer(), 1)
+        await back_up(site)  # it keeps the first base
+        kept = len(bucket.archive.segments(1))
+        await bucket.write(peer, 2)
+        await (new_base(bucket, site) if later == "base" else back_up(site))
+    bucket.store.delete([one.stored.key for one in bucket.archive.segments(1)[kept:]])
+    if later == "base":
+        bucket.file(f"bases/{bucket.archive.bases()[-1].path}.*").write_bytes(b"rot")
+    with pytest.raises(ArchiveDamaged, match="has a gap") as refused:
+        await bucket.state(until_ns=until_ns)
+    assert files_in(await bucket.state(until_ns=advised_ns(refused.value))) == {1}
+
+
+async def test_a_base_ahead_of_an_idle_log_does_not_stop_a_restore_to_a_time(
+    bucket: Bucket, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(await site.peer(), 1)
+        await back_up(site)
+    archive, until_ns = bucket.archive, time.time_ns() + 10**9
+    last = archive.segments(1)[-1]
+    archive.add_base(1, last.timeline, last.last + 1, changelog_pb2.ArchivedBase(created_ns=until_ns + 1), [b"state"])
+    keep_end(archive, 1)  # it lists a backup at that base
+    assert files_in(await bucket.state(until_ns=until_ns)) == {1}
+    assert "any later change is not restored" in capsys.readouterr().err
+
+
+async def test_the_end_of_a_timeline_is_kept_for_a_volume_with_a_damaged_description(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await back_up(site)
+        await bucket.write(await site.peer(), 1)
+        await flush(site)
+    bucket.file("volumes/*/latest_*").write_bytes(b"rot")
+    keep_end(bucket.archive, 1)
+    assert await bucket.files_of_backups() == [set(), {1}]
+    assert [one.volume for one in bucket.archive.describe(bucket.earlier())] == ["vol", "vol"]
+
+
+@pytest.mark.parametrize("until_ns", [0, 1 << 62])
+@pytest.mark.parametrize("is_pruned", [True, False])
 async def test_a_replay_notices_a_new_timeline(bucket: Bucket, tmp_path: Path, is_pruned: bool, until_ns: int) -> None:
     """The log of the old timeline was pruned as a whole. That left no gap, so the restore ended at the base without a word."""
     async with bucket.served(tmp_path / "data") as site:
