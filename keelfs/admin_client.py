@@ -1,7 +1,8 @@
 """Client for the services of a cluster's admin port, for commands. Blocking; errors are raised as ClientError.
 
 - Any node's address works: a node that does not lead names the leader, and the call goes there. While there is no leader (an
-  election takes a second or two) the call is repeated, for up to ELECTION_S.
+  election takes a second or two) the call is repeated, for up to ELECTION_S. The time that a former leader worked on it does
+  not count.
 - A call is repeated on another node only if it certainly had no effect, or if it changes nothing.
 - A client belongs to one Raft group. A call about a volume or the catalog follows referrals to another. For other calls to
   another group, use `of_group`, `of_volume` or `each_group`.
@@ -93,6 +94,7 @@ class _NotHere(Exception):
         super().__init__(str(error))
         self.error = error
         self.leader = leader
+        self.worked_s = 0.0  # how long the node had worked on the call when it was interrupted
 
 
 class _Referred(ClientError):
@@ -198,7 +200,7 @@ class AdminClient(FileCalls):
 
     def _referred(self, ask: Callable[[AdminClient], Iterable[T]]) -> Iterator[T]:
         """What `ask` yields at the group to which the referrals lead. They may lead in a circle while a volume moves."""
-        client, until_s = self, time.monotonic() + self.election_s
+        client, until_s = self, math.inf
         for hops in itertools.count(1):
             begun = False
             try:
@@ -209,7 +211,9 @@ class AdminClient(FileCalls):
             except _Referred as there:
                 if begun:
                     raise ClientError("the volume has moved to another Raft group; repeat the command") from None
-                if hops > _HOPS_MAX and time.monotonic() > until_s:
+                if hops == _HOPS_MAX:
+                    until_s = time.monotonic() + self.election_s
+                elif time.monotonic() > until_s:
                     raise
                 if hops > _HOPS_MAX:  # a node that is cut off from its Raft group refers from an old catalog
                     client.addresses, client._leader = (*client.addresses[1:], client.addresses[0]), ""
@@ -624,6 +628,7 @@ class AdminClient(FileCalls):
         while True:
             failures: list[_NotHere] = []
             yield failures
+            until_s += sum(one.worked_s for one in failures)
             if not (may_be_stale and any(_BROKE in str(one) for one in failures)):
                 told = [one for one in failures if one.leader is not None]
                 if not told or time.monotonic() > until_s:
@@ -636,6 +641,7 @@ class AdminClient(FileCalls):
         self._reach(node)
         service, _, name = method.rpartition(".")
         call: Callable[..., Any] = getattr(_SERVICES.get(service, admin_pb2_grpc.AdminStub)(self._channel(node)), name)
+        began_s = time.monotonic()
         try:
             answer = call(request, **self._options(timeout_s or self._timeout_s))
             if isinstance(call, grpc.UnaryStreamMultiCallable):  # a refusal comes in place of the first piece
@@ -644,6 +650,8 @@ class AdminClient(FileCalls):
             failure = self._failure(node, error, reads=reads)
             if isinstance(failure.error, _Referred):
                 raise failure.error from None
+            if _is_interruption(error):
+                failure.worked_s = time.monotonic() - began_s
             may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or _NOT_SENT in (error.details() or ""))
             if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 may_resend, self.addresses = True, tuple(sorted(self.addresses, key=lambda one: one == node))
@@ -702,8 +710,7 @@ class AdminClient(FileCalls):
     def _failure(self, node: str, error: grpc.RpcError, *, reads: bool) -> _NotHere:
         """Interpret a node's error or silence. `leader` is set when asking again makes sense."""
         code, details = error.code(), error.details() or ""
-        metadata: Any = error.trailing_metadata() or ()
-        trailers = {key: str(value) for key, value in metadata}
+        trailers = _trailers(error)
         if code is grpc.StatusCode.UNAVAILABLE and "keelfs-reason" not in trailers and "keelfs-leader" not in trailers:
             if node in self._channels:
                 self._channels.pop(node).close()  # so that the next call checks again whether the node listens
@@ -743,6 +750,17 @@ class AdminClient(FileCalls):
             why = f"{node} accepts connections but does not answer; check whether its server hangs or is overloaded"
             return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
         return admin_port_failure(tls.files, node, details)
+
+
+def _trailers(error: grpc.RpcError) -> dict[str, str]:
+    metadata: Any = error.trailing_metadata() or ()
+    return {key: str(value) for key, value in metadata}
+
+
+def _is_interruption(error: grpc.RpcError) -> bool:
+    """Whether the node may have worked on the call until it lost its leadership, the volume, or the connection."""
+    was_sent = error.code() is grpc.StatusCode.UNAVAILABLE and _NOT_SENT not in (error.details() or "")
+    return was_sent and _trailers(error).get("keelfs-reason") in ("not-leader", "moving", None)
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -233,6 +234,34 @@ def test_an_election_is_waited_out() -> None:
     with serving(node), client(node.address) as using:
         assert create(using) == "v"
         assert node.calls == 4
+
+
+class SlowNode(Node):
+    """Works for a minute of `clock` on every other call, and then refuses it for this reason. The fifth call succeeds."""
+
+    def __init__(self, reason: str, clock: Mock) -> None:
+        super().__init__("a")
+        self.leader, self.elected_after = "", 4
+        self._reason, self._clock = reason, clock
+
+    def ListVolumes(self, request: Any, context: Any) -> admin_pb2.ListVolumesReply:
+        if self.calls in (0, 2):
+            self.calls += 1
+            self._clock.monotonic.return_value += 60
+            context.set_trailing_metadata((("keelfs-reason", self._reason),) if self._reason else ())
+            context.abort(grpc.StatusCode.UNAVAILABLE, "interrupted")
+        return super().ListVolumes(request, context)
+
+
+@pytest.mark.parametrize("reason", ["not-leader", "moving", "", "no-quorum"])
+def test_a_long_call_still_waits_for_the_election_that_interrupts_it(monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+    """The wait counted from the start of the call, so `keelfs policy run` failed at once. Without a reason, the node died."""
+    monkeypatch.setattr(admin_client, "time", clock := Mock(monotonic=Mock(return_value=0)))
+    slow, follower = SlowNode(reason, clock), Node("b")
+    follower.leader = ""
+    with serving(slow, follower), client(slow.address, follower.address) as using, suppress(ClientError):
+        using.volumes()
+    assert slow.calls == (1 if reason == "no-quorum" else 5), "only the minute without a quorum was spent waiting"
 
 
 def test_a_node_that_is_still_starting_is_waited_for() -> None:
