@@ -1,8 +1,8 @@
 """Client for the services of a cluster's admin port, for commands. Blocking; errors are raised as ClientError.
 
 - Any node's address works: a node that does not lead names the leader, and the call goes there. While there is no leader (an
-  election takes a second or two) the call is repeated, for up to ELECTION_S. The time that a former leader worked on it does
-  not count.
+  election takes a second or two) the call is repeated, for up to ELECTION_S. For a long call, the time that a former
+  leader worked on it does not count.
 - A call is repeated on another node only if it certainly had no effect, or if it changes nothing.
 - A client belongs to one Raft group. A call about a volume or the catalog follows referrals to another. For other calls to
   another group, use `of_group`, `of_volume` or `each_group`.
@@ -650,7 +650,7 @@ class AdminClient(FileCalls):
             failure = self._failure(node, error, reads=reads)
             if isinstance(failure.error, _Referred):
                 raise failure.error from None
-            if _is_interruption(error):
+            if (timeout_s or 0) >= _LONG_S and _is_interruption(error):  # other calls must not repeat a slow refusal
                 failure.worked_s = time.monotonic() - began_s
             may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or _NOT_SENT in (error.details() or ""))
             if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:

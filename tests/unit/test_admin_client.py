@@ -20,7 +20,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
-from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
+from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, policy_pb2
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from tests.kit.waiting import wait_for
 
@@ -76,6 +76,10 @@ class Node(admin_pb2_grpc.AdminServicer):
         finally:
             self.breaks = None
         return admin_pb2.ListVolumesReply()
+
+    def RunPolicies(self, request: Any, context: Any) -> policy_pb2.RunPoliciesReply:
+        self.ListVolumes(request, context)
+        return policy_pb2.RunPoliciesReply()
 
     def PromoteMember(self, request: Any, context: Any) -> admin_pb2.MembersReply:
         self._lead(context)
@@ -260,8 +264,15 @@ def test_a_long_call_still_waits_for_the_election_that_interrupts_it(monkeypatch
     slow, follower = SlowNode(reason, clock), Node("b")
     follower.leader = ""
     with serving(slow, follower), client(slow.address, follower.address) as using, suppress(ClientError):
-        using.volumes()
+        using.run_policies("v", b"")
     assert slow.calls == (1 if reason == "no-quorum" else 5), "only the minute without a quorum was spent waiting"
+
+
+def test_a_short_call_does_not_repeat_a_slow_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admin_client, "time", clock := Mock(monotonic=Mock(return_value=0)))
+    with serving(slow := SlowNode("not-leader", clock)), client(slow.address) as using, pytest.raises(ClientError):
+        using.volumes()
+    assert slow.calls == 1
 
 
 def test_a_node_that_is_still_starting_is_waited_for() -> None:
