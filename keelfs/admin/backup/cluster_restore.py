@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, RecoveryTarget
+from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, LogEndsEarly, RecoveryTarget
 from keelfs.admin.backup.source import OpenedArchive, last_writer, why_outdated
 from keelfs.admin.backup.volume_restore import moved_store
 from keelfs.admin.node import group_directory, node_directory
@@ -124,7 +124,13 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
             replays[group] = stack.enter_context(
                 ArchiveReplay(archive, RecoveryTarget(group, None, wanted.until_ns), directory, progress)
             )
-            replays[group].run()
+            try:
+                replays[group].run()
+            except LogEndsEarly as damage:
+                if wanted.group or {one.group for one in archive.bases()} == {group}:
+                    raise
+                advice = f"restore them one by one with --group N, and give only group {group} that --until"
+                raise ClientError(f"{damage}. That takes all Raft groups back. To avoid this, {advice}") from damage
             done.wall_ns[group] = replays[group].wall_ns
             return replays[group]
 

@@ -47,6 +47,10 @@ class BaseReplaced(ArchiveDamaged):
         super().__init__("the cluster has replaced the backups that were being read with newer ones; repeat the command")
 
 
+class LogEndsEarly(ArchiveDamaged):
+    """A group's log does not lead to the wanted state. The message gives an --until that works."""
+
+
 @dataclass(frozen=True, slots=True)
 class RecoveryTarget:
     """A state of a Raft group: that of an earlier `backup`, that at the time of day `until_ns`, or else the latest."""
@@ -305,13 +309,11 @@ class ArchiveReplay:
         if first is not None and (first.timeline, first.at) > (timeline, at):
             raise BaseReplaced
 
-    def _broken(self, why: str, unchanged_ns: int = 0) -> ArchiveDamaged:
+    def _broken(self, why: str, unchanged_ns: int = 0) -> LogEndsEarly:
         """An error that advises the latest time that works, because all Raft groups go back to it. `unchanged_ns`: until when
         this group is known to have had no further change."""
         before = time_text(max(self.wall_ns + _TICK_NS, unchanged_ns))[:23]
-        return ArchiveDamaged(
-            f"{why}. The backups are intact up to {before} UTC; to restore that state, add --until '{before}'"
-        )
+        return LogEndsEarly(f"{why}. The backups are intact up to {before} UTC; to restore that state, add --until '{before}'")
 
 
 def _records(segment: changelog_pb2.ArchivedSegment, after: int) -> Iterator[changelog_pb2.Record]:

@@ -120,6 +120,37 @@ def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> No
         keelfs("status", "--check", cluster.address)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("damaged", [1, 2])
+def test_a_damaged_log_takes_only_its_own_raft_group_back(home: Path, damaged: int) -> None:
+    """The error advised an --until that also dropped the intact changes of all other groups."""
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", damaged)
+        keelfs("format", cluster.url_of("models"), "--store", f"file://{home}/other", "--group", 3 - damaged)
+        write(cluster.mount("mnt") / "kept", OLD)
+        back_up(cluster)
+        intact = set(home.glob(segments := f"*/_backups/*/log/{damaged}/*/*"))
+        write(home / "mnt" / "lost", NEW)
+        write(cluster.mount("models", url=cluster.url_of("models")) / "weights", NEW)
+        for volume in (VOLUME, "models"):
+            back_up(cluster, volume)
+        cluster.lose()
+        for segment in set(home.glob(segments)) - intact:
+            segment.unlink()
+
+        command = "backup", "restore", cluster.store, "--data", cluster.data()
+        said = keelfs(*command, check=False).stderr
+        assert f"give only group {damaged} that --until" in said
+        until = said.partition("--until '")[2].partition("'")[0]
+        for group in (1, 2):
+            keelfs(*command, "--group", group, *(["--until", until] if group == damaged else []))
+        cluster.server.start()
+        assert os.listdir(cluster.mount("mnt")) == ["kept"]
+        assert (cluster.mount("models", url=cluster.url_of("models")) / "weights").read_bytes() == NEW
+        for name in ("mnt", "models"):
+            write(home / name / "more", OLD)
+
+
 @pytest.mark.parametrize("how", ["until", "old copy"])
 @pytest.mark.sampled(2)
 def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> None:
