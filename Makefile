@@ -12,7 +12,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -32,8 +32,8 @@ setup-packages:
 setup-slurm:
 	PYTHON="$(PYTHON)" .ci/setup slurm
 
-setup-soak:
-	PYTHON="$(PYTHON)" .ci/setup soak
+setup-full:
+	PYTHON="$(PYTHON)" .ci/setup full
 
 $(VENV)/.runtime: requirements.lock pyproject.toml .ci/setup
 	PYTHON="$(PYTHON)" .ci/setup runtime
@@ -77,7 +77,7 @@ check: setup-dev ## before each commit: lint and the fast tests, in two minutes;
 	$(MAKE) -j2 -O lint test-fast
 
 test-fast: setup-dev
-	.ci/test -q --durations=5 -m "not (soak or fuse or hypothesis)" $(shell $(BIN)/python -m tests.groups) \
+	.ci/test -q --durations=5 -m "not (full or fuse or hypothesis)" $(shell $(BIN)/python -m tests.groups) \
 	tests/unit $(addprefix tests/repository/test_,tidy.py docs_architecture.py example_runner.py)
 
 # Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests, unless only tests fail.
@@ -86,6 +86,10 @@ test: needs-root setup-dev ## everything that must pass; about 25 minutes on 2 c
 	nice -n 19 $(MAKE) -k lint docs >build/lint.log 2>&1 & \
 	$(MAKE) compile-tests && .ci/test; tests=$$?; wait $$!; lint=$$?; \
 	if [ $$tests = 0 ] || [ $$lint != 0 ]; then cat build/lint.log; fi; exit $$((tests ? tests : lint))
+
+test-full: setup-dev setup-full $(LIBRARIES)/.ready compile-tests ## every test function that needs no Kubernetes, Slurm or package; PART=1/4 runs a quarter, RERUN=1 only what has not passed
+	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python .ci/test --full --part=$(or $(PART),1/1) \
+	$(if $(RERUN),--rerun) $(if $(SEED),--seed=$(SEED)) $(if $(BUDGET),--budget=$(BUDGET))
 
 # Otherwise all workers compile the tests at the same time.
 compile-tests: setup-dev
@@ -115,12 +119,6 @@ chart: setup-dev ## the Helm chart; needs helm or micromamba
 packages: needs-root setup-packages deb ## the package, its guides and the playbook on four machines with systemd; needs root and Debian 12
 	KEELFS_TEST_PACKAGE=$$(realpath dist/keelfs_$(VERSION)-*.deb) $(BIN)/python -m pytest tests/packages
 
-# `make kubernetes` runs the rest of the long tests.
-SOAK = .ci/test --ignore=tests/kubernetes --hypothesis-profile=patient --shard=$(or $(SHARD),1/1) $(if $(RECORD),--record-seconds)
-soak: setup-dev setup-soak ## long runs: more rounds, steps and pairs; SHARD=I/40 runs one part, of about 20 minutes
-	$(SOAK) -m "soak and not alone" --numprocesses=3
-	$(SOAK) -m "soak and alone" --numprocesses=0 || [ $$? = 5 ] # 5: the shard has no such test
-
 system: setup-dev ## the random test of the whole system, for an hour or SECONDS=N; SEED=S repeats a run; needs root
 	$(BIN)/python -m tests.system.whole $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))
 
@@ -145,7 +143,7 @@ manifests: setup-dev ## render packaging/kubernetes/keelfs.yaml from the Helm ch
 	$(BIN)/python -m tests.kubernetes manifests
 
 upgrade-test: setup-dev ## a rolling upgrade under load, forwards and back; tests/kit/real/releases.py chooses the two releases
-	$(BIN)/python -m pytest -s -m soak tests/system/cluster/test_rolling_upgrade.py
+	$(BIN)/python -m pytest -s tests/system/cluster/test_rolling_upgrade.py
 
 posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checkout, NODES=1 or 3
 	tests/posix_suite.sh "$(SUITE)" $(or $(NODES),1)

@@ -1,9 +1,11 @@
-"""`.ci/test [ARGUMENT...]`: runs all tests but the soak with pytest-xdist. The arguments go to pytest.
+"""`.ci/test [ARGUMENT...]`: runs the tests of `make test`, or with `--full` those of `make test-full`.
+
+The arguments go to pytest, which runs the tests in parallel.
 
 - tests/groups.py says which tests share a worker, and in which order they start.
 - Each worker has its own mount namespace (tests/own_mounts.py).
 - The run has its own folder. Processes and mounts that the tests leave behind are ended and named, also after an interrupt.
-- Hypothesis tries the same examples each time, so that a failure comes from the change under test.
+- Without `--full`, random tests start from the same seeds each time, so that a failure comes from the change under test.
 
 The exit code is pytest's.
 """
@@ -35,9 +37,11 @@ _STACKS_MAX: Final = 8
 _FRAMES_MAX: Final = 12
 
 _OPTIONS: Final = (
-    *("-m", "not soak", "-p", "tests.own_mounts", "-p", "tests.worker_stacks", "--hypothesis-profile=ci", "--durations=15"),
+    *("-p", "tests.own_mounts", "-p", "tests.worker_stacks", "--durations=15"),
     *(f"--numprocesses={WORKERS}", "--dist=loadgroup", "--no-loadscope-reorder", "--max-worker-restart=0"),
 )
+_QUICK: Final = ("-m", "not (full or deployment)", "--hypothesis-profile=ci")
+_FULL: Final = ("-m", "not deployment")
 
 
 class Watchdog:
@@ -123,7 +127,8 @@ def main(arguments: list[str]) -> int:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # every worker would compile every test
     watchdog = Watchdog(folder)
     try:
-        return pytest.main([*_OPTIONS, f"--basetemp={folder}/t", *arguments], [watchdog])
+        suite = _FULL if "--full" in arguments else _QUICK
+        return pytest.main([*_OPTIONS, *suite, f"--basetemp={folder}/t", *arguments], [watchdog])
     finally:
         signal.alarm(0)
         sweep(folder, "left behind")

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -22,14 +21,14 @@ from hypothesis import HealthCheck, settings
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server or a command
-from tests import groups, shards, time_limits
+from tests import groups, random_tests, selection, time_limits
 from tests.kit.real.cluster import DURABILITY, SUITE_SETTINGS, Cluster
 from tests.kit.real.zygote import REAL, zygote
 
 WHY_NOT: Final = "needs root" if os.geteuid() != 0 else "" if os.path.exists("/dev/fuse") else "needs /dev/fuse"
 
-#: Of a soak test that names no limit of its own. The others have the one of pyproject.toml.
-SOAK_S: Final = 20 * 60
+#: The time limit of a test that is marked `full` and names none. The others have the one of pyproject.toml.
+FULL_TIMEOUT_S: Final = 20 * 60
 
 # A shell that starts pytest in the background has it ignore SIGINT, and so would every program that a test starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -86,9 +85,9 @@ def _own_logging() -> Iterator[None]:
         structlog.reset_defaults()
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--shard", type=shards.Shard.parse, metavar="I/N", help="run only this part of the soak")
-    parser.addoption("--record-seconds", action="store_true", help="record how long the tests take, to balance the shards")
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    for plugin in (selection, random_tests):
+        pluginmanager.register(plugin)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -98,35 +97,22 @@ def pytest_configure(config: pytest.Config) -> None:
     grpc.insecure_channel("127.0.0.1:1").close()
     del os.environ["GRPC_ENABLE_FORK_SUPPORT"]
     config.pluginmanager.register(time_limits)
-    if config.getoption("--record-seconds") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(shards.Recorder())
-
-
-def _path_of(item: pytest.Item) -> str:
-    return item.nodeid.partition("::")[0].removeprefix("tests/")
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by these marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    shard = config.getoption("--shard")
-    if hasattr(config, "workerinput") and shard is None:  # of xdist
-        places = groups.places_of(map(_path_of, items))
-        items.sort(key=lambda item: places[_path_of(item)])
-    cases: Counter[str] = Counter()
+    selection.mark_unsampled(items)
+    selection.deselect(config, items)
+    if hasattr(config, "workerinput"):  # of xdist
+        places = groups.places_of(map(selection.path_of, items))
+        items.sort(key=lambda item: places[selection.path_of(item)])
     for item in items:
-        if (sampled := item.get_closest_marker("sampled")) and not item.get_closest_marker("soak"):
-            test = item.nodeid.partition("[")[0]
-            if cases[test] % sampled.args[0]:
-                item.add_marker(pytest.mark.soak)
-            cases[test] += 1
-    pieces = {} if shard is None else shards.select(config, items, shard)
-    for item in items:
-        item.add_marker(pytest.mark.xdist_group(pieces.get(item) or groups.group_of(_path_of(item), item.name)))
-        if item.get_closest_marker("soak") and not item.get_closest_marker("timeout"):
-            item.add_marker(pytest.mark.timeout(SOAK_S))
+        item.add_marker(pytest.mark.xdist_group(groups.group_of(selection.path_of(item), item.name)))
+        if item.get_closest_marker("full") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(FULL_TIMEOUT_S))
         if item.get_closest_marker("leases") and DURABILITY != "async":
             item.add_marker(pytest.mark.skip(reason="needs exclusive leases"))
-        if _path_of(item).startswith(groups.REAL):
+        if selection.path_of(item).startswith(groups.REAL):
             item.add_marker(pytest.mark.fuse)
         if WHY_NOT and item.get_closest_marker("fuse"):
             item.add_marker(pytest.mark.skip(reason=f"a real mount {WHY_NOT}"))
@@ -161,7 +147,7 @@ def home(scratch: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def module_home(scratch: Path) -> Path:
-    """A folder there that the tests of a module share. In a shard, one worker may set a module up several times."""
+    """A folder there that the tests of a module share."""
     return Path(tempfile.mkdtemp(dir=scratch))
 
 

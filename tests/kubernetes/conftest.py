@@ -20,10 +20,10 @@ _CLUSTERS: list[Kubernetes] = []  # that run now
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        if item.path.is_relative_to(Path(__file__).parent) and not any(map(item.get_closest_marker, ("soak", "timeout"))):
+        if item.path.is_relative_to(Path(__file__).parent) and not any(map(item.get_closest_marker, ("full", "timeout"))):
             item.add_marker(pytest.mark.timeout(900))  # the first test also installs the programs and starts the cluster
-        if "kubernetes" in getattr(item, "fixturenames", ()):
-            item.add_marker(pytest.mark.soak)  # building the images and starting the cluster take too long for `make test`
+        if "machine" in getattr(item, "fixturenames", ()):
+            item.add_marker(pytest.mark.deployment)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -60,13 +60,13 @@ def kubernetes(machine: None) -> Iterator[Kubernetes]:
 
 @pytest.fixture(scope="module")
 def module_kubernetes(machine: None) -> Iterator[Kubernetes]:
-    """The same for one module of the soak, whose tests may change it for good."""
+    """The same for one module, whose tests may change it for good."""
     yield from _kept_or_new()
 
 
 @pytest.fixture
 def own_kubernetes(machine: None) -> Iterator[Kubernetes]:
-    """A new cluster without KeelFS, for one test of the soak. `Release(own_kubernetes).install()` installs the chart."""
+    """A new cluster without KeelFS, for one test. `Release(own_kubernetes).install()` installs the chart."""
     with running() as cluster:
         yield from _reported(cluster)
 

@@ -25,7 +25,7 @@ from tests.kubernetes.harness.control_plane import S3_KEYS
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import STORE, Release
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
 CONTROLLER = "app.kubernetes.io/component=controller"
 BY_NAME = {"pathPattern": "${pvc.namespace}/${pvc.name}"}

@@ -16,7 +16,7 @@ from tests.kit.real.served_dashboard import Visitor
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.mount_pods import storage_class
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.full
 
 DASHBOARD = "deployment/keelfs-dashboard"
 

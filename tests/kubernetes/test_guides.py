@@ -33,7 +33,7 @@ def test_every_command_of_a_guide_is_run_and_checked(guide: str) -> None:
     assert "```sh" not in (ROOT / guide).read_text()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.examples(page=GUIDES[0])
 @pytest.mark.examples(page=GUIDES[1])
 def test_a_reader_can_follow_both_guides(own_kubernetes: Kubernetes, home: Path) -> None:

@@ -36,7 +36,7 @@ def test_a_cluster_holds_no_copy_of_another_tests_mount(home: Path) -> None:
     assert not cluster.site.directory.exists()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.usefixtures("machine")
 def test_a_cluster_is_removed_after_a_sigkill_of_its_owner() -> None:
     with subprocess.Popen([sys.executable, "-c", _OWNER], cwd=ROOT, stdout=subprocess.PIPE, text=True) as owner:
@@ -50,7 +50,7 @@ def test_a_cluster_is_removed_after_a_sigkill_of_its_owner() -> None:
     assert not linux.cgroups(directory.name)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_workload_has_its_tools_and_a_node_comes_back_after_a_power_loss(own_kubernetes: Kubernetes) -> None:
     namespace = own_kubernetes.new_namespace()
     namespace.pod("tools", node="node2", restartPolicy="Always")

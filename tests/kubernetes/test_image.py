@@ -35,7 +35,7 @@ def test_the_image_has_the_libraries_that_the_tests_use() -> None:
     assert image <= tested, "run `make lock`"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("machine_name", ["x86_64", "aarch64"])
 def test_the_lock_has_wheels_for_each_platform_of_the_image(machine_name: str, tmp_path: Path) -> None:
     """The image has no compiler. It has Debian 12's Python and glibc. This asks the package index."""
@@ -57,7 +57,7 @@ def test_every_module_loads_from_bytecode_as_an_ordinary_user(namespace: Namespa
     assert namespace.logs("import") == f"{USER} []\n"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.usefixtures("machine")
 def test_two_builds_from_one_base_give_the_same_bytes(home: Path) -> None:
     ids = []

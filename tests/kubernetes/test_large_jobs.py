@@ -20,7 +20,7 @@ from tests.kubernetes.harness.release import Release
 DESCRIBE = r"cd /data/{}; (find . -printf '%p %y %m %U %G %n\n'; find . -type f -printf '%p %T@ ' -exec md5sum {{}} \;) | sort"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.examples(page=LARGE_JOBS)
 def test_a_reader_can_run_large_jobs_and_killed_parts_give_the_tree_of_one_import(release: Release) -> None:
     cluster, lake = release.cluster, f"keelfs/lake-{secrets.token_hex(3)}"

@@ -115,7 +115,7 @@ def test_pod_options_reach_a_mount_pod_and_its_successor(managed: Release, names
     eventually(lambda: not mount.pods(), "the end of the mount pods")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_wrong_kubelet_directory_fails_the_install_with_the_reason(own_kubernetes: Kubernetes) -> None:
     namespace = own_kubernetes.new_namespace("keelfs")
     wrong = "--set=node.kubeletDir=/var/lib/other-kubelet"

@@ -46,7 +46,7 @@ def test_prometheus_finds_the_metrics(release: Release) -> None:
     assert scrape("keelfs_node_read_only") == 0
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_rolling_restart_replaces_one_pod_at_a_time_and_programs_get_no_error(release: Release, namespace: Namespace) -> None:
     before = {pod: release.namespace.get("pod", pod) for pod in PODS}
 
@@ -62,7 +62,7 @@ def test_a_rolling_restart_replaces_one_pod_at_a_time_and_programs_get_no_error(
     release.keelfs("cluster", "verify")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_all_pods_come_back_at_once_with_new_addresses(release: Release, namespace: Namespace) -> None:
     with writing(namespace, "all pods deleted"):
         release.namespace.kubectl("delete", "pods", *PODS)
@@ -70,7 +70,7 @@ def test_all_pods_come_back_at_once_with_new_addresses(release: Release, namespa
         wait_until_healthy(release)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_drain_may_evict_only_one_pod(release: Release) -> None:
     def evict(pod: str) -> None:
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
@@ -83,7 +83,7 @@ def test_a_drain_may_evict_only_one_pod(release: Release) -> None:
     release.namespace.wait_ready(*PODS)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_pod_waits_on_a_copied_disk_until_the_operator_runs_the_command_in_its_log(
     release: Release, namespace: Namespace
 ) -> None:
@@ -104,7 +104,7 @@ def test_a_pod_waits_on_a_copied_disk_until_the_operator_runs_the_command_in_its
     release.keelfs("cluster", "verify")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_first_pod_that_loses_its_disk_while_the_others_are_down_waits_for_them(
     release: Release, namespace: Namespace
 ) -> None:
@@ -122,7 +122,7 @@ def test_a_first_pod_that_loses_its_disk_while_the_others_are_down_waits_for_the
     release.keelfs("cluster", "verify")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_cluster_grows_is_upgraded_and_renews_its_certificates(own_kubernetes: Kubernetes) -> None:
     release = Release(own_kubernetes)
     release.install({"meta": {"replicas": 1}, "certificates": {"days": 30}})
@@ -147,7 +147,7 @@ def test_a_cluster_grows_is_upgraded_and_renews_its_certificates(own_kubernetes:
         assert release.namespace.get("secret", "keelfs-csi")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_new_install_on_the_store_of_a_lost_cluster_waits_and_then_restores_it(own_kubernetes: Kubernetes) -> None:
     release, work = Release(own_kubernetes), own_kubernetes.new_namespace()
     meta = {"groups": 2, "resources": {"requests": {"cpu": "100m"}}}  # all three disks may end up on one node
@@ -195,7 +195,7 @@ def test_a_new_install_on_the_store_of_a_lost_cluster_waits_and_then_restores_it
     assert cluster_id(release, PODS[0]) == restored
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_plain_manifests_give_working_claims(own_kubernetes: Kubernetes) -> None:
     own = own_kubernetes.new_namespace("keelfs")
     own.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket"}, "stringData": S3_KEYS})

@@ -21,7 +21,7 @@ from tests.kubernetes.harness.release import Release
 from tests.kubernetes.harness.site import ROOT
 from tests.kubernetes.mount_pods import ClaimMount, storage_class, wait_for_event
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.full
 
 ENCRYPTION = "docs/guides/encrypt-a-volume.md"
 SMALL = {"meta": {"replicas": 1}, "controller": {"replicas": 1}}

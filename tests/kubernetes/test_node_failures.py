@@ -18,7 +18,7 @@ from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.mount_pods import ClaimMount, keelfs_mounts, storage_class, wait_for_event
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.full
 
 #: Each runs again and again until /tmp/stop exists, and its pod fails at the first error.
 FIO: Final = (

@@ -42,7 +42,7 @@ class Audit:
         return counts
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_node_with_a_hundred_pods_hardly_asks_the_api_server(release: Release, namespace: Namespace) -> None:
     for number in range(CLAIMS):
         namespace.claim(f"data{number}")

@@ -14,7 +14,7 @@ from tests.kubernetes.harness.release import STORE, Release
 from tests.kubernetes.meta_pods import PODS, lose_disk, wait_until_healthy, writing
 from tests.kubernetes.mount_pods import ClaimMount
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]
 
 SERVER = "keel://localhost"
 

@@ -122,7 +122,7 @@ def test_sidecars_pass_a_quota_and_a_limit_range_and_a_guaranteed_pod_stays_guar
     assert classes() == ["Guaranteed", "Burstable", "Guaranteed"]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_programs_only_pause_when_a_worker_or_either_container_is_killed(kubernetes, team):
     team.pod("app", "data", script=WRITER, terminationGracePeriodSeconds=30)
     team.wait_ready("app")
@@ -139,7 +139,7 @@ def test_programs_only_pause_when_a_worker_or_either_container_is_killed(kuberne
     assert not mounts_of(kubernetes, pod)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_lost_mount_is_replaced_and_one_that_no_sidecar_unmounts_is_removed(kubernetes, team):
     team.pod("app", "data")
     team.wait_ready("app")
@@ -155,7 +155,7 @@ def test_a_lost_mount_is_replaced_and_one_that_no_sidecar_unmounts_is_removed(ku
     assert team.sh("next", "cat /data/file", container="main") == "kept"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_several_claims_with_sub_paths_read_only_and_ephemeral(team):
     team.claim("fixed")
     volumes = [
@@ -180,7 +180,7 @@ def test_several_claims_with_sub_paths_read_only_and_ephemeral(team):
     eventually(lambda: len(team.list("secret")) == len(team.list("pvc")) == 2, "the end of the ephemeral claim and its token")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_tokens_are_renewed_also_for_a_deleted_claim_which_ends_with_its_last_pod(release, team):
     def token():
         return tokens.parse(base64.b64decode(team.get("secret", "keelfs-token-data")["data"]["token"]).decode())
@@ -201,7 +201,7 @@ def test_tokens_are_renewed_also_for_a_deleted_claim_which_ends_with_its_last_po
     eventually(lambda: not team.list("pvc") and not team.list("secret"), "the end of the claim and its token")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_dry_runs_and_pods_that_pod_security_refuses_get_no_token(team):
     spec = {
         "containers": [container("main", "true")],
@@ -215,7 +215,7 @@ def test_dry_runs_and_pods_that_pod_security_refuses_get_no_token(team):
     assert not team.list("secret")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_without_the_webhook_only_pods_that_ask_for_sidecars_wait(release, team):
     release.namespace.patch("deployment", "keelfs-webhook", {"spec": {"replicas": 0}})
     try:
@@ -228,7 +228,7 @@ def test_without_the_webhook_only_pods_that_ask_for_sidecars_wait(release, team)
         release.install()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_webhook_can_neither_read_nor_write_other_secrets(release, team):
     def refusal(namespace, *words, stdin=""):
         return namespace.kubectl("--as=system:serviceaccount:keelfs:keelfs-webhook", *words, stdin=stdin, check=False).stderr

@@ -100,7 +100,7 @@ def test_a_claim_of_the_restore_size_has_room_and_a_smaller_one_is_refused(relea
     namespace.delete("pvc", "small")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(1500)
 def test_after_snapshots_are_switched_on_a_failed_restore_does_not_block_its_namespace(own_kubernetes: Kubernetes) -> None:
     release, small = Release(own_kubernetes), {"meta": {"replicas": 1}, "webhook": {"enabled": False}}

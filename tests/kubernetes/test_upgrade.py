@@ -65,7 +65,7 @@ def helm(cluster: Kubernetes, verb: str, source: Path) -> None:
     cluster.site.run("helm", verb, *words, stdin=json.dumps(values), limit_s=2 * LIMIT_S)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_an_upgrade_keeps_files_claims_and_snapshots(own_kubernetes: Kubernetes, tmp_path: Path) -> None:
     (old, new), release, work = releases(tmp_path / "other"), Release(own_kubernetes), own_kubernetes.new_namespace()
     load_image(own_kubernetes, tmp_path / "other")

@@ -19,7 +19,7 @@ from tests.kit.examples.reader import follow
 from tests.kit.waiting import wait_for
 
 PACKAGE: Final = os.environ.get("KEELFS_TEST_PACKAGE", "")
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(1800), pytest.mark.skipif(not PACKAGE, reason="run `make packages`")]
+pytestmark = [pytest.mark.deployment, pytest.mark.timeout(1800), pytest.mark.skipif(not PACKAGE, reason="run `make packages`")]
 
 _HOSTS: Final = Path(__file__).with_name("hosts")
 _NODES: Final = ("n1", "n2", "n3")

@@ -28,9 +28,9 @@ def takeover(stage: Stage) -> list[Path]:
     ("options", "events"),
     [
         pytest.param({}, [killed_server], id="restart"),
-        pytest.param({"nodes": 3}, [failover], id="failover", marks=pytest.mark.soak),
-        pytest.param({"takeover": True}, [killed_server, takeover], id="takeover", marks=pytest.mark.soak),
-        pytest.param({"raft_groups": 2}, [another_raft_group], id="groups", marks=pytest.mark.soak),
+        pytest.param({"nodes": 3}, [failover], id="failover", marks=pytest.mark.full),
+        pytest.param({"takeover": True}, [killed_server, takeover], id="takeover", marks=pytest.mark.full),
+        pytest.param({"raft_groups": 2}, [another_raft_group], id="groups", marks=pytest.mark.full),
     ],
 )
 def test_events_between_two_late_writes(home: Path, options: dict[str, Any], events: list[Event]) -> None:

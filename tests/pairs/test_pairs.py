@@ -86,7 +86,7 @@ def pairs() -> Iterator[ParameterSet]:
             # One order of the two; the other one where this one is left out.
             in_order = (row < column) == bool((row + column) % 2) or (second, first) in NO_PAIRS
             sampled = in_order and (row + column) % 9 == 0 and _COSTLY.isdisjoint((first, second))
-            marks = () if row == column or sampled else (pytest.mark.soak,)
+            marks = () if row == column or sampled else (pytest.mark.full,)
             yield pytest.param(first, second, id=f"{first.__name__}-{second.__name__}", marks=marks)
 
 
@@ -153,7 +153,7 @@ def test_an_event_while_everything_is_in_use(stage: Stage, in_use: list[tuple[Pl
     happen(stage, event, in_use)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("after", EVENTS, ids=lambda event: event.__name__)
 @pytest.mark.parametrize("event", EVENTS, ids=lambda event: event.__name__)
 def test_an_event_after_another_one(stage: Stage, in_use: list[tuple[Place, Check]], event: Event, after: Event) -> None:
@@ -162,7 +162,7 @@ def test_an_event_after_another_one(stage: Stage, in_use: list[tuple[Place, Chec
 
 
 @pytest.mark.parametrize(
-    "events", [pytest.param((killed_server,), id="one"), pytest.param(EVENTS, id="all", marks=pytest.mark.soak)]
+    "events", [pytest.param((killed_server,), id="one"), pytest.param(EVENTS, id="all", marks=pytest.mark.full)]
 )
 def test_events_while_everything_is_in_use_under_a_token(home: Path, events: tuple[Event, ...]) -> None:
     with Stage(home, "team") as confined:
@@ -175,7 +175,7 @@ def test_events_while_everything_is_in_use_under_a_token(home: Path, events: tup
 
 @pytest.mark.parametrize(
     ("directory", "events"),
-    [pytest.param("team", (), id="token"), pytest.param("", EVENTS, id="all", marks=pytest.mark.soak)],
+    [pytest.param("team", (), id="token"), pytest.param("", EVENTS, id="all", marks=pytest.mark.full)],
 )
 def test_takeovers_while_everything_is_in_use(home: Path, directory: str, events: tuple[Event, ...]) -> None:
     with Stage(home, directory, takeover=True) as held:
@@ -186,7 +186,7 @@ def test_takeovers_while_everything_is_in_use(home: Path, directory: str, events
             happen(held, lambda stage, event=event: event(stage) + killed_worker(stage), in_use)  # type: ignore[misc]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("events", [(new_keys, killed_worker), EVENTS[:7], EVENTS[7:]], ids=["keys", "first", "rest"])
 def test_events_while_everything_is_in_use_on_an_encrypted_volume(
     home: Path, monkeypatch: pytest.MonkeyPatch, events: tuple[Event, ...]
@@ -200,7 +200,7 @@ def test_events_while_everything_is_in_use_on_an_encrypted_volume(
             happen(encrypted, event, in_use)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("events", [(), EVENTS], ids=["takeover", "all"])
 def test_events_while_everything_is_in_use_in_a_cache_group(home: Path, events: tuple[Event, ...]) -> None:
     with Stage(home, takeover=True, group=True) as shared:
@@ -211,7 +211,7 @@ def test_events_while_everything_is_in_use_in_a_cache_group(home: Path, events: 
         wait_for(lambda: [one["cache_group_members"] for one in shared.cluster.status()["sessions"]].count(2) == 2, "the group")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("directory", ["", "team"], ids=["whole", "token"])
 def test_events_while_everything_is_in_use_at_proxies(home: Path, directory: str) -> None:
     with Stage(home, directory, takeover=True, group=not directory, proxied=True) as stage:
@@ -222,7 +222,7 @@ def test_events_while_everything_is_in_use_at_proxies(home: Path, directory: str
             happen(stage, event, in_use)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_events_while_everything_is_in_use_in_a_crowd(home: Path) -> None:
     with Stage(home, "team", proxied=True) as stage:
         stage.cluster.mount_patch = "jepsen.crowd"
@@ -232,7 +232,7 @@ def test_events_while_everything_is_in_use_in_a_crowd(home: Path) -> None:
             happen(stage, event, in_use)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("directory", ["", "team"], ids=["whole", "token"])
 def test_a_volume_moves_between_raft_groups_while_everything_is_in_use(home: Path, directory: str) -> None:
     with Stage(home, directory, takeover=True, group=not directory, raft_groups=2) as stage:
@@ -243,7 +243,7 @@ def test_a_volume_moves_between_raft_groups_while_everything_is_in_use(home: Pat
             happen(stage, event, in_use)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("takeover", "is_pod"), [(False, False), (True, False), (True, True)], ids=["plain", "takeover", "pod"]
 )
@@ -257,7 +257,7 @@ def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool, is_po
             happen(stage, event, in_use)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_data_changes_its_storage_class_while_everything_is_in_use(home: Path) -> None:
     with bucket_with_classes(home) as bucket, Stage(home) as stage:
         stage.cluster.store = bucket
@@ -296,7 +296,7 @@ def happen_during_runs(stage: Stage, event: Event, name: str) -> None:
         bursts.require_result(stage.tops[1] / name / folder, data)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "events"),
     [
@@ -320,7 +320,7 @@ def test_events_while_runs_are_in_flight(
         stage.is_whole()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["plain", "token", "encrypted", "moved"])
 def test_a_restored_cluster_has_what_every_feature_has_made_and_every_feature_works(
     home: Path, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -351,7 +351,7 @@ def test_a_restored_cluster_has_what_every_feature_has_made_and_every_feature_wo
             place.check()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_snapshot_is_read_and_mounted_while_there_is_no_leader(home: Path) -> None:
     with Stage(home, proxied=True) as stage:
         stage.start()
@@ -375,7 +375,7 @@ def test_a_snapshot_is_read_and_mounted_while_there_is_no_leader(home: Path) -> 
         place.check()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_snapshots_outlast_failovers(home: Path) -> None:
     with Stage(home, nodes=3) as replicated:
         replicated.start()
@@ -385,7 +385,7 @@ def test_snapshots_outlast_failovers(home: Path) -> None:
             happen(replicated, failover, in_use)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
     with Stage(home) as source:
         source.start()
@@ -414,7 +414,7 @@ def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
         source.run("fsck", mirror.url)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
 def test_a_snapshot_alone_keeps_what_every_feature_has_made(
     home: Path, monkeypatch: pytest.MonkeyPatch, is_encrypted: bool
@@ -446,7 +446,7 @@ def test_a_snapshot_alone_keeps_what_every_feature_has_made(
         stage.is_whole()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_open_files_of_a_snapshot_outlast_a_takeover_with_passthrough_in_a_cache_group(home: Path) -> None:
     with Stage(home, takeover=True, group=True) as stage:
         stage.start()

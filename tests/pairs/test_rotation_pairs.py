@@ -16,7 +16,7 @@ from tests.pairs import events, features
 from tests.pairs.place import Place, Stage
 
 # Mounts end a rotation that makes them no faster, as it does when their programs get too little CPU time.
-pytestmark = [pytest.mark.soak, pytest.mark.alone]
+pytestmark = [pytest.mark.full, pytest.mark.alone]
 
 
 def flood_in(place: Place, name: str) -> Flood:

@@ -11,9 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-import yaml
 
-from tests import groups, shards
+from tests import groups
 from tests.kit.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -168,19 +167,3 @@ def test_files_that_wait_alternate_with_files_that_compute() -> None:
     first, last = groups.WAITING[0], groups.WAITING[-1]
     places = groups.places_of(["a", "b", f"{last}c", f"{first}d"])
     assert sorted(places, key=places.__getitem__) == ["a", f"{first}d", f"{last}c", "b"]
-
-
-def test_the_shards_have_each_test_once_and_equal_lengths() -> None:
-    tests = [f"{file}.py::test[{case}]" for file, cases in (("a", 3), ("long", 1), ("pairs", 1000)) for case in range(cases)]
-    divided = shards.divide(tests, {"long.py::test": 900, "pairs.py::test": 4}, 4)
-    assert sorted(test for shard in divided for piece in shard for test in piece.tests) == sorted(tests)
-    lengths = [sum(piece.seconds for piece in shard) for shard in divided]
-    assert max(lengths) - min(lengths) <= shards.PIECE_S
-    assert all(len({test.partition("::")[0] for test in piece.tests}) == 1 for shard in divided for piece in shard)
-
-
-def test_the_nightly_workflow_runs_every_shard() -> None:
-    workflow = yaml.safe_load((ROOT / ".github/workflows/nightly.yml").read_text())
-    numbers = workflow["jobs"]["soak"]["strategy"]["matrix"]["shard"]
-    assert numbers == list(range(1, len(numbers) + 1))
-    assert f"SHARD=I/{len(numbers)} " in (ROOT / "Makefile").read_text()

@@ -20,20 +20,20 @@ def simulate(*options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=900, check=False)
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(1, 2.1), pytest.param(4, 30, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("count", "seconds"), [(1, 2.1), pytest.param(4, 30, marks=pytest.mark.full)])
 def test_mounts_on_all_nodes_stay_coherent(count: int, seconds: float) -> None:
     ran = simulate(f"--count={count}", f"--seconds={seconds}")
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("defect", ["answers-from-old-state", "reads-without-lease"])
 def test_the_checker_finds_a_planted_defect(defect: str) -> None:
     ran = simulate("--count=3", "--seconds=10", f"--defect={defect}")
     assert "no mount shows an old state" in ran.stdout, ran.stdout + ran.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mistyped_defect_does_not_count_as_found() -> None:
     assert simulate("--count=1", "--defect=reads-without-leash").returncode == 2
 

@@ -41,12 +41,12 @@ def run_all(first: int, count: int) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("first", "count"), [(TRACED, 100 - TRACED), pytest.param(100, 200, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("first", "count"), [(TRACED, 100 - TRACED), pytest.param(100, 200, marks=pytest.mark.full)])
 def test_no_promise_is_broken(first: int, count: int) -> None:
     run_all(first, count)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("done", range(0, SOAK_SEEDS, SEEDS_EACH))
 def test_no_promise_is_broken_in_any_other_run(done: int) -> None:
     first = random.SystemRandom().randrange(1 << 40)

@@ -27,7 +27,7 @@ from tests.kit.real.programs import CACHE
 from tests.kit.stores.fake_store import Call, FakeStore, certificates, google_key
 from tests.kit.stores.object_servers import CREDENTIALS, KEY, SECRET, Processes, free_port
 
-MARKS: Final = (pytest.mark.clouds, pytest.mark.soak)
+MARKS: Final = (pytest.mark.clouds, pytest.mark.full)
 EMULATED: Final = [pytest.param(name, marks=MARKS) for name in ("minio", "azurite", "gcs")]
 
 _CONDA: Final = ("minio-server=2025.01.20.14.49.07", "nodejs=22")

@@ -54,7 +54,7 @@ class Pinger(threading.Thread):
                 let_pass(0.005, "between pings")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.alone
 @pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[1] < SESSIONS + 4000, reason="needs more file descriptors")
 def test_ten_thousand_sessions(home: Path) -> None:

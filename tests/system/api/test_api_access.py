@@ -128,7 +128,7 @@ def test_an_encrypted_volume_with_presigned_urls_in_a_cache_group(home: Path, mo
         assert (top / "new").read_bytes() == DATA
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_failover(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
@@ -142,7 +142,7 @@ def test_a_failover(home: Path) -> None:
             assert next(one for one in changes if one.op == "mkdir").path == "/after"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mirror(home: Path) -> None:
     with Cluster(home) as source, contextlib.ExitStack() as stack:
         source.start()

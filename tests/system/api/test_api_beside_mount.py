@@ -157,7 +157,7 @@ def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...]
     [
         pytest.param((ROOT,), 0, False, id="root"),
         pytest.param((ROOT, *USERS), 1, False, id="users"),
-        *(pytest.param((ROOT, *USERS), seed, seed % 3 == 0, id=str(seed), marks=pytest.mark.soak) for seed in range(2, 16)),
+        *(pytest.param((ROOT, *USERS), seed, seed % 3 == 0, id=str(seed), marks=pytest.mark.full) for seed in range(2, 16)),
     ],
 )
 def test_random_calls(url: str, here: Path, users: tuple[User, ...], seed: int, leases: bool) -> None:

@@ -83,7 +83,7 @@ def busy(volume: keelfs.Volume) -> Iterator[None]:
             thread.join()
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.full)])
 def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here: Path, rounds: int) -> None:
     volume.write_bytes("samples", DATA)
     parents_socket, session = volume.run(socket_of), volume.run(session_of)

@@ -109,7 +109,7 @@ def test_a_single_node_becomes_a_cluster_of_three(one: LocalCluster) -> None:
     one.ok("umount", one.mountpoint)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_an_interrupted_up_is_completed(one: LocalCluster) -> None:
     """Killed when one node is there and the others are not."""
     up = subprocess.Popen(

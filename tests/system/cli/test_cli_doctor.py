@@ -258,7 +258,7 @@ def test_a_low_limit_a_broken_store_an_open_key_and_an_expiring_node(three):
     assert "n3: the certificate of node n3 or its CA expires" in report.says("certificate", "warning")
 
 
-@pytest.mark.parametrize("means", ["jepsen", pytest.param("faketime", marks=pytest.mark.soak)])  # it makes threads slow
+@pytest.mark.parametrize("means", ["jepsen", pytest.param("faketime", marks=pytest.mark.full)])  # it makes threads slow
 def test_a_skewed_clock(three, tmp_path, means):
     if means == "jepsen":
         Clock(tmp_path / "clock").set(3600, 1)

@@ -75,7 +75,7 @@ def test_a_node_whose_certificate_is_not_trusted_is_refused_before_anything_chan
         assert "node:far" not in keelfs("grant", "list", cluster.address).stdout
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_nodes_of_a_mirror_get_their_grants_or_the_command_for_them(tmp_path):
     with Cluster(tmp_path) as cluster:
         cluster.start()

@@ -58,7 +58,7 @@ def job(cluster: Cluster, home: Path, script: str) -> Iterator[subprocess.Popen[
 
 @pytest.mark.parametrize(
     ("options", "ending"),
-    [("", signal.SIGTERM), pytest.param("--takeover -o async", signal.SIGQUIT, marks=pytest.mark.soak)],
+    [("", signal.SIGTERM), pytest.param("--takeover -o async", signal.SIGQUIT, marks=pytest.mark.full)],
     ids=str,
 )
 def test_a_job_writes_a_new_checkpoint_after_the_last_signal(cluster: Cluster, home: Path, options: str, ending: int) -> None:
@@ -78,7 +78,7 @@ def test_a_job_writes_a_new_checkpoint_after_the_last_signal(cluster: Cluster, h
     assert (cluster.mountpoint / home.name).read_text() == "last\n"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_closed_files_survive_the_sigkill_at_the_end_of_a_job(cluster: Cluster, home: Path) -> None:
     with job(cluster, home, "$MOUNT -d; : > ready; read"):
         wait_for((home / "ready").exists, "the mount")
@@ -90,7 +90,7 @@ def test_closed_files_survive_the_sigkill_at_the_end_of_a_job(cluster: Cluster, 
     assert [one.read_bytes() for one in (cluster.mountpoint / "killed").iterdir()] == [b"x" * 9000] * 100
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("options", ["", "--takeover"])
 def test_a_job_can_end_its_own_mount_and_wait_for_it(cluster: Cluster, home: Path, options: str) -> None:
     script = f"trap : TERM; sleep 999 & $MOUNT {options} & until mountpoint -q m && ls m; do sleep .1; done; kill $!; wait $!"
@@ -98,7 +98,7 @@ def test_a_job_can_end_its_own_mount_and_wait_for_it(cluster: Cluster, home: Pat
         assert shell.wait(DEADLINE_S) == 0
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_task_that_ends_its_mount_does_not_wait_for_srun(cluster: Cluster, home: Path) -> None:
     srun = "(trap : TERM; until [ -e ended ]; do sleep .1; done)"
     task = "($MOUNT & until mountpoint -q m && ls m; do sleep .1; done; kill $!; wait $! && : > ended)"
@@ -106,7 +106,7 @@ def test_a_task_that_ends_its_mount_does_not_wait_for_srun(cluster: Cluster, hom
         assert shell.wait(DEADLINE_S) == 0
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
 def test_a_second_signal_lets_the_mount_store_its_data(cluster: Cluster, home: Path, driver: str) -> None:
     with job(cluster, home, f"exec $MOUNT --driver {driver} 2> log") as mount:
@@ -124,7 +124,7 @@ def test_a_second_signal_lets_the_mount_store_its_data(cluster: Cluster, home: P
     assert (cluster.mountpoint / driver).read_bytes() == b"x" * 300_000
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_relative_paths_survive_an_upgrade(cluster: Cluster, home: Path) -> None:
     with job(cluster, home, f"$MOUNT -d --state-dir state && {KEELFS} client upgrade m && ls m && {KEELFS} umount m") as shell:
         assert shell.wait(DEADLINE_S) == 0
@@ -175,7 +175,7 @@ done
     ("terms", "options"),
     [
         (USERS, ""),
-        *(pytest.param(*one, marks=pytest.mark.soak) for one in (("", ""), (USERS, "--takeover"), (USERS, "--driver pyfuse3"))),
+        *(pytest.param(*one, marks=pytest.mark.full) for one in (("", ""), (USERS, "--takeover"), (USERS, "--driver pyfuse3"))),
     ],
 )
 def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Path, terms: str, options: str) -> None:
@@ -202,7 +202,7 @@ def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Pa
     assert (team.whole / "shared").read_text() == "sharedmore\n"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_token_of_weeks_stays_revoked_after_a_failover(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start_mounted()
@@ -220,7 +220,7 @@ def test_a_token_of_weeks_stays_revoked_after_a_failover(home: Path) -> None:
         assert "was revoked" in keelfs("mount", team.url, path, "--token-file", team.token, check=False).stderr
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_token_stays_revoked_after_a_restore(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start()

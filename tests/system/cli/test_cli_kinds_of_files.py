@@ -59,7 +59,7 @@ def test_the_commands_work_on_a_tree_with_every_kind_of_file(kinds: Path, here: 
         assert code == 0, f"{command}: {said}"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("kind", KINDS, ids=ascii)
 def test_every_command_works_or_says_why_not(cluster: Cluster, kinds: Path, here: Path, tmp_path: Path, kind: str) -> None:
     for command in COMMANDS:

@@ -223,7 +223,7 @@ def test_destroying_a_volume_removes_its_objects(cluster: Cluster, home: Path) -
 
 @pytest.mark.usefixtures("real_children")
 @pytest.mark.parametrize(
-    "patch", ["tests.system.cli.short_demo", pytest.param("", marks=pytest.mark.soak)], ids=["short", "whole"]
+    "patch", ["tests.system.cli.short_demo", pytest.param("", marks=pytest.mark.full)], ids=["short", "whole"]
 )
 def test_the_demonstration_runs_to_its_end_and_imports_nothing_from_the_working_directory(
     home: Path, monkeypatch: pytest.MonkeyPatch, patch: str

@@ -116,7 +116,7 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     sites.ok("umount", sites.mountpoint)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mirror_and_a_new_node_of_a_cluster_of_up_get_certificates_that_it_trusts(sites: Sites) -> None:
     url = sites.up(3)
     sites.ok("mirror", "create", "--source", url, "--data", sites.home / "new", "--name", "m", "--listen", sites.new)

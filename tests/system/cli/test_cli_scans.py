@@ -115,7 +115,7 @@ def work_in(directory, chance):
                     os.fsync(file.fileno())
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (1, 2, 3))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in (1, 2, 3))])
 def test_usage_accounts_for_the_bucket_after_a_random_workload(cluster, seed):
     """Odd seeds encrypt the volume."""
     chance, key = random.Random(seed), cluster.home / f"{seed}.key"

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 pytestmark = [
-    pytest.mark.soak,
+    pytest.mark.full,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
     pytest.mark.skipif(not all(map(shutil.which, ("systemd-nspawn", "plocate"))), reason="needs systemd-container and plocate"),
 ]

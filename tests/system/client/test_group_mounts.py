@@ -128,7 +128,7 @@ def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) 
         assert {path.suffix for path in cached(cluster, "reader")} == {".group"}  # it would keep other blocks for itself
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
 def test_delays_are_bounded_with_a_full_disk_frozen_members_and_a_failover(home: Path, driver: str) -> None:
     def timed(seed: int) -> float:

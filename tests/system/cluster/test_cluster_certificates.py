@@ -125,7 +125,7 @@ def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
@@ -170,7 +170,7 @@ def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None
             cluster.unmount(name)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mirror_and_its_mount_move_to_the_new_ca(home: Path) -> None:
     with Cluster(home, plan=local_plan.make_cluster(home, 1)) as source:
         source.start()

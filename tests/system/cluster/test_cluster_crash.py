@@ -100,7 +100,7 @@ def test_acknowledged_changes_survive_kills_of_leaders_and_of_all_nodes(home: Pa
     crash(home, leader_kills=2, all_kills=2, lives=2)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("tenth", range(10))
 def test_acknowledged_changes_survive_two_hundred_kills_of_each_kind(home: Path, tenth: int) -> None:
     crash(home, leader_kills=20, all_kills=20, lives=2)
@@ -130,7 +130,7 @@ def test_writes_go_on_soon_after_the_death_of_a_leader(home: Path) -> None:
     assert max(found) <= 5
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_writes_go_on_within_the_median_of_the_promise(home: Path) -> None:
     found = gaps(home, 20)
     assert statistics.median(found) <= 1.5, found

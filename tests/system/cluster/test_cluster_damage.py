@@ -209,7 +209,7 @@ def in_the_middle(cluster: Cluster) -> Path:
     return found[0]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_flipped_bit_in_what_came_of_an_image_is_found_and_it_is_taken_again(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()
@@ -227,7 +227,7 @@ def test_a_flipped_bit_in_what_came_of_an_image_is_found_and_it_is_taken_again(d
         cluster.healthy()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_an_image_that_went_bad_on_the_leaders_disk_is_made_again(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()
@@ -278,7 +278,7 @@ def test_a_value_that_changed_by_itself_is_found_and_the_node_named(damaged: Clu
         replace(cluster, "n3")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_cluster_finds_it_by_itself_and_the_node_stops_for_good(damaged: Cluster) -> None:
     cluster = damaged
     before = {name: process.arguments for name, process in cluster.nodes.items()}

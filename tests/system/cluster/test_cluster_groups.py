@@ -24,7 +24,7 @@ from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.group_commands import create, listed, volumes
 from tests.kit.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.full
 
 ALL = ["n1", "n2", "n3"]
 

@@ -145,7 +145,7 @@ def test_a_leader_whose_network_works_in_one_direction_is_replaced(net: NetworkC
     assert gap <= 2 * GAP_S  # the old leader has to notice by itself first, when all hear it
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_follower_that_misses_only_the_leader_causes_no_election(net: NetworkCluster) -> None:
     leader = net.leader()
     away = others(net, leader)[0]
@@ -261,31 +261,31 @@ def losing(cluster: NetworkCluster, share: float, seconds: float) -> None:
     under_load(cluster, "loss", lose)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_flapping_link_loses_nothing(net: NetworkCluster) -> None:
     flapping(net, 15)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_lost_packets_lose_nothing(net: NetworkCluster) -> None:
     losing(net, 0.15, 8)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 def test_a_link_that_flaps_for_long_loses_nothing(net: NetworkCluster) -> None:
     for _ in range(10):
         flapping(net, 60)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("share", [0.05, 0.1, 0.2])
 def test_packets_lost_for_long_lose_nothing(net: NetworkCluster, share: float) -> None:
     losing(net, share, 120)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_five_nodes_in_a_ring_go_on_without_endless_elections(home: Path) -> None:
     """Each hears its two neighbours only: with the leader that is a majority, and the other two cannot have one."""

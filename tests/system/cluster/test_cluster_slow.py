@@ -96,7 +96,7 @@ def test_a_lost_follower_delays_no_operation(home: Path, dead: bool) -> None:
     assert less <= 2
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.alone
 @lost
 def test_a_lost_follower_does_not_slow_the_leader(home: Path, dead: bool) -> None:
@@ -129,12 +129,12 @@ async def fill(cluster: Cluster, entries: int) -> None:
     await client.close()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_follower_catches_up_under_load(home: Path) -> None:
     away(home, 1_000)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 def test_a_follower_that_was_away_for_a_hundred_thousand_entries_catches_up(home: Path) -> None:
     away(home, 100_000)

@@ -19,7 +19,7 @@ def inodes(cluster: Cluster) -> int:
         return int(volume.inodes_used + volume.trash_inodes)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_next_leader_goes_on_removing_a_tree(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()

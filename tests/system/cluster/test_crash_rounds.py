@@ -33,7 +33,7 @@ def test_acknowledged_changes_survive_kills(home: Path) -> None:
     crash(home, kills=4)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 def test_acknowledged_changes_survive_a_hundred_kills(home: Path) -> None:
     crash(home, kills=100)

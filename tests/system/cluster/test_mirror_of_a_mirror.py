@@ -20,7 +20,7 @@ def status(mirror: Cluster) -> dict[str, object]:
     return found
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_third_site_with_the_data_of_one_directory(home: Path) -> None:
     chance = random.Random(5)
     with Cluster(home) as cluster, ExitStack() as stack:

@@ -185,6 +185,6 @@ def test_sites_through_a_few_faults(home: Path) -> None:
     faults(home, 3, ["m1"], catch_up_s=DEADLINE_S, promotion_s=DEADLINE_S)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_sites_through_sixty_faults(home: Path) -> None:
     faults(home, 60, ["m1"], ["k1", "k2", "k3"], catch_up_s=CATCH_UP_S, promotion_s=PROMOTION_S)

@@ -101,7 +101,7 @@ def _load(home: Path, chance: random.Random, stop: threading.Event) -> None:
                 file.write(chance.randbytes(50_000))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(3))
 def test_nothing_is_missing_after_many_kills(home: Path, seed: int) -> None:
     chance, stop = random.Random(seed), threading.Event()

@@ -75,7 +75,7 @@ def test_a_volume_moves_there_and_back_with_its_open_files_locks_and_snapshots(h
         wait_for(lambda: len(cluster.objects("*_1048576")) == before - 1, "the deletion of the unlinked file's object")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_ten_moves_under_fio_git_and_locks_cause_no_error_and_only_short_pauses(home: Path, nodes: int) -> None:
     with Cluster(home, nodes, groups=2) as cluster:
@@ -114,7 +114,7 @@ def test_ten_moves_under_fio_git_and_locks_cause_no_error_and_only_short_pauses(
         require_sound(cluster)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_move_survives_the_death_of_either_leader_at_any_moment(home: Path) -> None:
     with Cluster(home, 3, groups=3) as cluster:
         cluster.start("--group", 2)
@@ -140,7 +140,7 @@ def _move(cluster: Cluster, group: int) -> tuple[object, ...]:
     return "volume", "move", cluster.url, "--group", group
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_cannot(home: Path) -> None:
     with Cluster(home, groups=3) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--group", 1)
@@ -165,7 +165,7 @@ def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_canno
         require_sound(cluster)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
     with Cluster(home, groups=2) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--group", 1, "--trash-days", 1)
@@ -214,7 +214,7 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         move(cluster, 2)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_after_its_promotion(home: Path) -> None:
     with Cluster(home, groups=2) as source, contextlib.ExitStack() as stack:
         source.start("--group", 1)
@@ -255,7 +255,7 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
         assert source.keelfs("gc", source.url, "--delete", check=False).returncode
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volume_nor_takes_its_objects(home: Path) -> None:
     with Cluster(home, groups=2, plan=local_plan.make_cluster(home, 1, 3)) as cluster:
         cluster.start("--group", 2)

@@ -18,7 +18,7 @@ def moved(text: str) -> str:
     return text.replace("127.0.0.1", "127.0.0.2")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_all_nodes_get_new_addresses_and_a_mount_with_the_old_url_loses_nothing(home: Path) -> None:
     with Cluster(home, 3, groups=2) as cluster:

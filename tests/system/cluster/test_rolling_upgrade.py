@@ -169,7 +169,7 @@ def state_format(cluster: Cluster) -> int:
         return leader.status().format
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_two_consecutive_releases_work_together(home: Path) -> None:
     old, new = pair = releases(home / "release")
     with Cluster(home, 3) as cluster, contextlib.ExitStack() as stack:

@@ -164,7 +164,7 @@ def test_the_job_sets_up_backups_with_a_key_that_is_in_the_secret_first(chart: C
         chart.job()
 
 
-@pytest.mark.parametrize("chart", [(1, 1), pytest.param((3, 2), marks=pytest.mark.soak)], indirect=True, ids=str)
+@pytest.mark.parametrize("chart", [(1, 1), pytest.param((3, 2), marks=pytest.mark.full)], indirect=True, ids=str)
 def test_a_ticket_restores_the_cluster_once(chart: Chart, monkeypatch: pytest.MonkeyPatch) -> None:
     chart.start()
     with chart.admin() as client:

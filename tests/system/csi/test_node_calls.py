@@ -190,7 +190,7 @@ def test_a_link_in_a_shared_mount_cannot_bind_the_nodes_files(scene: Scene) -> N
     scene.call("UnstageVolume", "link")
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.full)])
 def test_calls_are_cancelled_and_the_driver_is_killed_in_them(scene: Scene, rounds: int) -> None:
     """The moments vary. Whichever they hit, the repeated call must succeed."""
     for number in range(rounds):

@@ -150,7 +150,7 @@ def test_logging_in_leads_to_the_wanted_page_and_logging_out_ends_it(tab):
     expect(tab.page).to_have_title("Log in · KeelFS")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_map_and_its_table_lead_into_directories(admin):
     admin.open("/")
     admin.follow("Space")
@@ -189,7 +189,7 @@ def test_sessions_are_searched_and_sorted_and_each_has_a_page(admin):
     expect(admin.row("Operations", "fsync")).to_be_visible()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_changelog_is_searched(admin):
     admin.open("/changelog")
     expect(admin.rows("Changes").filter(has_text=f"/{scenes.GROWING}/step-").first).to_be_visible()
@@ -201,7 +201,7 @@ def test_the_changelog_is_searched(admin):
     expect(admin.rows("Changes")).to_have_text([re.compile(r"/home/ada/draft\.txt\s*unlink.*admin", re.DOTALL)])
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_tree_is_restored_from_the_trash(admin, scene):
     admin.open("/trash")
     expect(admin.row("Removed files", "/home/ada/draft.txt")).to_contain_text("1 MiB")
@@ -314,7 +314,7 @@ def test_hostile_names_are_only_text(admin, scene):
         thread.submit(runner.close).result()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_updates_keep_focus_text_and_position_and_can_be_paused(admin, scene):
     page = admin.page
     page.set_viewport_size({"width": 1366, "height": 400})
@@ -340,7 +340,7 @@ def test_updates_keep_focus_text_and_position_and_can_be_paused(admin, scene):
     admin.update()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_keyboard_is_enough(admin):
     page, keys = admin.page, admin.page.keyboard
     admin.open("/backups")
@@ -363,7 +363,7 @@ def test_the_keyboard_is_enough(admin):
     admin.shows("images/")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_pages_work_without_javascript(browser, scene):
     with browser.new_context(java_script_enabled=False) as context:
         tab = Tab(context.new_page(), scene).paste_token("admin", "/space?volume=test")
@@ -372,7 +372,7 @@ def test_pages_work_without_javascript(browser, scene):
         expect(tab.page.get_by_role("button", name="Pause updates")).to_be_hidden()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_mirrors_at_the_source_and_at_the_mirror(admin, scene):
     admin.open("/mirrors")
     admin.shows("This cluster has no mirrors")

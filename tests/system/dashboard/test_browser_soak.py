@@ -73,7 +73,7 @@ def times_s(served, expected):
     return found
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.alone
 @pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")
 def test_no_page_is_slow_in_a_large_cluster(home):

@@ -38,7 +38,7 @@ def no_refusal(team):
     assert refusals(team) == before, "a false alarm in the audit"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_pyarrow_and_safetensors_agree_with_a_mount(team):
     with no_refusal(team):
         team.exchange("pyarrow", "safetensors")
@@ -58,7 +58,7 @@ def test_an_ordinary_user_without_fuse_reaches_only_the_directory_of_the_grant(t
     wait_for(lambda: refusals(team), "a refusal in the log")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_transaction_survives_a_failover(team, monkeypatch):
     cluster, certs = team.cluster, team.cluster.plan.certs
     make_client(certs, "job")

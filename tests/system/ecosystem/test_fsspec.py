@@ -397,7 +397,7 @@ def _crash_in_the_commit(fs, top):
         fs.pipe(f"{top}/large", LARGE)
 
 
-@pytest.mark.parametrize("waits", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("waits", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_a_crash_leaves_only_whole_files(keel, cluster, waits):
     """Keep it last: for some seconds, changes wait for the dead client."""
     top, here = f"{cluster.address}/test/crash-{waits}", cluster.mountpoint / f"crash-{waits}"

@@ -21,7 +21,7 @@ from tests.kit.stores.object_servers import CREDENTIALS, free_port
 from tests.kit.stores.strict_s3 import StrictS3
 from tests.kit.waiting import wait_for
 
-pytestmark = [pytest.mark.soak, pytest.mark.leases]
+pytestmark = [pytest.mark.full, pytest.mark.leases]
 
 VAULT = "vault=2.0.1"
 

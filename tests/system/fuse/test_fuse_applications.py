@@ -173,13 +173,13 @@ def bench_and_crash(here: Path, home: Path, seconds: int) -> None:
 
 
 @needs_postgres
-@pytest.mark.soak
+@pytest.mark.full
 def test_postgres_recovers_from_a_kill_with_everything_acknowledged(here: Path, home: Path) -> None:
     bench_and_crash(here, home, 3)
 
 
 @needs_postgres
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(1200)
 def test_postgres_for_two_minutes(here: Path, home: Path) -> None:
     bench_and_crash(here, home, 120)
@@ -197,7 +197,7 @@ for n in range(100000):
 """
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_sqlite_with_a_log_keeps_the_commits_of_four_killed_processes(here: Path) -> None:
     path = here / "data.db"
     database = sqlite3.connect(path)
@@ -229,7 +229,7 @@ GIT = "git -c user.name=t -c user.email=t@localhost -c core.checkStat=default"
 
 
 @needs("git")
-@pytest.mark.soak
+@pytest.mark.full
 def test_git_works_from_two_mounts_in_turn(sides: tuple[Path, Path]) -> None:
     a, b = sides
     sh("git init -q -b main repo", a)

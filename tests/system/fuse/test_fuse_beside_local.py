@@ -487,12 +487,12 @@ def test_a_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Pa
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.soak
+@pytest.mark.full
 def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path) -> None:
     drive(synchronous, scratch, runs=12, steps=60)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("fifth", range(5))
 def test_fifty_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path, fifth: int) -> None:
     drive(cluster, scratch, runs=100, steps=120)

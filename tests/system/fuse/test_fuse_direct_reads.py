@@ -77,7 +77,7 @@ def test_a_mount_whose_files_can_grow_refuses_the_option(cluster: Cluster, tmp_p
 
 
 @needs_6_6
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mount_of_a_snapshot_reads_only_large_files_directly(cluster: Cluster, here: Path) -> None:
     (here / "large").write_bytes(DATA)
     (here / "small").write_bytes(DATA[1:])

@@ -221,14 +221,14 @@ def test_two_mounts_alternating(cluster: Cluster, here: Path, second: Path, base
     Fsx([here / "f", there / "f"], seed(), base, reopen=True).run(250)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_in_a_volume_that_imposes_sync(synchronous: Cluster) -> None:
     one, other, base = synchronous.mountpoint, synchronous.mount("second"), AWAY - AREA // 2
     Fsx([one / "alone"], seed(), base, reopen=False).run(750)
     Fsx([one / "f", other / "f"], seed(), base, reopen=True).run(250)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("hundredth", range(100))
 def test_a_million_calls(cluster: Cluster, here: Path, second: Path, hundredth: int) -> None:
     there = second / here.relative_to(cluster.mountpoint)

@@ -95,7 +95,7 @@ def test_an_append_only_grant_adds_and_changes_nothing(cluster: Cluster) -> None
     team.was_honest()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("terms", [("--mode", "append-only"), ("--as", "1000:100"), ()], ids=["mode", "flag", "root"])
 def test_a_log_takes_more_flushes_than_a_chunk_has_slices(cluster: Cluster, terms: tuple[str, ...]) -> None:
     team = Team(cluster, f"appender{''.join(terms[:1])}", *terms)
@@ -149,7 +149,7 @@ def loses_and_regains(team: Team, top: Path, take: Callable[[], object], give: C
         os.close(fd)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mount_follows_its_grant(cluster: Cluster) -> None:
     team = Team(cluster, "revoked")
     top = team.mount()
@@ -158,7 +158,7 @@ def test_a_mount_follows_its_grant(cluster: Cluster) -> None:
     assert errno_of((top / "old").unlink) == errno.EROFS
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mount_follows_the_directory_of_its_grant(cluster: Cluster) -> None:
     team, aside = Team(cluster, "moved"), cluster.mountpoint / "aside"
     top = team.mount()
@@ -172,7 +172,7 @@ def test_a_mount_follows_the_directory_of_its_grant(cluster: Cluster) -> None:
     cluster.mounts.pop("moved").wait()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_renewed_file_keeps_a_mount_going(cluster: Cluster) -> None:
     team = Team(cluster, "renewed")
     team.renew("--ttl", "10s")
@@ -186,7 +186,7 @@ def test_a_renewed_file_keeps_a_mount_going(cluster: Cluster) -> None:
     loses_and_regains(team, top, lambda: None, team.renew, "the token expired")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("terms", [(), ("--as", "1000:100")], ids=["any", "squashed"])
 def test_programs_and_removed_files_in_a_subdirectory(cluster: Cluster, terms: tuple[str, ...]) -> None:
     team = Team(cluster, f"programs{len(terms)}", *terms)
@@ -209,7 +209,7 @@ def test_programs_and_removed_files_in_a_subdirectory(cluster: Cluster, terms: t
     team.was_honest()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_token_works_at_a_mirror(cluster: Cluster) -> None:
     team = Team(cluster, "far")
     with cluster.mirror("mirror") as mirror:

@@ -101,7 +101,7 @@ def test_a_user_namespace_makes_nobody_root(pod: int, here: Path, there: Path) -
     assert as_user(ALICE, lambda: is_lent_root(identify(Opcode.CREATE, Caller(0, 0, os.getpid())))) is False
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_csi_driver_publishes_a_volume_that_can_be_mapped(cluster: Cluster, home: Path, pod: int) -> None:
     with staging(cluster, home) as scene:
         target = scene.use(volume_capability=capability(mount_flags=["idmap"]))

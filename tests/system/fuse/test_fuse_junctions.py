@@ -204,7 +204,7 @@ def test_a_volume_that_hangs_blocks_only_calls_below_its_junction(site: Site) ->
     wait_for(lambda: errno_of(os.listdir, site.here / "j") == 0, "the volume", every_s=0.1)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_read_that_hangs_below_a_junction_blocks_no_lock_elsewhere(site: Site) -> None:
     """The kernel cannot drop the page that is being read, and the lock once waited for that."""
     name, log = site.attach("j"), site.cluster.mounts["mnt"].log
@@ -318,7 +318,7 @@ def test_fsspec_removes_a_list_of_moved_files_after_their_copies(site: Site, mon
     assert (unsaved, (site.here / "j/d/f").read_bytes()) == ([False], data)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize(
     "options",
     [
@@ -358,7 +358,7 @@ def test_a_grant_and_a_token_reach_below_a_junction_only_if_they_say_so(site: Si
         assert volume.listdir("j") == ["f"]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_revocation_names_the_grants_that_stay_and_follows_a_junction(site: Site) -> None:
     name = site.attach("j")
     site.cluster.keelfs("grant", "add", "dave", f"{site.url}/j", "--mode", "read-only")
@@ -368,7 +368,7 @@ def test_a_revocation_names_the_grants_that_stay_and_follows_a_junction(site: Si
     assert [one["volume"] for one in site.json("grant", "revoke", "dave", f"{site.url}/j")] == [name]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_tenant_signs_a_token_for_the_attached_volumes_that_it_may_mount(site: Site) -> None:
     shared, token = site.attach("shared"), site.cluster.home / "carol.token"
     site.cluster.keelfs("grant", "add", "carol", site.url, "--cross-junctions")
@@ -381,7 +381,7 @@ def test_a_tenant_signs_a_token_for_the_attached_volumes_that_it_may_mount(site:
     site.cluster.keelfs("token", "create", site.url, "--cross-junctions", "--out", token, *own)  # a renewal must not fail
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_token_for_a_path_below_a_junction_is_refused_with_the_right_url(site: Site) -> None:
     name, token = site.attach("j"), site.cluster.home / "below.token"
     (site.here / "j/team").mkdir()
@@ -389,7 +389,7 @@ def test_a_token_for_a_path_below_a_junction_is_refused_with_the_right_url(site:
     assert not token.exists()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_an_encrypted_volume_needs_its_key(site: Site) -> None:
     key = site.cluster.home / "volume.key"
     site.cluster.keelfs("volume", "key", "create", key)
@@ -404,7 +404,7 @@ def test_an_encrypted_volume_needs_its_key(site: Site) -> None:
         assert volume.read_bytes("b/f") == b"secret" * 9999
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_work_in_an_attached_volume_goes_on_while_the_first_group_hangs(site: Site) -> None:
     site.attach("j")
     inside = os.open(site.here / "j", os.O_DIRECTORY)
@@ -416,7 +416,7 @@ def test_work_in_an_attached_volume_goes_on_while_the_first_group_hangs(site: Si
     os.close(inside)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
 def test_a_sync_of_the_mount_point_makes_attached_volumes_durable(site: Site, driver: str) -> None:
     site.attach("j")
@@ -431,7 +431,7 @@ def test_a_sync_of_the_mount_point_makes_attached_volumes_durable(site: Site, dr
     assert [one.read_bytes() for one in (site.here / "j/d").iterdir()] == [bytes(10_000)] * 50
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_crash_after_a_move_across_a_junction_keeps_the_files(site: Site) -> None:
     """The removals used to be durable at once, and the copies a second later."""
     site.attach("j")
@@ -442,7 +442,7 @@ def test_a_crash_after_a_move_across_a_junction_keeps_the_files(site: Site) -> N
     assert [one.read_bytes() for one in (site.here / "j/d").iterdir()] == [bytes(10_000)] * 20
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_loss_below_a_junction_is_reported_also_after_an_idle_time(site: Site) -> None:
     """The end of the idle session used to swallow the EIO, and `keelfs umount` did not name the file."""
     name = site.attach("j")
@@ -475,7 +475,7 @@ def test_a_loss_below_a_junction_is_reported_also_after_an_idle_time(site: Site)
     assert f"set aside d/f as {site.cluster.url_of(name)}/d/f" in said
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_junctions_and_open_files_outlast_moves(site: Site) -> None:
     outer, inner = site.attach("a"), site.attach("a/b")
     with (site.here / "a/b/f").open("wb", buffering=0) as file:
@@ -488,7 +488,7 @@ def test_junctions_and_open_files_outlast_moves(site: Site) -> None:
     assert site.json("volume", "junctions", f"{site.url}/a") == [{"path": "b", "volume": inner}]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_many_volumes_leave_a_bounded_number_of_sessions(site: Site) -> None:
     with ThreadPoolExecutor(2) as pool:
         names = [*pool.map(site.attach, map(str, range(volumes.OPEN_MAX + 4)))]
@@ -497,7 +497,7 @@ def test_many_volumes_leave_a_bounded_number_of_sessions(site: Site) -> None:
     wait_for(lambda: site.sessions(*names) <= volumes.OPEN_MAX, "idle sessions to end", every_s=0.5)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_live_watch_and_a_forked_reader_cross_junctions(site: Site) -> None:
     name = site.attach("j")
     words = [sys.executable, "-m", "keelfs", "watch", site.url, "--cross-junctions"]
@@ -523,7 +523,7 @@ def test_a_live_watch_and_a_forked_reader_cross_junctions(site: Site) -> None:
     assert read.stdout == (site.here / "j/f").read_text()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mount_at_a_mirror_crosses_junctions(home: Path) -> None:
     with Cluster(home) as source:
         site = Site(source, source.start_mounted())
@@ -538,7 +538,7 @@ def test_a_mount_at_a_mirror_crosses_junctions(home: Path) -> None:
             assert (site.here / "j/g").read_text() == "mirror"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_restored_copy_has_empty_directories_for_the_junctions_of_its_backup(site: Site) -> None:
     outer, run = site.attach("a"), site.cluster.keelfs
     url, restored = site.cluster.url_of(outer), site.cluster.url_of("restored")
@@ -553,7 +553,7 @@ def test_a_restored_copy_has_empty_directories_for_the_junctions_of_its_backup(s
     run("fsck", restored)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_cached_link_of_an_idle_volume_is_read_again_so_that_it_counts_as_used(site: Site) -> None:
     name = site.attach("j")
     site.cluster.mount_patch = late_mount.__name__

@@ -123,7 +123,7 @@ def test_a_file_that_was_opened_before_anybody_locked(cluster: Cluster, here: Pa
 
 
 @pytest.mark.parametrize("how", ["w", "ow", "flock"])
-@pytest.mark.parametrize("rounds", [20, pytest.param(100, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("rounds", [20, pytest.param(100, marks=pytest.mark.full)])
 @pytest.mark.sampled(3)
 def test_eight_processes_on_two_mounts_lose_no_count(
     here: Path, second: Path, actors: list[Actor], how: str, rounds: int
@@ -138,7 +138,7 @@ def test_eight_processes_on_two_mounts_lose_no_count(
     assert [int(way.read_bytes()) for way in ways] == [8 * rounds] * 2
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_eight_processes_on_two_mounts_lose_no_line(here: Path, second: Path, actors: list[Actor]) -> None:
     """Each appends; no mount may write over what the other has added meanwhile."""
     (here / "lines").write_bytes(b"")
@@ -249,7 +249,7 @@ for number in range(25):
 """
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_sqlite_with_four_processes_on_two_mounts(here: Path, second: Path) -> None:
     import sqlite3
 

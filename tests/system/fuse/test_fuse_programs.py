@@ -22,7 +22,7 @@ from tests.kit.waiting import wait_for
 from tests.system.fuse.shell import needs, sh
 
 
-@pytest.fixture(scope="module", params=[500, pytest.param(2000, marks=pytest.mark.soak)])
+@pytest.fixture(scope="module", params=[500, pytest.param(2000, marks=pytest.mark.full)])
 def source_tree(module_home: Path, request: pytest.FixtureRequest) -> Path:
     """So many files with symbolic links, hard links, xattrs, odd modes, owners, names and times; on a local disk."""
     tree = module_home / f"source-{request.param}"
@@ -101,7 +101,7 @@ def test_a_c_project_configures_and_builds(here: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["delete", "wal"])
-@pytest.mark.parametrize("rows", [15, pytest.param(40, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("rows", [15, pytest.param(40, marks=pytest.mark.full)])
 @pytest.mark.sampled(2)
 def test_sqlite_with_four_writers(here: Path, mode: str, rows: int) -> None:
     path = here / "data.db"
@@ -128,7 +128,7 @@ def test_sqlite_with_four_writers(here: Path, mode: str, rows: int) -> None:
     database.close()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_venv_and_pip_install_from_a_local_wheel(here: Path) -> None:
     wheel = here / "hello_keel-1.0-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
@@ -193,7 +193,7 @@ def test_dd_changes_the_middle_only(here: Path) -> None:
     assert (here / "file").read_bytes() == content
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_find_sees_the_whole_tree(here: Path, source_tree: Path) -> None:
     sh('cp -a "$S" copy', here, S=str(source_tree))
     listing = 'find . -printf "%P %y %m %n %U %G %l\\n" | sort'
@@ -228,7 +228,7 @@ def test_an_open_file_that_is_unlinked_stays_readable(here: Path) -> None:
         assert os.fstat(file.fileno()).st_size == 3
 
 
-@pytest.mark.parametrize("count", [3000, pytest.param(100_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count", [3000, pytest.param(100_000, marks=pytest.mark.full)])
 def test_many_files_listed_while_they_are_deleted(cluster: Cluster, here: Path, count: int) -> None:
     """What stays is listed, each name once, whatever goes meanwhile. The crowd is made and cleared away by a client without a
     mount, thousands at a time, since one directory of one mount takes one change at a time."""

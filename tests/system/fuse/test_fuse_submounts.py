@@ -88,7 +88,7 @@ def test_they_outlast_leases_deleted_snapshots_and_reconnects(cluster: Cluster, 
     cluster.unmount("pod")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(3600)  # on a busy machine, the flood alone has taken 1,000 s
 def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Path) -> None:
     top = cluster.mount("paused") / here.name
@@ -105,7 +105,7 @@ def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Pat
     cluster.unmount("paused")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("words", [("rmdir", "deep"), ("mv", "-T", "up", "deep")], ids=["rmdir", "rename"])
 def test_they_outlast_a_change_whose_caller_is_killed(cluster: Cluster, here: Path, words: tuple[str, ...]) -> None:
     """The caller got EINTR, so the kernel dropped the names, though the change then failed."""

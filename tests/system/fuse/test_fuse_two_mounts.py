@@ -108,7 +108,7 @@ def test_a_reader_beside_an_appender_meets_each_line_once(here: Path, there: Pat
     follow_two_appenders(here / "log", there / "log", ROUNDS)
 
 
-@pytest.mark.parametrize("files", [100, pytest.param(400, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("files", [100, pytest.param(400, marks=pytest.mark.full)])
 def test_a_read_that_meets_an_append_on_its_own_mount_gets_no_zeros(here: Path, there: Path, files: int) -> None:
     """The race is most likely in a directory whose lease is being recalled: it hit one file in twenty."""
     for name in map(str, range(files)):
@@ -283,7 +283,7 @@ def test_a_directory_that_another_mount_has_moved_can_be_renamed(
     cluster.unmount("renaming")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("lists", [False, True], ids=["lookup", "listing"])
 def test_a_path_through_two_moved_directories_works_while_a_rename_waits(cluster: Cluster, here: Path, lists: bool) -> None:
     """The kernel can move no name while a rename holds its lock, and it repeats a call only once. So `stat` gave ESTALE."""

@@ -37,7 +37,7 @@ def presigned(home: Path, count: int = 1, *options: object, **variables: str) ->
         yield cluster
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.fuse
 def test_an_upload_to_an_encrypted_volume_survives_a_failover_but_not_the_end_of_its_session(home: Path) -> None:
     (key := home / "key").write_text(os.urandom(32).hex())
@@ -63,7 +63,7 @@ def test_an_upload_to_an_encrypted_volume_survives_a_failover_but_not_the_end_of
             assert everything_in(folder) == ["kept", "new"]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.fuse
 def test_two_sites_agree_on_a_conditional_write(keys: Keys, s3: Any, folder: Path, bucket: str) -> None:
     etag = s3.put_object(Bucket=bucket, Key="k", Body=b"one")["ETag"]
@@ -99,7 +99,7 @@ def _figures(pid: int) -> tuple[float, int]:
     return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK"), int(peak[1]) >> 10
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.fuse
 @pytest.mark.timeout(1800)
 def test_a_million_keys_in_one_directory_that_is_being_written_to(home: Path) -> None:
@@ -127,7 +127,7 @@ def test_a_million_keys_in_one_directory_that_is_being_written_to(home: Path) ->
     assert found == count
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.fuse
 def test_the_memory_of_an_upload_does_not_grow_with_its_size(keys: Keys, folder: Path, bucket: str) -> None:
     part = os.urandom(64 << 20)

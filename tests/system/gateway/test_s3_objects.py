@@ -265,7 +265,7 @@ def test_a_quota_refuses_an_object_and_nothing_stays(s3: Any, keys: Keys, folder
     assert (everything_in(folder), (folder / "k").read_bytes()) == (["k"], b"old")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_an_aborted_upload_frees_its_objects(s3: Any, keys: Keys, bucket: str) -> None:
     ready = upload_parts(s3, bucket, "k", os.urandom(77_777))
     assert keys.cluster.objects("*_77777")

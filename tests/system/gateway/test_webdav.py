@@ -186,7 +186,7 @@ def test_the_answer_to_a_propfind_is_bounded(monkeypatch: pytest.MonkeyPatch) ->
         file.get_properties("named", name_list=["{DAV:}a", "{DAV:}b"])
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_move_across_a_junction_copies(keys: Keys, ask: Any, folder: Path, bucket: str) -> None:
     cluster = keys.cluster
     cluster.keelfs("format", cluster.url_of(bucket), "--store", cluster.store)

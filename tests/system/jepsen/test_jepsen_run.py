@@ -28,7 +28,7 @@ def command(home: Path, *words: object) -> Sequence[str]:
     return [sys.executable, "-m", "jepsen", *map(str, words), "--results", str(home / "results")]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_run_under_a_fault(home: Path) -> None:
     """A leader dies; what programs on two mounts did to attributes meanwhile is linearizable."""
     env = {**os.environ, "KEELFS_TEST_DIR": str(home)}
@@ -43,7 +43,7 @@ def test_a_run_under_a_fault(home: Path) -> None:
     assert [path.name for path in home.iterdir()] == ["results"], "the cluster's files are gone"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_run_with_moves(home: Path) -> None:
     """Two Raft groups, each with its own processes. The planted defect shows that the further ones have it too."""
     env = {**os.environ, "KEELFS_TEST_DIR": str(home)}
@@ -54,7 +54,7 @@ def test_a_run_with_moves(home: Path) -> None:
     assert "no error reaches a program" in done.stdout
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_harness_that_is_killed_leaves_nothing(home: Path) -> None:
     """With disks, one of which may stand still just then."""
     if reason := why_not(Plan("names", "slow-disk")):

@@ -176,7 +176,7 @@ def programs(site: Site) -> Iterator[list[OSError]]:
         thread.join()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_rules_on_series_of_real_scrapes(home: Path) -> None:
     """The site ends before promtool starts: while it is scraped, it takes more CPU time than promtool does."""
 
@@ -227,7 +227,7 @@ def test_a_disk_is_full(site: Site) -> None:
     assert site.fired() == ["KeelFSDiskFull"]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_store_fails(site: Site) -> None:
     """Its file system turns read-only, as after a disk error."""
     home = site.cluster.home
@@ -243,7 +243,7 @@ def test_the_store_fails(site: Site) -> None:
     assert site.fired() == ["KeelFSStoreErrors"]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("count", [2, 3])
 def test_a_majority_dies(site: Site, count: int) -> None:
     leader = site.cluster.leader()
@@ -277,7 +277,7 @@ def test_every_query_of_the_board_has_data(site: Site) -> None:
     assert site.fired() == []
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "headings"),
     [

@@ -95,7 +95,7 @@ def test_checks_count_archived_objects_and_find_no_damage(site: Cluster, s3: Str
     assert "GLACIER" in s3.bucket.classes().values()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_rehearsals_pass_and_exports_and_mirrors_say_what_they_skip(site: Cluster, s3: StrictS3) -> None:
     site.keelfs("backup", "verify", site.address)
     exported = site.keelfs("export", f"{site.url}/old", place(s3, "out"), check=False)
@@ -116,7 +116,7 @@ def test_prices_are_set_and_removed(site: Cluster) -> None:
     assert answer(site, "volume", "set", site.url, "--price", "STANDARD=")["settings"]["prices"] == {"GLACIER": 0.5}
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_gateways_refuse_with_a_status(site: Cluster) -> None:
     (keys := Keys(site)).add("team")
     with Gateway(keys) as gateway, refused("InvalidObjectState"):
@@ -127,7 +127,7 @@ def test_gateways_refuse_with_a_status(site: Cluster) -> None:
         assert RECALL.encode() in body
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("options", [("--cache-group", "ours"), ("--passthrough", "64MiB")])
 def test_other_kinds_of_mounts(site: Cluster, options: tuple[str, ...]) -> None:
     names = [f"{options[0][2:]}{number}" for number in range(2)]

@@ -26,7 +26,7 @@ def _keys(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, value)
 
 
-@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.full)])
 def test_move_archive_and_recall(home: Path, nodes: int) -> None:
     with StrictS3().running() as s3, Cluster(home, nodes, store=place(s3)) as site:
         (old := site.start_mounted() / "old").mkdir()
@@ -59,7 +59,7 @@ def test_move_archive_and_recall(home: Path, nodes: int) -> None:
         assert "4 MiB: recently recalled" in site.keelfs("policy", "run", old).stdout
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_dump_keeps_the_classes_and_a_promoted_mirror_has_its_own(home: Path) -> None:
     def state(cluster: Cluster, url: str) -> str:
         return str(answer(cluster, "file", "info", "f", "--url", url)["classes"][0]["state"])

@@ -15,7 +15,7 @@ from tests.kit.stores.lake import Lake
 from tests.kit.stores.object_servers import CREDENTIALS, KEY, SECRET, Processes, free_port
 
 
-@pytest.fixture(scope="session", params=["moto", pytest.param("minio", marks=pytest.mark.soak)])
+@pytest.fixture(scope="session", params=["moto", pytest.param("minio", marks=pytest.mark.full)])
 def server(scratch: Path, request: pytest.FixtureRequest) -> Iterator[int]:
     """Its port."""
     if request.param == "moto":

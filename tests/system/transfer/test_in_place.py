@@ -78,7 +78,7 @@ def test_a_version_outlasts_its_key(decide: Decide, store: VolumeStore, lake: La
     assert store.sources.read(by_version.reference, 0, MIB)[0] == DATA
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.usefixtures("only_minio")
 def test_an_object_that_will_expire_is_copied(decide: Decide, lake: Lake) -> None:
     rule: Any = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": "open/"}, "Expiration": {"Days": 30}}

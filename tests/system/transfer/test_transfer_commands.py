@@ -165,7 +165,7 @@ def test_nothing_is_replaced_unless_asked(site: Site, lake: Lake, top: Path) -> 
     assert lake.get("p/file") == b"newer file"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_mistakes_are_explained(site: Site, lake: Lake, top: Path) -> None:
     assert "order of the arguments" in site.run("import", top, lake.url(), code=2)
     assert "no such bucket" in site.run("import", lake.url().replace("lake-", "none-"), top, code=1)
@@ -329,7 +329,7 @@ def test_an_import_in_three_parts_gives_the_tree_of_one_also_after_a_kill(
     assert files(whole) == {"copied": 11, "failed": 2}
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_parts_of_an_export_write_each_object_once(site: Site, lake: Lake, top: Path) -> None:
     (top / "a/empty").mkdir(parents=True)
     wanted = {f"a/{number}": b"%d" % number for number in range(12)}
@@ -346,7 +346,7 @@ def test_the_parts_of_an_export_write_each_object_once(site: Site, lake: Lake, t
     assert total(in_parts(site, "import", lake.url("one/hard"), top / "back")) == {"copied": 1}
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_parts_that_make_the_same_directories_at_once_do_not_fail(site: Site, lake: Lake, top: Path) -> None:
     wanted = {f"{number // 6}/sub/{number}": b"%d" % number for number in range(120)}
     for name, data in wanted.items():
@@ -355,7 +355,7 @@ def test_parts_that_make_the_same_directories_at_once_do_not_fail(site: Site, la
     assert {name: data for name, data in tree(top / "new/in").items() if data} == wanted
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_an_object_that_is_replaced_during_its_import_gives_no_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
     lake.put("p/large", LARGE)
     words = ("import", lake.url("p"), top, "--jobs", 1)
@@ -370,7 +370,7 @@ def test_an_object_that_is_replaced_during_its_import_gives_no_file(site: Site, 
     assert tree(top) == {}
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("end", ["SIGKILL", "SIGTERM", "write"])
 def test_an_interrupted_export_leaves_no_upload(site: Site, lake: Lake, gate: Gate, top: Path, end: str) -> None:
     top.mkdir()
@@ -464,7 +464,7 @@ def test_a_changed_object_gives_eio_and_fsck_names_its_file(site: Site, lake: La
         assert sorted((one["number"], *one["paths"]) for one in found) == [("O5", "/deleted"), ("O5", "/replaced")]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.usefixtures("only_minio")
 def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
     lake.put("p/file", data := (LARGE * 8)[: 64 * MIB + 1])
@@ -474,7 +474,7 @@ def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
     assert tree(top / "in place") == tree(top / "copy") == {"file": data}
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
     lake.put("p/file", MEDIUM)
     lake.put("p/packed", b"small")
@@ -486,7 +486,7 @@ def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
     assert (lake.get("back/file"), lake.get("back/packed")) == (MEDIUM, b"small")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> None:
     lake.put("p/file", LARGE)
     own = site.cluster.home / "own"
@@ -501,7 +501,7 @@ def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> N
     assert lake.get("back/file") == LARGE
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.usefixtures("only_minio")
 def test_an_import_with_presigned_urls_outlasts_a_failover(home: Path, server: int, lake: Lake, gate: Gate) -> None:
     lake.put("p/file", LARGE)
@@ -518,7 +518,7 @@ def test_an_import_with_presigned_urls_outlasts_a_failover(home: Path, server: i
     assert (lake.get("back/file"), lake.get("back/packed")) == (LARGE, LARGE[:9000])
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.usefixtures("only_moto")
 def test_an_object_that_only_the_profile_can_read_is_copied(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
     lake.put("p/file", MEDIUM)
@@ -532,7 +532,7 @@ def test_an_object_that_only_the_profile_can_read_is_copied(site: Site, lake: La
     assert tree(top) == {"file": MEDIUM}
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_volumes_own_objects_are_neither_imported_nor_written(site: Site, top: Path) -> None:
     assert set(reasons(site.run("import", site.store.url("store/test"), top))) == {"the volume's own object"}
     assert tree(top) == {}

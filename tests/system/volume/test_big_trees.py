@@ -46,7 +46,7 @@ async def remove(url: str, count: int) -> tuple[float, list[float]]:
     return took_s, waits
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(1800)
 @pytest.mark.alone
 def test_a_big_tree_is_removed_fast_without_delaying_others(home: Path) -> None:

@@ -14,7 +14,7 @@ import pytest
 from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.full
 
 MIB = 1 << 20
 DATA_MIB, HALF_MIB = 96, 48

@@ -34,7 +34,7 @@ def scatter(path: Path, pieces: int, seed: int = 0) -> bytes:
     return path.read_bytes()
 
 
-@pytest.mark.soak  # tests/system/cli and the examples of docs/ do most of it
+@pytest.mark.full  # tests/system/cli and the examples of docs/ do most of it
 def test_pieces_become_one(home: Path) -> None:
     store = Folder(home / "objects")
     with Cluster(home) as cluster:
@@ -118,7 +118,7 @@ def test_a_mount_compacts_what_it_wrote_while_others_read_and_write(home: Path) 
         assert (other / "f").read_bytes() == wanted
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_compaction_that_is_killed_leaves_the_files_and_garbage(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()

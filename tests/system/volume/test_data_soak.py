@@ -169,7 +169,7 @@ def test_programs_see_none_of_the_faults_of_one_round(home: Path) -> None:
     soak(home, duration_s=0, phase_s=0, stall_s=1)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(SOAK_S + 1200)
 @pytest.mark.parametrize("half", range(2))
 def test_programs_see_none_of_the_faults_of_a_long_run(home: Path, half: int) -> None:

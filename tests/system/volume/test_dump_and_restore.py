@@ -55,7 +55,7 @@ def keep_house(url: str) -> None:
     keelfs("fsck", url)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) -> None:
     store = f"file://{home}/objects"
     first, second = home / "first", home / "second"
@@ -228,7 +228,7 @@ def test_a_load_that_broke_off_goes_on_and_is_not_seen_before(home: Path) -> Non
         assert [first[key] for key in ("files", "names", "bytes")] == [second[key] for key in ("files", "names", "bytes")]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_giving_up_a_load_leaves_the_objects_that_it_was_to_adopt(home: Path) -> None:
     store, file, kept = f"file://{home}/objects", home / "dump", home / "objects/made/chunks/0/0/1_0_1"
     made_dump.write(file, 1, store)
@@ -247,7 +247,7 @@ def test_giving_up_a_load_leaves_the_objects_that_it_was_to_adopt(home: Path) ->
         assert kept.exists()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_million_files(home: Path) -> None:
     """In bounded memory, and in less time of the processor than a free core has in two minutes; the figures are printed."""
     files, file = 1_000_000, home / "dump"
@@ -284,7 +284,7 @@ def highest_memory(pid: int) -> int:
     return int(next(line for line in lines if line.startswith("VmHWM:")).split()[1]) << 10
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_load_and_a_restore_name_the_files_that_lack_data(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()

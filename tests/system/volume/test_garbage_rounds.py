@@ -122,13 +122,13 @@ def test_nothing_alive_is_deleted_and_nothing_is_left(home: Path) -> None:
     crash(home, kills=2)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 def test_nothing_alive_is_deleted_for_long(home: Path) -> None:
     crash(home, kills=60)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 def test_nothing_alive_is_deleted_while_the_store_comes_and_goes(home: Path, moto: int) -> None:
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store:

@@ -69,7 +69,7 @@ async def measure(url: str) -> tuple[list[float], list[float], float, int]:
     return alone, busy, seconds, made.count
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.alone
 def test_a_clone_of_many_entries_delays_others_little(home: Path) -> None:
     with Cluster(home) as running:

@@ -249,7 +249,7 @@ def test_every_change_shows_at_once_on_another_mount(mounts: list[Path]) -> None
     change_and_look(mounts, 0, 100)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_changes_of_several_programs_show_at_once(mounts: list[Path]) -> None:
     in_parallel(mounts, range(1, 9), 80)
 
@@ -287,7 +287,7 @@ def test_mounts_that_change_one_page_at_the_same_time_do_not_wait_for_each_other
         assert IGNORES_INVALIDATIONS.detail not in mount.with_suffix(".log").read_text()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("first", range(100, 1100, WORKERS))
 def test_a_hundred_thousand_changes_show_at_once(mounts: list[Path], first: int) -> None:
     in_parallel(mounts, range(first, first + WORKERS), 100)

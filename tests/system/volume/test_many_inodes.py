@@ -48,12 +48,12 @@ def restart(home: Path, count: int) -> None:
         assert violations(home / "n1") == []
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_twenty_thousand_inodes(home: Path) -> None:
     restart(home, 20_000)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("count", [100_000, 1_000_000])
 def test_very_many_inodes(home: Path, count: int) -> None:

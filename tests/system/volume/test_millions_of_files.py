@@ -19,7 +19,7 @@ from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.many_files import SCALE
 from tests.kit.servers.scraping import scrape_at
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(3600)]
 
 MIB = 1 << 20
 

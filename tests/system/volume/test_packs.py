@@ -37,7 +37,7 @@ def contents_of(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_more_spilled_data_than_a_frame_or_log_entry_holds(home: Path) -> None:
     with Cluster(home) as cluster, ExitStack() as stack:
         cluster.start("--block-size", "256KiB")

@@ -69,7 +69,7 @@ def test_running_mounts_follow_and_new_ones_need_no_keys(home: Path, s3: StrictS
         assert not any("X-Amz-Signature" in cluster.log(name) for name in ("mnt", "new", "n1"))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictS3) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
@@ -104,7 +104,7 @@ def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictS3) -> None:
             keelfs(command, cluster.url)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("has_store", [False, True])
 def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictS3, has_store: bool) -> None:
     with Cluster(home, store=place(s3)) as cluster:
@@ -129,7 +129,7 @@ def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictS3, has_store: bool
             assert all(is_complete(there / name) for name in "abc")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictS3) -> None:
     with Cluster(home, 3, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
@@ -145,7 +145,7 @@ def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictS3) -> None:
         wait_for(lambda: not blocks(place(s3)), "the leader to delete the objects")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: StrictS3) -> None:
     key = ("--key-file", home / "key")
     keelfs("volume", "key", "create", key[1])
@@ -160,7 +160,7 @@ def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: 
         assert not s3.presigned
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_writer_sees_no_error_while_its_volume_moves_to_another_group_whose_leader_changes(home: Path, s3: StrictS3) -> None:
     with Cluster(home, 3, store=place(s3), groups=2) as cluster:
         cluster.start("--data-access", "presigned", "--group", 1)

@@ -116,12 +116,12 @@ def test_sixteen_writers_fill_a_directory_to_its_limit(pair: Cluster) -> None:
     fill_pair(pair, 32 * MIB)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_sixteen_writers_fill_a_gibibyte(pair: Cluster) -> None:
     fill_pair(pair, 1024 * MIB)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_limit_holds_through_the_loss_of_leaders(home: Path) -> None:
     """What was reserved is lost with the leader; clients ask again for what they hold."""
     with Cluster(home, 3) as cluster:
@@ -160,7 +160,7 @@ def add_files(folder: Path, count: int | None) -> int:
     return number + 1
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.skipif(DURABILITY != "async", reason="needs leases")
 def test_leaseholders_fill_the_quota_of_a_user_exactly_through_a_failover(home: Path) -> None:
     with Cluster(home, 3) as cluster:
@@ -219,7 +219,7 @@ def spend(folder: Path, count: int = 50) -> float:
     return time.perf_counter() - began
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.alone
 def test_three_nested_quotas_cost_little(home: Path) -> None:
     """Two volumes of one server in turn, one with limits and one without any; the quickest rounds count, the others were

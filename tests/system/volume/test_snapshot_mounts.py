@@ -105,7 +105,7 @@ def test_a_mounted_snapshot_shows_the_live_inode_numbers(cluster: Cluster, here:
         cluster.unmount("then")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("options", [(), ("--driver", "pyfuse3")])
 def test_a_mounted_snapshot_outlives_its_directory_and_a_restart(tmp_path: Path, options: tuple[str, ...]) -> None:
     if options:

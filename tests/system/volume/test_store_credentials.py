@@ -101,7 +101,7 @@ def test_two_spellings_of_one_bucket_are_one_place(moto: int, monkeypatch: pytes
                 assert ownership.same_place(store, other) is is_same
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("access", ["direct", "presigned"])
 def test_the_mount_helper_would_wait_for_a_store_that_is_down(home: Path, access: str) -> None:
     with ExitStack() as running:

@@ -196,12 +196,12 @@ def test_writers_and_readers_wait_for_a_store_that_is_away(home: Path, moto: int
     absent(home, moto, 4.0)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_writers_and_readers_wait_for_a_store_that_is_away_for_long(home: Path, moto: int) -> None:
     absent(home, moto, 27.0)  # below a reader's deadline
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_after_the_deadline_reading_and_writing_are_errors_until_the_store_is_back(home: Path, moto: int) -> None:
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store, volume_on(store, home) as cluster:
         path, new, data = cluster.mountpoint / "f", cluster.mountpoint / "new", noise(2 * BLOCK)

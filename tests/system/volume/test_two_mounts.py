@@ -115,7 +115,7 @@ def test_changes_are_seen(a: Path, b: Path) -> None:
     seen_changes(a, b, 20)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_changes_are_seen_within_milliseconds(a: Path, b: Path) -> None:
     times = seen_changes(a, b, 200)
     assert statistics.median(times) < 100, times
@@ -280,7 +280,7 @@ def test_programs_follow_each_other(a: Path, b: Path) -> None:
     assert stat.S_ISREG((a / "counter").stat().st_mode)
 
 
-@pytest.mark.parametrize("size", [pytest.param(100, marks=pytest.mark.soak), 20_000])
+@pytest.mark.parametrize("size", [pytest.param(100, marks=pytest.mark.full), 20_000])
 def test_a_read_that_loses_its_connection_ends_where_another_mount_has_cut_the_file(
     pair: Cluster, a: Path, b: Path, size: int
 ) -> None:

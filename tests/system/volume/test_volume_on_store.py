@@ -20,7 +20,7 @@ from tests.kit.waiting import wait_for
 BLOCK = 1 << 20
 
 
-@pytest.fixture(scope="module", params=["file", "moto", pytest.param("radosgw", marks=pytest.mark.soak)])
+@pytest.fixture(scope="module", params=["file", "moto", pytest.param("radosgw", marks=pytest.mark.full)])
 def store(request: pytest.FixtureRequest, scratch: Path) -> Iterator[Store]:
     """A store of each kind."""
     kind = cast("str", request.param)

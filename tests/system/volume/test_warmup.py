@@ -123,7 +123,7 @@ def test_a_huge_sparse_file_costs_only_its_data(site: Cluster, r: Path) -> None:
     assert warmup(r / "sparse")["fetched_bytes"] == 10_000
 
 
-@pytest.mark.soak  # a stall of 10 s would end the count of misses
+@pytest.mark.full  # a stall of 10 s would end the count of misses
 def test_a_reader_of_samples_gets_the_rest_of_the_directory(site: Cluster, r: Path) -> None:
     (site.mountpoint / "samples").mkdir()
     for number in range(MISSES_MIN + 8):
@@ -219,7 +219,7 @@ def test_the_parts_of_a_group_share_a_large_file_and_other_parts_get_whole_files
         assert sum("large" in dict(part) for part in parts) == sharers
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_parts_on_different_mounts_and_paths_fill_their_group_with_imported_files(site: Cluster, moto: int) -> None:
     with closing(Lake(moto)) as lake:
         sizes = {"large": 17 * MIB} | {f"packed/{number}": 10_000 + number for number in range(9)}

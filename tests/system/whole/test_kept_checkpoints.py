@@ -52,7 +52,7 @@ def keep_one(step: Step) -> None:
     assert len(list((step.top / AREA).glob(CHECKPOINTS))) == 1
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize(
     "prepare",
     [a_restore_brings_back_the_older_one, an_earlier_entry_of_the_directory_becomes_one, both_have_shards_with_two_names],

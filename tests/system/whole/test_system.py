@@ -32,21 +32,21 @@ def in_order(*acts: Callable[[Step], None]) -> list[plan.Round]:
     return [plan.Round(MOUNTS[0], [[verbs[act]]]) for act in acts]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_each_slow_verb_once(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(backups.back_up, *[act for slow in backups.SLOW for act in (slow, upkeep.collect_garbage)]))
     assert [act.__name__ for act in backups.SLOW if not run.used[act.__name__]] == []
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_each_slow_verb_of_policies_once(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(policies.save_checkpoints, *policies.SLOW, backups.restore_earlier_state, policies.expire))
     assert [act.__name__ for act in policies.SLOW if not run.used[act.__name__]] == []
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_each_verb_of_storage_classes_once(home: Path) -> None:
     run = Run(home, seed=3)
     acts = classes.move_to_class, classes.archive_and_recall, classes.recall_all
@@ -55,7 +55,7 @@ def test_each_verb_of_storage_classes_once(home: Path) -> None:
     assert run.count("bytes moved to")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_ten_minutes_at_random(home: Path) -> None:
     seed = secrets.randbelow(10**6)
     (run := Run(home, seed)).play(for_seconds(plan.at_random(seed), 600))
@@ -63,13 +63,13 @@ def test_ten_minutes_at_random(home: Path) -> None:
     assert run.count("compared in"), seed
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_flood_makes_the_lease_rotate(home: Path) -> None:
     (run := Run(home, seed=1)).play(in_order(*rotation.SLOW * 2))
     assert "with a rotation" in "".join(run.summary())
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_seed_repeats_its_steps(home: Path) -> None:
     histories = []
     for name in ("first", "second"):
@@ -81,7 +81,7 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
     assert histories[0] == histories[1]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("defect", "finding"),
     [
@@ -98,7 +98,7 @@ def test_a_planted_defect_is_found(home: Path, defect: str, finding: str) -> Non
         Run(home, seed=130, defect=defect, watches_backups=False).play(itertools.islice(plan.at_random(seed=130), 3000))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("defect", "acts", "finding"),
     [
@@ -113,7 +113,7 @@ def test_a_defect_of_policies_is_found(home: Path, defect: str, acts: list[Calla
         Run(home, seed=1, defect=defect, watches_backups=False).play(in_order(*acts * 10))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_gc_that_breaks_a_listed_backup_is_found(home: Path) -> None:
     steps = in_order(backups.restore_earlier_state, *[upkeep.collect_garbage] * 8)
     with pytest.raises(Failure, match=r"collect_garbage: the listed backup \S+ lacks \S+/chunks/"):

@@ -92,7 +92,7 @@ def test_every_part_of_the_data_path_is_described():
 
 
 @pytest.mark.fuse
-@pytest.mark.soak
+@pytest.mark.full
 def test_every_part_of_the_data_path_runs(home):
     if lack := programs.why_not() or network.why_not():
         pytest.skip(f"this machine lacks something: {lack}")

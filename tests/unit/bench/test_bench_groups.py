@@ -10,7 +10,7 @@ import pytest
 from bench import group_scaling, volumes
 from bench.group_scaling import Case
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs cgroups")

@@ -46,7 +46,7 @@ def test_of_two_epochs_only_the_sum_counts() -> None:
     assert text.endswith("is **2.00**. KeelFS is behind in 1 of 2.")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("phase", SMALL.phases[1:])
 def test_a_lost_file_fails_the_run(phase: str, tmp_path: Path) -> None:
     run_phase(SMALL, "write", tmp_path)
@@ -55,7 +55,7 @@ def test_a_lost_file_fails_the_run(phase: str, tmp_path: Path) -> None:
         run_phase(SMALL, phase, tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("pattern", [LARGE, SHARED, SMALL], ids=lambda pattern: pattern.name)
 @pytest.mark.parametrize("end", [b"", b"?"], ids=["missing", "wrong"])
 def test_a_bad_last_byte_fails_the_run(pattern: Pattern, end: bytes, tmp_path: Path) -> None:
@@ -67,7 +67,7 @@ def test_a_bad_last_byte_fails_the_run(pattern: Pattern, end: bytes, tmp_path: P
         run_phase(pattern, "read", tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.fuse
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_a_tiny_run_measures_every_phase(tmp_path: Path) -> None:

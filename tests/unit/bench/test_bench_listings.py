@@ -7,6 +7,6 @@ import pytest
 from bench import listings
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_tiny_run_checks_its_pages() -> None:
     assert listings.main(["--keys=4000", "--rounds=2"]) == 0

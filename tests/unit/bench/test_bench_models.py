@@ -79,7 +79,7 @@ def tiny_run(home, *parts):
 
 
 @pytest.mark.fuse
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_link_delays_limits_and_counts(home):
     """Only lower bounds, which a busy machine cannot break."""
     said = tiny_run(home, "group", "--link-mbit=100")
@@ -89,6 +89,6 @@ def test_the_link_delays_limits_and_counts(home):
 
 
 @pytest.mark.fuse
-@pytest.mark.soak
+@pytest.mark.full
 def test_every_part_runs(home):
     assert "encrypted write" in tiny_run(home)

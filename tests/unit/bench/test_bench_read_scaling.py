@@ -10,7 +10,7 @@ import pytest
 from bench import read_scaling
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs cgroups")
 def test_followers_and_a_learner_add_lookups(tmp_path: Path) -> None:

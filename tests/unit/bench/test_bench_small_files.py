@@ -15,7 +15,7 @@ def words(chart: Path) -> list[str | None]:
     return [text.text for text in ElementTree.parse(chart).iterfind(".//{*}text")]
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_tiny_run_measures_every_row_and_gives_a_chart(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     small_files.main(["--scale=0.01", "--rounds=2", "--before=HEAD"])
     said = capsys.readouterr()

@@ -7,7 +7,7 @@ import pytest
 from bench import snapshots
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_tiny_run_measures_every_row(capsys: pytest.CaptureFixture[str]) -> None:
     snapshots.main(["--files=100", "--snapshots=3", "--changes=300", "--batch=8", "--rounds=2", "--before=HEAD"])
     said = capsys.readouterr()

@@ -16,7 +16,7 @@ def test_every_operation_and_admin_call_has_a_row_or_a_reason():
     assert sorted(names()) == sorted([*WORST, *[name for its in WITHOUT_ROW.values() for name in its]])
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_small_trial_measures_every_row_and_checks_the_volume(tmp_path):
     with leading(tmp_path) as leader, closing(Inputs(leader, depth=130, links=300)) as inputs:
         steps = dict(measure(inputs))

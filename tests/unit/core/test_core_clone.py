@@ -283,7 +283,7 @@ TestClones = Clones.TestCase
 TestClones.settings = settings(max_examples=15, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("tenth", range(10))
 def test_clones_for_long(tenth: int) -> None:
     run_state_machine_as_test(

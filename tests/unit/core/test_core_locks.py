@@ -518,7 +518,7 @@ TestLocksBesideTable = LocksBesideTable.TestCase
 TestLocksBesideTable.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("tenth", range(10))
 def test_locks_beside_the_table_for_long(tenth: int) -> None:
     run_state_machine_as_test(

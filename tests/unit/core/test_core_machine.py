@@ -306,7 +306,7 @@ TestCoreBesideModel.settings = settings(
 )
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("tenth", range(10))
 def test_the_core_beside_the_model_for_long(tenth: int) -> None:
     run_state_machine_as_test(

@@ -59,7 +59,7 @@ def abort(cluster: Cluster) -> None:
             group.departure.abort("the test wants it")
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 5)]])
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 5)]])
 @pytest.mark.parametrize("kind", ["source crashes", "target crashes", "abort"])
 async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, seed: int) -> None:
     owners = set()
@@ -81,7 +81,7 @@ async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, see
     assert owners == ({1, 2} if kind == "abort" else {2})
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40)]])
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 40)]])
 async def test_a_volume_moves_back_and_forth_through_many_faults(seed: int) -> None:
     cluster = Cluster(seed)
 

@@ -44,7 +44,7 @@ def snapshot(world: World, name: bytes) -> int:
     return reads.lookup(WithSnapshots(world.txn), list_of(world.root), name).ino
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 20)]])
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 20)]])
 def test_pages_equal_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(name_order, "PASSED_MAX", 2 + seed % 3)
     monkeypatch.setattr(view, "_SKIPPED_MAX", seed % 4)

@@ -177,7 +177,7 @@ def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> N
         assert list(together.txn.scan(prefix)) == list(apart.txn.scan(prefix))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("tenth", range(10))
 def test_quotas_for_long(tenth: int) -> None:
     """50,000 steps in all."""

@@ -250,7 +250,7 @@ TestFiles = Files.TestCase
 TestFiles.settings = settings(max_examples=15, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("tenth", range(10))
 def test_files_for_long(tenth: int) -> None:
     from hypothesis.stateful import run_state_machine_as_test

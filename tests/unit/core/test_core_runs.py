@@ -188,7 +188,7 @@ def test_a_run_does_what_its_single_changes_do() -> None:
     compare(range(80))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_many_runs_do_what_their_single_changes_do() -> None:
     compare(range(80, 1500))
 

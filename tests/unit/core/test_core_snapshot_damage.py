@@ -18,7 +18,7 @@ OTHERS = DERIVED + keys.SNAPSHOT + keys.HISTORY
 
 
 @pytest.mark.parametrize("value", [None, b"\xff"])
-@pytest.mark.parametrize("kind", [keys.VERSION, *[pytest.param(bytes([one]), marks=pytest.mark.soak) for one in OTHERS]])
+@pytest.mark.parametrize("kind", [keys.VERSION, *[pytest.param(bytes([one]), marks=pytest.mark.full) for one in OTHERS]])
 def test_a_repair_leaves_only_whole_snapshots(kind: bytes, value: bytes | None) -> None:
     run = Run(2)
     world = run.world

@@ -103,7 +103,7 @@ async def require_exact(seed: int, steps: int) -> int:
     return count
 
 
-@pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 60)]])
+@pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 60)]])
 async def test_a_diff_equals_a_comparison_of_copies(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_changes, "WORK", 1 + seed % 2 * 5)
     if seed % 3 == 1:  # histories become vague

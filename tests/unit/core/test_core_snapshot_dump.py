@@ -14,7 +14,7 @@ from keelfs.metaserver.store.lmdb_store import LmdbStore
 from tests.unit.core.snapshot_run import Run
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30)]])
+@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 30)]])
 def test_a_dump_is_the_same_whatever_happens_meanwhile(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, store, written = Run(seed), LmdbStore.open(tmp_path / "state"), dict[bytes, bytes]()
     world = run.world

@@ -186,7 +186,7 @@ def test_an_inode_in_too_many_places_is_kept_for_all_snapshots(limit: str, monke
     run(5, 200, is_exact=False)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(10))
 def test_charging_a_file_to_its_directories_in_steps_changes_no_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a file with names in thousands of directories gives Recharge any work. Here two are enough."""
@@ -195,7 +195,7 @@ def test_charging_a_file_to_its_directories_in_steps_changes_no_snapshot(seed: i
     run(seed, 500)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(10, 310))
 def test_each_snapshot_equals_a_copy_of_its_moment_for_long(seed: int) -> None:
     run(seed, 500)

@@ -188,7 +188,7 @@ TestTrash = Trash.TestCase
 TestTrash.settings = settings(max_examples=25, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("tenth", range(10))
 def test_the_trash_for_long(tenth: int) -> None:
     run_state_machine_as_test(Trash, settings=settings(TestTrash.settings, max_examples=100, print_blob=True))

@@ -238,10 +238,10 @@ NAMES = ["create", "restore", "expand", "delete", "snapshot", "delete a snapshot
 CRASHES = [
     *((name, "repeated") for name in ("restore", "expand", "delete", "snapshot", "delete a snapshot", "delete a volume")),
     ("create", "undone"),
-    *(pytest.param(name, "repeated", marks=pytest.mark.soak) for name in ("create", "clone", "create a volume")),
-    *(pytest.param("read", then, marks=pytest.mark.soak) for then in ("repeated", "undone")),
-    pytest.param("delete a reader", "repeated", marks=pytest.mark.soak),
-    *(pytest.param(name, "undone", marks=pytest.mark.soak) for name in ("restore", "snapshot", "expand", "create a volume")),
+    *(pytest.param(name, "repeated", marks=pytest.mark.full) for name in ("create", "clone", "create a volume")),
+    *(pytest.param("read", then, marks=pytest.mark.full) for then in ("repeated", "undone")),
+    pytest.param("delete a reader", "repeated", marks=pytest.mark.full),
+    *(pytest.param(name, "undone", marks=pytest.mark.full) for name in ("restore", "snapshot", "expand", "create a volume")),
 ]
 
 
@@ -352,7 +352,7 @@ async def test_several_controllers_may_run_the_same_call_at_once(scene: Scene, n
         assert await scene.state() == start
 
 
-@pytest.mark.soak
+@pytest.mark.full
 async def test_after_a_crash_at_any_step_the_last_reader_still_takes_its_snapshot_along(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -177,7 +177,7 @@ def test_an_entry_is_in_one_place() -> None:
         assert linearizable.check([*history, twice], Place("a")), seed
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_hundred_thousand_operations_take_seconds() -> None:
     """On 100 keys, as a long run has them."""
     attributes = Attributes()

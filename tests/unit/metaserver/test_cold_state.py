@@ -267,7 +267,7 @@ async def test_nodes_agree_whichever_of_them_has_waited(tmp_path: Path, disk: Di
         assert len(await digests(nodes)) == 1
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.timeout(3600)
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs cgroups")
 def test_a_state_four_times_as_large_as_the_page_cache(tmp_path: Path) -> None:

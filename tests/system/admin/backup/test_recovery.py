@@ -70,7 +70,7 @@ def copy_of(cluster: Cluster, backup: str, name: str) -> Path:
     return cluster.mount(name, url=cluster.url_of(name))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 1, "--trash-days", 1)
@@ -120,7 +120,7 @@ def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> No
         keelfs("status", "--check", cluster.address)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("damaged", [1, 2])
 def test_a_damaged_log_takes_only_its_own_raft_group_back(home: Path, damaged: int) -> None:
     """The error advised an --until that also dropped the intact changes of all other groups."""
@@ -300,7 +300,7 @@ def test_the_leader_rehearses_by_itself_and_nothing_shows_the_recovery_key(home:
         assert [form for form in forms if form in shown] == []
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_three_nodes_are_restored_as_one_to_which_the_others_are_added(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         write(cluster.start_mounted() / "before", OLD)

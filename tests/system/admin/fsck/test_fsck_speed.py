@@ -39,7 +39,7 @@ async def delays(url: str, child: subprocess.Popen[str] | None, steps: int = 500
     return sorted(found)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_million_inodes(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start()
@@ -61,7 +61,7 @@ def test_a_million_inodes(home: Path) -> None:
         print(f"{found['inodes']} inodes checked in {took_s:.1f} s; {'; '.join(shown)}")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_rules_over_a_million_files(home: Path) -> None:
     """Without a server: what the checking itself costs."""
     with Cluster(home) as cluster:

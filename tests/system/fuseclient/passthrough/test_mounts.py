@@ -343,7 +343,7 @@ def test_a_cache_disk_that_hangs_does_not_stop_the_mount(cluster, model: Model):
     cluster.unmount("disk")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_opens_of_all_kinds_race_with_changes_on_both_mounts(model: Model):
     """Each writer counts up in a place of its own. No read may show less than the last write that has returned."""
     stop, done = threading.Event(), {model.here: 0, model.there: 0}
@@ -377,7 +377,7 @@ def test_opens_of_all_kinds_race_with_changes_on_both_mounts(model: Model):
         assert sum(reader.result() for reader in readers)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_change_during_a_takeover_reaches_open_descriptors(model: Model):
     fd = model.backed()
     with model.mount.pause():
@@ -385,7 +385,7 @@ def test_a_change_during_a_takeover_reaches_open_descriptors(model: Model):
     assert (os.fstat(fd).st_size, model.here.read_bytes(), contents(fd)) == (len(NEW), NEW, NEW)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_worker_dies_at_each_step_of_opens_and_writes(cluster, model: Model):
     mortal = Mortal(cluster, "mortal")
     path = mortal.path / model.here.name

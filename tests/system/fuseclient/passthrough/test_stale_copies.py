@@ -17,7 +17,7 @@ from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.stores.object_servers import Bucket
 from tests.kit.waiting import wait_for
 
-pytestmark = pytest.mark.soak  # each waits until the mount or the leader gives up
+pytestmark = pytest.mark.full  # each waits until the mount or the leader gives up
 
 
 def overwrite(path: Path, old: bytes) -> bytes:

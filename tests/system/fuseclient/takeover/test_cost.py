@@ -67,7 +67,7 @@ def measure(work: Callable[[Path], int], top: Path, pid: int) -> float:
     return (cpu_s(pid) - began_s) / count * 1e6
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_the_records_cost_less_than_four_times_the_work(cluster: Cluster) -> None:
     with mounted(mount := Held(cluster, "measured")):
         both = ((cluster.mountpoint, cluster.mounts["mnt"].pid), (mount.path, children(mount.holder)[0]))

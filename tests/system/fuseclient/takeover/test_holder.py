@@ -175,7 +175,7 @@ def test_an_old_kernel_fails_only_the_requests_in_hand(cluster: Cluster, monkeyp
                 waiting.result()
 
 
-@pytest.mark.parametrize("damage", ["truncated", pytest.param("missing", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("damage", ["truncated", pytest.param("missing", marks=pytest.mark.full)])
 def test_damaged_records_cost_unsaved_data_and_say_so(cluster: Cluster, damage: str) -> None:
     mount = Held(cluster, damage)
     with mounted(mount):
@@ -273,7 +273,7 @@ def node(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Node]:
         process.kill()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_unprivileged_holders_follow_each_other(node: Node) -> None:
     mount = node.mount
     with node.mounted(), contextlib.ExitStack() as stack:

@@ -94,7 +94,7 @@ def test_a_user_crosses_a_junction_while_its_volume_is_taken_over(held: Held) ->
         assert reader.communicate()[0] == b"open to all"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_volume_that_is_away_delays_only_its_own_calls(held: Held) -> None:
     cluster, name = held.cluster, attach(held.cluster)
     written, closed = (os.open(held.path / name / one, os.O_CREAT | os.O_RDWR) for one in "ab")
@@ -115,7 +115,7 @@ def test_a_volume_that_is_away_delays_only_its_own_calls(held: Held) -> None:
     wait_for(lambda: not is_locked(cluster.mountpoint / name / "b"), "the release")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("dies_again", [False, True])
 def test_a_mapped_file_is_closed_while_its_volume_is_away(held: Held, dies_again: bool) -> None:
     """The kernel sends only RELEASE for it, and never again."""
@@ -133,7 +133,7 @@ def test_a_mapped_file_is_closed_while_its_volume_is_away(held: Held, dies_again
     wait_for(lambda: not is_locked(cluster.mountpoint / name / "f"), "the release")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.leases
 def test_an_unmount_right_after_a_takeover_stores_the_changes(two_groups: Cluster) -> None:
     name = attach(two_groups)
@@ -151,7 +151,7 @@ def test_an_unmount_right_after_a_takeover_stores_the_changes(two_groups: Cluste
         two_groups.mount(mount.name, "--state-dir", mount.state)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_volume_is_destroyed_and_another_detached_during_the_pause(held: Held) -> None:
     cluster = held.cluster
     gone, detached = attach(cluster), attach(cluster)
@@ -172,7 +172,7 @@ def test_a_volume_is_destroyed_and_another_detached_during_the_pause(held: Held)
     assert (held.path / "again/f").read_bytes() == PACKED
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_url_through_a_junction_is_resumed_after_a_detach(two_groups: Cluster) -> None:
     name = attach(two_groups)
     with mounted(mount := Held(two_groups, "through"), url=f"{two_groups.url}/{name}"):
@@ -183,7 +183,7 @@ def test_a_url_through_a_junction_is_resumed_after_a_detach(two_groups: Cluster)
         assert (mount.path / "f").read_bytes() == PACKED
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_lost_records_are_reported_in_attached_volumes(two_groups: Cluster) -> None:
     name = attach(two_groups)
     with mounted(mount := Held(two_groups, "damaged")):
@@ -201,7 +201,7 @@ def test_lost_records_are_reported_in_attached_volumes(two_groups: Cluster) -> N
         errno_of(os.close, fd)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_idle_volumes_leave_the_records(held: Held) -> None:
     with ThreadPoolExecutor(2) as threads:
         names = [*threads.map(lambda _: attach(held.cluster), range(OPEN_MAX + 3))]
@@ -224,13 +224,13 @@ def mortal(two_groups: Cluster, request: pytest.FixtureRequest) -> Iterator[tupl
     require_clean(two_groups, name)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("case", [*CASES, batch, refused_batch], ids=lambda case: case.__name__)
 def test_two_deaths_at_every_step_below_a_junction(mortal: tuple[Mortal, str], case: Case) -> None:
     die_at_steps(mortal[0], case, itertools.count(1), twice=True, below=mortal[1])
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_death_at_every_step_of_the_first_crossing(two_groups: Cluster) -> None:
     name = attach(two_groups)
     for step in itertools.count(1, 2):
@@ -245,7 +245,7 @@ def test_death_at_every_step_of_the_first_crossing(two_groups: Cluster) -> None:
             return
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_programs_run_below_a_junction_while_workers_are_killed_and_the_volume_moves(held: Held) -> None:
     cluster, name = held.cluster, attach(held.cluster)
 

@@ -48,27 +48,27 @@ def test_death_at_every_sixth_step(mortal: Mortal, case: Case) -> None:
     die_at_steps(mortal, case, itertools.count(1 + CASES.index(case) % 6, 6), twice=False)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("twice", [False, True], ids=["once", "twice"])
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
 def test_death_at_every_step(mortal: Mortal, case: Case, twice: bool) -> None:
     die_at_steps(mortal, case, itertools.count(1), twice=twice)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("case", [batch, refused_batch], ids=lambda case: case.__name__)
 def test_death_at_every_step_of_a_batch(mortal: Mortal, case: Case) -> None:
     die_at_steps(mortal, case, itertools.count(1), twice=False)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_death_in_a_stream_of_tiny_files(cluster: Cluster) -> None:
     with mounted(mount := Mortal(cluster, "stream")):
         die_at_steps(mount, stream, itertools.count(997, 1499), twice=True)
     require_clean(cluster)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_death_at_a_mirror(cluster: Cluster) -> None:
     with cluster.mirror("site") as mirror:
         mirror.server.start()

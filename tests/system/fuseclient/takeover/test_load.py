@@ -11,7 +11,7 @@ from tests.kit.real.held_mounts import Held, mounted, require_clean
 from tests.system.fuseclient.takeover.programs import work_while_killed
 
 
-@pytest.mark.parametrize("kills", [4, pytest.param(100, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kills", [4, pytest.param(100, marks=pytest.mark.full)])
 @pytest.mark.parametrize("durability", ["async", "sync"])
 @pytest.mark.sampled(2)
 def test_programs_run_while_workers_are_killed(cluster: Cluster, durability: str, kills: int) -> None:
@@ -20,7 +20,7 @@ def test_programs_run_while_workers_are_killed(cluster: Cluster, durability: str
     require_clean(cluster)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_programs_run_while_workers_and_the_leader_are_killed(home: Path) -> None:
     with Cluster(home, 3, ("--session-ttl", "120s")) as cluster:
         cluster.start_mounted()

@@ -118,7 +118,7 @@ def test_the_records_stay_small_while_much_is_written(held: Held) -> None:
     assert (held.cluster.mountpoint / "large").read_bytes() == 100 * block
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_long_writes_go_on_through_crashes_and_upgrades(cluster: Cluster) -> None:
     held, data, ended = Held(cluster, "long"), os.urandom(1 << 20), threading.Event()
 
@@ -178,7 +178,7 @@ def waits_in(pid: int, *functions: str) -> bool:
     return False
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.leases
 def test_changes_arrive_late_after_a_pause_beyond_the_lease_period(held: Held) -> None:
     (held.path / "late").mkdir()

@@ -58,7 +58,7 @@ def without_inner_key(mount: Held) -> Iterator[None]:
         both.write_bytes(keys)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("dies_again", [False, True])
 def test_closing_its_files_does_not_stop_reads_of_other_volumes(encrypted: tuple[Held, Path], dies_again: bool) -> None:
     """An unanswered RELEASE counts against the kernel's limit for background requests, as reads do."""
@@ -76,7 +76,7 @@ def test_closing_its_files_does_not_stop_reads_of_other_volumes(encrypted: tuple
     wait_for(lambda: errno_of(is_locked, inner / "f") == 0 and not is_locked(inner / "f"), "the release", every_s=0.2)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_program_with_an_open_file_can_exit_while_the_volume_is_away(two_groups: Cluster) -> None:
     name = attach(two_groups)
     script = "import os, sys; os.open(sys.argv[1], os.O_CREAT | os.O_RDWR); print(flush=True); sys.stdin.read()"
@@ -121,7 +121,7 @@ async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_p
             await (junctions.syncfs() if call == "syncfs" else junctions.fsyncdir(junctions.root, 1))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_death_in_the_first_crossing_does_not_skip_the_check_of_the_stores_owner(two_groups: Cluster) -> None:
     name, other = attach(two_groups), attach(two_groups)
     ours, theirs = (
@@ -140,7 +140,7 @@ def test_a_death_in_the_first_crossing_does_not_skip_the_check_of_the_stores_own
             return
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_its_changes_wait_in_the_records_while_its_key_is_missing(encrypted: tuple[Held, Path]) -> None:
     mount, inner = encrypted
     with (inner / "f").open("wb", buffering=0) as file:
@@ -152,7 +152,7 @@ def test_its_changes_wait_in_the_records_while_its_key_is_missing(encrypted: tup
     assert (inner / "f").read_bytes() == b"secret" * 999
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_an_unmount_reports_the_changes_that_still_wait(encrypted: tuple[Held, Path]) -> None:
     mount, inner = encrypted
     fd = os.open(inner / "f", os.O_CREAT | os.O_WRONLY)

@@ -437,7 +437,7 @@ FileMachine.TestCase.settings = settings(
 TestFileMachine = FileMachine.TestCase
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("tenth", range(10))
 def test_file_machine_for_long(tenth: int) -> None:
     from hypothesis.stateful import run_state_machine_as_test

@@ -93,7 +93,7 @@ async def _streams(count: int, size: int, step: int, pace: str, start: str, file
 
 _QUICK = (("paces", "late", "one file", 200), ("lockstep", "together", "many files", 0))
 CASES = [
-    pytest.param(count, size * MIB, step, pace, start, files, written * MIB, marks=[] if is_quick else [pytest.mark.soak])
+    pytest.param(count, size * MIB, step, pace, start, files, written * MIB, marks=[] if is_quick else [pytest.mark.full])
     for count, size in ((1, 512), (16, 64), (64, 32), (256, 16))
     for step in (128 << 10, 512 << 10)
     for pace in ("lockstep", "paces")

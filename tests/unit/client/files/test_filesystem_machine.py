@@ -172,7 +172,7 @@ def seen(raw: bytes) -> bytes:
 @pytest.mark.hypothesis
 @pytest.mark.parametrize("leases", [False, True])
 @pytest.mark.parametrize("huge", [10**6, 3])
-@pytest.mark.parametrize("examples", [60, pytest.param(1500, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("examples", [60, pytest.param(1500, marks=pytest.mark.full)])
 def test_what_is_believed_is_true(huge: int, leases: bool, examples: int) -> None:
     async def run(steps: list[tuple]) -> None:
         one = Run(huge, leases)

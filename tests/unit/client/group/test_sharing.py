@@ -244,7 +244,7 @@ async def test_a_mirror_has_groups_of_its_own(scene: Scene) -> None:
         await scene.close()
 
 
-@pytest.mark.soak
+@pytest.mark.full
 async def test_two_hundred_members_ask_for_one_block_at_once(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 60)  # one process does the work of all
     monkeypatch.setattr("keelfs.client.group.answers._WAVE_S", 60)

@@ -140,7 +140,7 @@ async def test_a_mount_that_fills_a_directory_keeps_its_lease(tmp_path: Path, mo
         assert await both.two.read("d/old1") == b"old0"
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(12))
 async def test_random_changes_in_partial_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 1000)

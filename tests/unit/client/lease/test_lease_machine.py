@@ -366,7 +366,7 @@ def test_a_lease_changes_no_answer(steps: list[Step]) -> None:
     asyncio.run(run(steps))
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("tenth", range(10))
 @settings(max_examples=300, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(STEPS, max_size=40))

@@ -94,7 +94,7 @@ def everything(state: LocalState) -> object:
     return records, store._groups, store.variable_bytes, state.inodes, state.names, [*state.directories]
 
 
-@pytest.mark.parametrize("seeds", [60, pytest.param(600, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [60, pytest.param(600, marks=pytest.mark.full)])
 def test_the_open_run_does_what_runs_of_one_do(seeds: int, monkeypatch: pytest.MonkeyPatch) -> None:
     prepared, prepare = Counter[int](), inode_creation.prepare
     monkeypatch.setattr(inode_creation, "prepare", lambda txn, *rest: prepared.update([id(txn)]) or prepare(txn, *rest))

@@ -198,7 +198,7 @@ async def work(both: Scene, rng: random.Random, worker: int, steps: int) -> None
             assert error.errno == errno.EDQUOT  # noqa: PT017
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(12))
 async def test_random_changes_stay_within_the_quotas_of_owners(
     tmp_path: Path, small_windows: None, monkeypatch: pytest.MonkeyPatch, seed: int

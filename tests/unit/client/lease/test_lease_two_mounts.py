@@ -338,7 +338,7 @@ async def test_a_leased_directory_that_moves_under_a_quota_obeys_it(both: Scene,
 # --- at random --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", [*range(4), *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 60)]])
+@pytest.mark.parametrize("seed", [*range(4), *[pytest.param(seed, marks=pytest.mark.full) for seed in range(4, 60)]])
 async def test_random_changes_are_seen_at_once_while_leases_come_and_go(tmp_path: Path, greedy: None, seed: int) -> None:
     async with scene(tmp_path, trash_days=seed % 2, capacity_bytes=(seed % 3 == 0) << 40) as both:
         for path in ("a", "a/b", "c"):

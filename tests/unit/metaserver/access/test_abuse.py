@@ -42,7 +42,7 @@ def mutate(rng: random.Random, message: Any, inodes: list[int]) -> None:
                 value.append(new) if field.is_repeated else setattr(message, field.name, new)
 
 
-@pytest.mark.parametrize("seed", [0, 3, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 200))])
+@pytest.mark.parametrize("seed", [0, 3, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(4, 200))])
 async def test_mutated_requests_neither_stop_the_server_nor_damage_the_state(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     async with secured(tmp_path) as site:

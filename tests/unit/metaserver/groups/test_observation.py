@@ -109,7 +109,7 @@ async def test_a_client_sees_its_sessions_in_all_groups(cluster: Groups) -> None
     assert (await told(cluster, "grant", "show", "ada", cluster.listen(), code=ExitCode.PARTIAL))["grants"]
 
 
-@pytest.mark.parametrize(("dead", "left"), [(1, "two"), pytest.param(2, "one", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("dead", "left"), [(1, "two"), pytest.param(2, "one", marks=pytest.mark.full)])
 async def test_a_dead_group_is_named_and_hides_no_other(cluster: Groups, dead: int, left: str) -> None:
     server = cluster.listen()
     await cluster.stop(dead)
@@ -174,7 +174,7 @@ async def test_the_dashboard_covers_all_groups(cluster: Groups, tmp_path: Path) 
     assert "in-two" in changes
 
 
-@pytest.mark.parametrize(("dead", "left"), [(1, "two"), pytest.param(2, "one", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("dead", "left"), [(1, "two"), pytest.param(2, "one", marks=pytest.mark.full)])
 async def test_a_dead_group_costs_only_its_part_of_a_page(cluster: Groups, tmp_path: Path, dead: int, left: str) -> None:
     await cluster.stop(dead)
     paths = ("/", "/volumes", "/sessions", "/backups", f"/space?volume={left}", f"/changelog?volume={left}")
@@ -184,7 +184,7 @@ async def test_a_dead_group_costs_only_its_part_of_a_page(cluster: Groups, tmp_p
     assert all(f"in-{left}" in page for page in pages[-2:])
 
 
-@pytest.mark.soak
+@pytest.mark.full
 async def test_a_group_that_hangs_costs_only_its_part_of_a_page(cluster: Groups, tmp_path: Path) -> None:
     await cluster.stop(2)
     host, _, port = cluster.listen(2, 1).rpartition(":")

@@ -40,7 +40,7 @@ async def move(cluster: Groups, group: int, *, replace_copy: bool = False) -> No
 
 @pytest.mark.parametrize(
     ("path", "new_home"),
-    [((1, 2), 1), *[pytest.param(*one, marks=pytest.mark.soak) for one in (((2,), 1), ((1,), 2), ((2, 1), 2))]],
+    [((1, 2), 1), *[pytest.param(*one, marks=pytest.mark.full) for one in (((2,), 1), ((1,), 2), ((2, 1), 2))]],
 )
 async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_one(
     tmp_path: Path, path: tuple[int, ...], new_home: int
@@ -67,7 +67,7 @@ async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_
             await move(cluster, old_home, replace_copy=True)
 
 
-@pytest.mark.parametrize("home", [2, pytest.param(1, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("home", [2, pytest.param(1, marks=pytest.mark.full)])
 async def test_a_move_replaces_an_outdated_copy_only_if_asked_to(tmp_path: Path, home: int) -> None:
     async with groups(tmp_path, 2) as cluster:
         volume = (await cluster.create("a", home)).id

@@ -97,7 +97,7 @@ def test_a_command_gets_past_a_node_that_refers_from_an_old_catalog(monkeypatch:
         assert client.volume("new").name == "new"
 
 
-@pytest.mark.parametrize("number", [2, pytest.param(1, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("number", [2, pytest.param(1, marks=pytest.mark.full)])
 async def test_a_damaged_record_of_a_group_holds_back_no_revocation_and_can_be_replaced(tmp_path: Path, number: int) -> None:
     async with groups(tmp_path, 2) as cluster:
         first, copy = cluster.sites[1], cluster.sites[2].server.store

@@ -334,7 +334,7 @@ async def test_a_server_stops_while_its_move_hangs_and_a_recall_finds_the_late_c
             assert await site.files.read_bytes("d/f") == DATA
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("is_removed", [False, True])
 async def test_gc_beside_a_move_takes_only_the_copy_of_a_deleted_block(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, is_removed: bool

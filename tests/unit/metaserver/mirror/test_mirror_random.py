@@ -128,7 +128,7 @@ async def test_whatever_breaks_between_a_source_and_its_mirror(tmp_path: Path) -
     await run(tmp_path, random.Random(seed), 20)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(40))
 async def test_whatever_breaks_for_long(tmp_path: Path, seed: int) -> None:
     print(f"KEELFS_MIRROR_SEED={seed}")

@@ -220,7 +220,7 @@ async def test_reads_that_wait_for_a_link_end_with_their_stream(cluster: Site) -
         await until(lambda: not lane.held_bytes, "its memory is free")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 async def test_a_large_report_does_not_close_the_link(cluster: Site, monkeypatch) -> None:
     """The proxy keeps a report for a later frame, which may be large itself."""
     monkeypatch.setattr(proxied_session, "_REPORTS_PER_S", 1e-9)
@@ -236,7 +236,7 @@ async def test_a_large_report_does_not_close_the_link(cluster: Site, monkeypatch
     assert uplink_of(proxy) is before
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("towards", ["leader", "proxy"])
 async def test_a_mount_that_floods_a_slow_link_waits_and_loses_nothing(cluster: Site, monkeypatch, towards: str) -> None:
     monkeypatch.setattr(link, "UNSENT_BYTES_MAX", 4 << 20)
@@ -367,7 +367,7 @@ async def refuses_snapshots(node: Node, volume: str) -> bool:
     return False
 
 
-@pytest.mark.soak
+@pytest.mark.full
 async def test_a_removed_node_serves_no_snapshot_and_the_time_alone_never_begins_again(tmp_path) -> None:
     async with grown(tmp_path, ("n1", "n2", "n3", "n4")) as made:
         cluster = Site(made, "other")

@@ -159,7 +159,7 @@ def test_silence_ends_a_request(fake: FakeStore, store: CloudStore, monkeypatch:
     assert "does not answer" in str(error)
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_a_slow_upload_that_makes_progress_succeeds(
     fake: FakeStore, store: CloudStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

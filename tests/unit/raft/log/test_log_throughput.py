@@ -91,7 +91,7 @@ def report(name: str, blocks: list[list[float]]) -> None:
     print(f"{name}: p50 {statistics.median(medians):.0f} us (blocks {medians[0]:.0f} to {medians[-1]:.0f})")
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_what_one_durable_write_costs(tmp_path: Path) -> None:
     disk = RealDisk()
     fresh, written = (disk.open(str(tmp_path / name), create=True) for name in ("fresh", "written"))
@@ -133,7 +133,7 @@ async def compare(path: Path) -> None:
     assert replicator.status().index_last == 2 * TURNS * TURN
 
 
-@pytest.mark.soak
+@pytest.mark.full
 def test_what_one_proposal_costs_on_the_loop_and_in_the_thread(tmp_path: Path) -> None:
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(compare(tmp_path))
@@ -156,7 +156,7 @@ async def crowd(path: Path, policy: SyncPolicy) -> LocalReplicator:
     return replicator
 
 
-@pytest.mark.soak
+@pytest.mark.full
 @pytest.mark.parametrize("name", POLICIES)
 def test_how_many_entries_a_crowd_gets_through(name: str, tmp_path: Path) -> None:
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
