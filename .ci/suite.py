@@ -53,6 +53,7 @@ class Watchdog:
     def __init__(self, folder: Path) -> None:
         self.stacks: list[str] = []  # of the stuck workers
         self._folder = folder
+        self._limit_s = STUCK_S
         signal.signal(signal.SIGALRM, self._end_run)
 
     def _end_run(self, *_: object) -> None:
@@ -60,11 +61,14 @@ class Watchdog:
             if int(dump.stem) != os.getpid():
                 with contextlib.suppress(OSError):  # it has ended
                     self.stacks += stacks_of(int(dump.stem), dump)
-        sweep(self._folder, f"no progress for {STUCK_S} s")
+        sweep(self._folder, f"no progress for {self._limit_s} s")
+
+    def pytest_configure(self, config: pytest.Config) -> None:
+        self._limit_s = round(STUCK_S * max(config.getoption("--budget", 1), 1))
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if hasattr(report, "node"):  # from a worker; without workers, the timer belongs to pytest-timeout
-            signal.alarm(STUCK_S)
+            signal.alarm(self._limit_s)
 
 
 def stacks_of(pid: int, dump: Path) -> list[str]:

@@ -17,7 +17,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - name: Run all tests
+      - name: Run lint and the short test suite
         run: sudo .ci/run # mounts and network namespaces need root
 
   install:

@@ -31,18 +31,17 @@ jobs:
           name: ${{ matrix.goal }}-logs
           path: logs.tar.gz
 
-  soak:
+  test-full:
     runs-on: ubuntu-24.04
-    timeout-minutes: 40
+    timeout-minutes: 75
     strategy:
       fail-fast: false
       matrix:
-        shard: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20,
-                21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40]
+        part: [1/4, 2/4, 3/4, 4/4]
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the upgrade test runs the last release
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      - run: sudo env "PATH=$PATH" make soak SHARD=${{ matrix.shard }}/${{ strategy.job-total }}
+      - run: sudo env "PATH=$PATH" KEELFS_TEST_NO_SKIPS=1 make test-full PART=${{ matrix.part }}
