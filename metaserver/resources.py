@@ -19,7 +19,6 @@ from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.prefetcher import Prefetcher
 from keelfs.protos.latency import Durations
-from keelfs.raft.api import ClusterControl
 from keelfs.raft.membership import Member
 
 
@@ -36,10 +35,9 @@ class ServerResources:
     on_fatal: Callable[[BaseException], None]
     policy: Policy
     time: NodeTime
-    cluster: ClusterControl | None = None  # None on a single node. Otherwise reads need a barrier, and waits a time limit
     on_damage: Callable[[], None] = lambda: None  # called when a read finds damage, which may be on this node only
     proxied_leader: Callable[[], str] = lambda: ""  # the leader's client address, if the other nodes may serve as proxies
-    members: Callable[[], Sequence[Member]] = lambda: ()  # all nodes; a single one is described as in a cluster
+    members: Callable[[], Sequence[Member]] = lambda: ()
     cluster_id: Callable[[], str] = lambda: ""
     changelog: Changelog | None = None
     syncs: Callable[[], Durations] = Durations  # of the log, since the start
@@ -49,8 +47,8 @@ class ServerResources:
     restart: Restart = field(default_factory=Restart)
 
     def addresses(self) -> list[str]:
-        """The client addresses of the cluster's nodes. Empty on a single node, whose address clients already know."""
-        return [member.client for member in self.cluster.membership.members] if self.cluster is not None else []
+        """The client addresses of the cluster's nodes. Empty on a single server, whose address clients already know."""
+        return [member.client for member in self.members() if member.peer]
 
     def last_record(self) -> int:
         """The index of the changelog's newest record."""

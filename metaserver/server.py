@@ -6,8 +6,7 @@ serve. Health checks are answered as soon as the ports are bound, and report SER
 Shutdown: hand over leadership, refuse new work, answer accepted operations, end the streams, stop the log, write a last
 checkpoint, close.
 
-A single node leads from startup to shutdown. A node of a cluster serves clients while it leads, or as a proxy
-(leader/leadership.py), and administration always.
+A node serves clients while it leads, or as a proxy (leader/leadership.py), and administration always.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ from keelfs.metaserver.port.ports import Ports, ServedAddresses
 from keelfs.metaserver.replica import waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed
 from keelfs.metaserver.replica.node_state import NodeState
-from keelfs.metaserver.replica.replication import ChosenReplicator, replication_for
+from keelfs.metaserver.replica.replication import NodeReplicator, replication_for
 from keelfs.metaserver.replica.self_verification import SelfVerification
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.permits import REVIEW_S
@@ -72,7 +71,7 @@ from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.prefetcher import Prefetcher
 from keelfs.protos.latency import Durations
 from keelfs.raft.api import StateMachine
-from keelfs.raft.errors import Diverged, LogCorrupt, ReplicationError
+from keelfs.raft.errors import Diverged, LogCorrupt, Refused, ReplicationError
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.membership import Member
 
@@ -109,7 +108,7 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
             chown = f"chown -R {os.geteuid()} {shlex.quote(os.fspath(config.data_dir))}"
             advice = f"if root has left files there, run as root: {chown}"
             return ServerError(f"the data directory cannot be used: {why}; {advice}", ServerExitCode.DATA)
-        case StoreError():
+        case StoreError() | Refused():
             return ServerError(f"the data directory cannot be used: {error}", ServerExitCode.DATA)
         case OSError() if error.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
             where = config.peer_listen
@@ -130,7 +129,7 @@ class Server:
         self,
         config: ServerConfig,
         *,
-        make_replication: Callable[[ServerConfig, StateMachine], ChosenReplicator] = replication_for,
+        make_replication: Callable[[ServerConfig, StateMachine], NodeReplicator] = replication_for,
     ) -> None:
         config.validate()
         sessions_max = descriptors.sessions(config.sessions_max, descriptor_limit.raised(config.sessions_max))
@@ -155,28 +154,26 @@ class Server:
             may_pause=True,
             prefetcher=self._prefetcher,
         )
-        self._replicator, self._cluster = make_replication(config, self._applier)
+        self._replicator = make_replication(config, self._applier)
 
         # What the node does while it leads.
         self.policy: Final = Policy(self.store, config, self._time, self._node_names)
         self.resources = resources = self._resources()
         self._leadership = Leadership(resources, self._applier)
-        self._verification: SelfVerification | None = None
-        if self._cluster is not None:
-            self._cluster.on_leading = self._leadership.switch
-            self._verification = SelfVerification(
-                self._applier,
-                self.store,
-                self._cluster,
-                config.name,
-                lambda: self.leader_state is not None,
-                random.Random(),
-                config.verify_interval_s,
-            )
+        self._replicator.on_leading = self._leadership.switch
+        self._verification = SelfVerification(
+            self._applier,
+            self.store,
+            self._replicator,
+            config.name,
+            lambda: self.leader_state is not None,
+            random.Random(),
+            config.verify_interval_s,
+        )
 
         # The services of the admin port, and the ports.
         self._health = HealthService()
-        local = NodeState(config.data_dir, self._applier, self._cluster, self._replicator)
+        local = NodeState(config.data_dir, self._applier, self._replicator)
         self.admin: Final = AdminService(resources, self._leadership, local)
         self._history = UsageHistory(self.store, config.data_dir, self._time)
         activity = ActivityService(resources, self._leadership, self._history)
@@ -244,7 +241,6 @@ class Server:
             on_fatal=self._fatal,
             policy=self.policy,
             time=self._time,
-            cluster=self._cluster,
             on_damage=self._on_damage,
             proxied_leader=self._proxied_leader,
             members=self._members,
@@ -266,20 +262,20 @@ class Server:
         self._prefetcher.start()
         self._check_membership()
         self._check_group()
-        if self._replicator.status().index_last:
+        if self._replicator.status().index_last > 1:  # a new lone voter has just logged its first entry
             self.resources.restart.found_state(next_slice(self.store))
         if self.config.statistics:
             self._history.load()
             self._start_task(self._history.run, "usage history")
         self._leadership.open()
-        if self._cluster is None:
-            self._leadership.switch(True)
+        if self._replicator.membership.is_single:  # it needs no other node, so "ready" can mean that it serves
+            await self._replicator.replayed()
             await self._leadership.settled()
         self._start_task(self._watch_log, "log")
         self._start_task(self._time.run, "time")
         self._start_task(self._watch_health, "health")
         self._start_task(partial(stall_notices.run, self.resources.stalls, self.config, self._members), "stalls")
-        if self._verification is not None and self.config.verify_interval_s:
+        if self.config.verify_interval_s:
             self._start_task(self._verification.run, "self-verification")
         if self.config.dashboard_command:
             self._start_task(partial(dashboard_process.supervise, self.config, ready.admin), "dashboard")
@@ -289,10 +285,10 @@ class Server:
 
     def _check_membership(self) -> None:
         """Check that the cluster knows this directory under the configured name. Raises ServerError."""
-        if self._cluster is None:
+        if self._replicator.membership.is_single:
             return
         config, node_id = self.config, self._replicator.identity.node_id
-        for member in self._cluster.membership.members:
+        for member in self._replicator.membership.members:
             if member.incarnation != node_id:
                 continue
             if member.name != config.name:
@@ -328,8 +324,7 @@ class Server:
         await self._health.stop()
         await self._tasks.close()
         if self._recovered and not failed:
-            if self._cluster is not None:
-                self._cluster.abstain()  # the next leader may stop as well, and hand over to this node
+            self._replicator.abstain()  # the next leader may stop as well, and hand over to this node
             await self._hand_over()
             await self._drain_writes()
         self._leadership.close()
@@ -340,8 +335,7 @@ class Server:
             await self._replicator.stop()
         if self.config.statistics:
             await self._history.save()
-        if self._verification is not None:
-            await self._verification.close()
+        await self._verification.close()
         self._prefetcher.close()
         await self._applier.close()
         await self._checkpointer.close()
@@ -350,11 +344,11 @@ class Server:
 
     async def _hand_over(self) -> None:
         """Transfer the leadership before stopping, so that clients do not wait for an election."""
-        if self._cluster is None or self.leader_state is None or len(self._cluster.membership.voters) < 2:
+        if self.leader_state is None or len(self._replicator.membership.voters) < 2:
             return
         try:
             async with asyncio.timeout(self.config.transfer_s):
-                name = await self._cluster.transfer("")
+                name = await self._replicator.transfer("")
             _log.info("leadership was transferred", to=name)
         except (ReplicationError, TimeoutError) as error:
             _log.warning("leadership could not be transferred; the others elect", reason=str(error) or "no answer in time")
@@ -374,8 +368,8 @@ class Server:
 
     def _node_names(self) -> list[str]:
         """The names in the certificates of this cluster's nodes."""
-        members = self._cluster.membership.members if self._cluster is not None and self._recovered else ()
-        names = [member.name for member in members]
+        members = self._replicator.membership.members if self._recovered else ()
+        names = [member.name for member in members if member.peer]  # no certificate stands for a single server
         if self.config.group != catalog.FIRST and mirror.find(self.store) is not None:
             names += mirror_nodes.read(self.config.data_dir)
         elif self.config.group != catalog.FIRST:
@@ -387,12 +381,12 @@ class Server:
         return names + [one.name for one in contexts_of(self.config.tls).speaks_for]
 
     def _members(self) -> Sequence[Member]:
-        """The nodes of the cluster. A single node is described as its only member."""
-        if self._cluster is not None:
-            return self._cluster.membership.members
-        config, node_id = self.config, self._replicator.identity.node_id
+        """The nodes of the cluster. The log does not record a single server's addresses, so they are filled in here."""
+        config, membership = self.config, self._replicator.membership
+        if not membership.is_single:
+            return membership.members
         client, admin = config.advertise_client or self._ready.listen, config.advertise_admin or self._ready.admin
-        return [Member(config.name or "single", node_id, config.advertise_peer, client, admin)]
+        return [replace(member, name=config.name or member.name, client=client, admin=admin) for member in membership.members]
 
     # --- background tasks ---
 
@@ -426,12 +420,10 @@ class Server:
         await self._health.tell(clients=self.leader_state is not None, admin=health.is_close(self._replicator.status()))
 
     def _on_marked(self, index: int, payload: bytes) -> None:
-        if self._verification is not None:
-            self._verification.marked(index, payload)
+        self._verification.marked(index, payload)
 
     def _on_damage(self) -> None:
-        if self._verification is not None:
-            self._verification.hurry()
+        self._verification.hurry()
 
     def _on_durable(self, index: int) -> None:
         if self._recovered:

@@ -2,7 +2,7 @@
 
 Each row imports only from the rows below:
 
-    cluster/, local           the two replicators: a node of a cluster, and a single node
+    cluster/                  the replicator, which runs one node on an event loop
     offline/, peer/, image/   tools for a stopped node's directory; connections between nodes; state images
     consensus/                elections, replication and commitment
     log/, api                 what a node keeps on disk; the protocols that the server uses and implements

@@ -1,8 +1,7 @@
 """The protocols between a replicated log, the state machine that it drives, and the service that uses it.
 
 Code above `raft/` proposes bytes and receives the result of its own state machine; code inside `raft/` handles only bytes and
-indexes. The single-node replicator (local.py) and the cluster node implement the same Replicator, so the service cannot tell
-them apart.
+indexes.
 
 All methods of a Replicator are called on the event loop that ran `start`. The replicator calls the StateMachine methods on that
 loop too, one at a time, in index order, each index exactly once per process. Only `Capture.chunks` and the iterator given to
@@ -86,7 +85,7 @@ class StateMachine(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ReplicatorStatus:
-    role: str  # "leader", "follower", "candidate", "learner", "single", "stopped"
+    role: str  # "leader", "follower", "candidate", "learner", "stopped"
     term: int
     leader: str | None
     index_last: int  # last index in the log
@@ -138,10 +137,10 @@ class Replicator(Protocol):
 
 
 class ClusterControl(Protocol):
-    """The additional interface of a replicator with several nodes. Called on the loop; raises the same errors as `propose`."""
+    """A replicator's leadership and members. Called on the loop; raises the same errors as `propose`."""
 
     #: Called on the loop: with True when this node leads and its state holds everything acknowledged before, with False as soon
-    #: as it may no longer lead (its futures have failed by then). A single node calls it with True once.
+    #: as it may no longer lead (its futures have failed by then).
     on_leading: Callable[[bool], None]
 
     @property

@@ -6,6 +6,7 @@ Rules (Raft thesis, section 4.1):
 - A *name* is a seat in the cluster (its certificates carry it). An *incarnation* is the disk in that seat. A node whose disk
   was lost or replaced has a new incarnation, and is refused until the name is removed and added again.
 - Addresses only say where to look for a member. They decide nothing about who it is, so any number may change at once.
+- A *single server* is a cluster whose only member has no addresses. It takes no other members until founding.py gives it some.
 
 Pure. node.py decides when a change is allowed (one at a time, only on a leader that has applied its no-op).
 """
@@ -22,6 +23,7 @@ from keelfs.protos import decoding
 from keelfs.protos import peer_pb2 as pb
 from keelfs.raft.errors import Refused
 
+SINGLE_NAME: Final = "single"
 MEMBERS_MAX: Final = 9
 ADDRESS_MAX: Final = 256
 EINVAL: Final = 22
@@ -67,19 +69,34 @@ class Membership:
     def __contains__(self, name: str) -> bool:
         return name in self.voters or any(member.name == name for member in self.members)
 
+    @property
+    def is_single(self) -> bool:
+        """Whether this is the membership of a single server."""
+        return len(self.members) == 1 and self.members[0] == single(self.members[0].incarnation)
+
     def get(self, name: str) -> Member | None:
         return next((member for member in self.members if member.name == name), None)
 
 
+def single(incarnation: str) -> Member:
+    """The member that a single server is."""
+    return Member(SINGLE_NAME, incarnation, "", "", "")
+
+
 def initial(member: Member) -> Membership:
     """The membership of a cluster with one node."""
-    check(member)
-    return Membership((replace(member, voter=True),))
+    membership = Membership((replace(member, voter=True),))
+    if not membership.is_single:
+        check(member)
+    return membership
 
 
 def add(now: Membership, member: Member) -> Membership:
     """Add a learner. Raises Refused."""
     check(member)
+    if now.is_single:
+        why = "this single server has no port for other nodes"
+        raise Refused(EINVAL, f"{why}; stop it, give it a name and addresses with `keelfs cluster init`, and start it again")
     old = now.get(member.name)
     if old is not None:
         what = "already a member" if old.incarnation == member.incarnation else "the name of another disk; remove it first"
@@ -163,12 +180,13 @@ def decode(data: bytes, index: int) -> Membership:
     except Exception as error:
         raise ValueError(f"not a membership: {error}") from error
     members = tuple(Member(m.name, m.incarnation, m.peer, m.client, m.admin, m.voter) for m in message.members)
-    for member in members:
+    membership = _with(Membership(index=index), members)
+    for member in () if membership.is_single else members:
         try:
             check(member)
         except Refused as refused:
             raise ValueError(str(refused)) from refused
-    return _with(Membership(index=index), members)
+    return membership
 
 
 def check(member: Member) -> None:

@@ -1,8 +1,7 @@
 """The administrative calls about the cluster: members, leadership, digests, state images.
 
 The rules for changes are enforced below (raft/membership.py, ClusterControl); this module makes the requests and
-reports the results. A single node has no members to change, but its digest and state image are the same as in a cluster created
-from it.
+reports the results.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store import marks
 from keelfs.protos import admin_pb2
 from keelfs.raft import membership
-from keelfs.raft.api import ClusterControl, PeerProgress
+from keelfs.raft.api import PeerProgress
 from keelfs.raft.membership import Membership
 
 _log = get_logger(__name__)
@@ -50,7 +49,7 @@ class ClusterAdmin(AdminPortService):
 
     def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
         super().__init__(resources, leadership)
-        self._cluster = leadership.cluster
+        self._cluster = resources.replicator
         self._local = local
         self._saving = asyncio.Lock()
         self._chosen_term: int | None = None
@@ -65,14 +64,14 @@ class ClusterAdmin(AdminPortService):
         """All members, as this node sees them."""
         log, cluster = self._resources.replicator.status(), self._cluster
         members = self._resources.members()
-        leader = cluster.leader() if cluster is not None else members[0]
-        progress = dict(cluster.progress()) if cluster is not None else {}
-        name = self._resources.config.name or members[0].name  # a single node may have none
+        leader = cluster.leader()
+        progress = dict(cluster.progress())
+        name = self._resources.config.name or members[0].name  # a single server may have none
         progress[name] = PeerProgress(reachable=True, match_index=log.index_last)
         reply = admin_pb2.MembersReply(cluster_id=self._resources.cluster_id(), term=log.term, name=name)
         reply.group, reply.chosen = self._resources.config.group, log.term == self._chosen_term
         if leader is not None:
-            reply.leader = leader.name
+            reply.leader = name if cluster.membership.is_single else leader.name
         if (own := own_addresses(self._resources.config)) is not None:
             reply.own.CopyFrom(admin_pb2.Addresses(**own._asdict()))
         for member in members:
@@ -113,7 +112,7 @@ class ClusterAdmin(AdminPortService):
     @answering
     async def RemoveMember(self, request: admin_pb2.MemberRequest, call: Call) -> admin_pb2.MembersReply:
         leader_state, name = self._leader_state(), NODE + request.name
-        members = self._require_cluster().membership.members
+        members = self._cluster.membership.members
         async with leader_state.granting:
             if any(one.name == request.name for one in members) and grant_table.of_name(self._txn, name):
                 await leader_state.writes.call(ops.RevokeGrant(name), by=call.identity)  # first: a leader may remove itself
@@ -122,7 +121,7 @@ class ClusterAdmin(AdminPortService):
     async def _change(
         self, what: str, name: str, change: Callable[[Membership], Membership], force: bool
     ) -> admin_pb2.MembersReply:
-        await self._require_cluster().change(change, force=force)
+        await self._cluster.change(change, force=force)
         _log.info(f"a node was {what}", node=name[:64], forced=force)
         return self.members()
 
@@ -131,7 +130,7 @@ class ClusterAdmin(AdminPortService):
         """Tell this node where to look for other members."""
         if len(request.peers) > membership.MEMBERS_MAX or not all(map(membership.is_address, request.peers.values())):
             raise AdminError(errno.EINVAL, "bad-address", f"give up to {membership.MEMBERS_MAX} addresses, each as host:port")
-        self._require_cluster().introduce(dict(request.peers))
+        self._cluster.introduce(dict(request.peers))
         return self.members()
 
     @answering
@@ -140,7 +139,7 @@ class ClusterAdmin(AdminPortService):
         if request.keep:
             self._chosen_term = self._resources.replicator.status().term
         else:
-            name = await self._require_cluster().transfer(request.name)
+            name = await self._cluster.transfer(request.name)
             _log.info("leadership was transferred", to=name)
         return self.members()
 
@@ -157,7 +156,7 @@ class ClusterAdmin(AdminPortService):
 
     async def _finalize(self, call: Call) -> admin_pb2.FinalizeReply:
         leader_state, before, newest = self._leader_state(), formats.of_state(self._txn), formats.NEWEST
-        for name, peer in (self._cluster.progress() if self._cluster is not None else {}).items():
+        for name, peer in self._cluster.progress().items():
             if not peer.reachable:
                 why = f"node {name} is not connected, so its release is unknown; start it, or remove it from the cluster"
                 raise AdminError(errno.EBUSY, "mixed-versions", why)
@@ -170,15 +169,6 @@ class ClusterAdmin(AdminPortService):
                 raise AdminError(result.errno, "refused", result.detail)
             _log.info("the format of the state was raised", before=before, format=newest)
         return admin_pb2.FinalizeReply(format_before=before, format=newest)
-
-    def _require_cluster(self) -> ClusterControl:
-        if self._cluster is None:
-            raise AdminError(
-                errno.EOPNOTSUPP,
-                "not-a-cluster",
-                "this is a single server; stop it, and turn it into a cluster with `keelfs cluster init`",
-            )
-        return self._cluster
 
     # --- the state ---
 

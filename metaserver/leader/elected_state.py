@@ -7,7 +7,7 @@ components of serving_state.py, these are:
     copying      the copying of data to a mirror's own store              mirror/mirror_store.py
 
 A leadership begins and ends within one step of the event loop. Code that still refers to an ended leadership sees its old
-tables and cannot propose anything. A single node has one leadership, from startup to shutdown.
+tables and cannot propose anything.
 """
 
 from __future__ import annotations
@@ -46,8 +46,6 @@ MEMBERS_INTERVAL_S: Final = 1.0
 
 
 class ElectedState(ServingState, abc.ABC):
-    """`barrier`: None on a single node."""
-
     is_mirror: bool
     tables: LeaderTables
 
@@ -60,11 +58,7 @@ class ElectedState(ServingState, abc.ABC):
         self.limit_survey: Final = LimitSurvey(store, resources.time, self.tables.reservations)
         self.catalog: Final[Catalog] = Original(resources, self) if config.group == FIRST else CatalogCopy(resources, self)
         self.copying: Final = Copying(store, resources.replicator, config, resources.time.steady_ns())
-        self.barrier: Final = (
-            Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
-            if resources.cluster is not None
-            else None
-        )
+        self.barrier: Final = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
         self.granting: Final = (
             asyncio.Lock()
         )  # a node that is being removed must not get its grant back (mirror/node_grants.py)
@@ -105,8 +99,7 @@ class ElectedState(ServingState, abc.ABC):
         tasks.start("limit survey", self.limit_survey.run)
         tasks.start("activity", self.activity.run)
         tasks.every(MEMBERS_INTERVAL_S, "members", self.announce_members)
-        if resources.cluster is not None:
-            tasks.every(min(resources.config.wait_max_s / 8, 1.0), "stalls", self._give_up_stalled)
+        tasks.every(min(resources.config.wait_max_s / 8, 1.0), "stalls", self._give_up_stalled)
         tasks.every(space.INTERVAL_S, "space", self._look_at_space)
         self._look_at_space()
 
@@ -139,5 +132,4 @@ class ElectedState(ServingState, abc.ABC):
         self.writes.end(error)
         self._resources.policy.suspended_grants.clear()  # only a leader notices when they are added again
         self._resources.policy.suspended_tokens.clear()
-        if self.barrier is not None:
-            self.barrier.close(error)
+        self.barrier.close(error)

@@ -36,7 +36,7 @@ class LeaderRole:
     """Implements ServingRole."""
 
     def __init__(
-        self, tables: LeaderTables, writes: Writes, admission: Admission, barrier: Barrier | None, requests: Requests
+        self, tables: LeaderTables, writes: Writes, admission: Admission, barrier: Barrier, requests: Requests
     ) -> None:
         self.barrier: Final = barrier
         self._tables = tables

@@ -47,7 +47,7 @@ _MIRRORS_INTERVAL_S: Final = 1.0
 
 
 class LeaderState(ElectedState, WriteConditions):
-    """`downlinks`: None on a single node. `predecessor`: the cluster that this one has replaced, if it is a promoted mirror."""
+    """`predecessor`: the cluster that this one has replaced, if it is a promoted mirror."""
 
     is_mirror = False
 
@@ -68,16 +68,13 @@ class LeaderState(ElectedState, WriteConditions):
             resources, tables, writes, self.stores, self.volume_backups, self, self.leasing.admission, self.followed_by
         )
         self._serve_as(self._leader_role())
-        self.downlinks: Final = (
-            Downlinks(resources, self.stream_handler, tables, self.leases, self.barrier) if self.barrier is not None else None
-        )
+        self.downlinks: Final = Downlinks(resources, self.stream_handler, tables, self.leases, self.barrier)
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
         self.rehearsals: Final = Rehearsals(resources, self.archiver)
         self.setting_backups: Final = asyncio.Lock()
 
     async def wait_for_proxies(self) -> None:
-        if self.downlinks is not None:
-            await self.downlinks.applied()
+        await self.downlinks.applied()
 
     def _leader_role(self) -> LeaderRole:
         tables, background, lessor, admission = self.tables, self.background, self.leasing.lessor, self.leasing.admission
@@ -179,8 +176,7 @@ class LeaderState(ElectedState, WriteConditions):
         tasks.start("reserve", partial(snapshot_space.protect_reserve, store, self.writes, self._space.available_bytes))
 
     def step_down(self, ending: Ending, error: ReplicationError) -> None:
-        if self.downlinks is not None:
-            self.downlinks.close()
+        self.downlinks.close()
         self.background.clones.tasks.cancel()
         super().step_down(ending, error)
 
@@ -201,8 +197,7 @@ class LeaderState(ElectedState, WriteConditions):
         return self.leases.is_late(session)
 
     def is_shared(self, index: int) -> bool:
-        cluster = self._resources.cluster
-        return cluster is None or cluster.shared_index() >= index
+        return self._resources.replicator.shared_index() >= index
 
     def on_woken(self, number: int) -> None:
         self.leases.make_late(number)

@@ -35,7 +35,7 @@ from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import STARTING, STOPPING, Ending
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
-from keelfs.raft.membership import Member
+from keelfs.raft.membership import SINGLE_NAME, Member
 
 _log = get_logger(__name__)
 
@@ -50,8 +50,8 @@ class Leadership:
         self._resources = resources
         self._applier = applier
         self._index_at_start = 0
-        self.cluster: Final = resources.cluster
-        self._name = resources.config.name
+        self._replicator = resources.replicator
+        self._name = resources.config.name or SINGLE_NAME
         self.changed: Final = asyncio.Event()
         self._closed: Ending | None = STARTING
         self._past: list[ServingState] = []
@@ -67,7 +67,7 @@ class Leadership:
     @property
     def leader(self) -> Member | None:
         """The current leader, as far as this node knows."""
-        return self.cluster.leader() if self.cluster is not None else None
+        return self._replicator.leader()
 
     def source_report(self) -> SourceReport | None:
         """The latest status from this mirror's source. None if this cluster is no mirror or another node leads it."""
@@ -81,14 +81,14 @@ class Leadership:
 
     def may_proxy(self) -> bool:
         """Whether nodes that do not lead may serve mounts."""
-        return self.cluster is not None and self._closed is None and mirror.find(self._resources.store) is None
+        return self._closed is None and not self._replicator.membership.is_single and mirror.find(self._resources.store) is None
 
     def proxy(self, *, if_in_use: bool) -> SessionStreams | None:
         """The handler for streams that any node may serve. `if_in_use`: only if it has some."""
         if if_in_use and (self.proxy_state is None or not len(self.proxy_state.tables.streams)):
             return None
-        if self.proxy_state is None and self.cluster is not None and self.may_proxy():
-            self.proxy_state = ProxyState(self._resources, self.cluster)
+        if self.proxy_state is None and self.may_proxy():
+            self.proxy_state = ProxyState(self._resources, self._replicator)
             self.proxy_state.begin()
             self._subscribe()
         return self.proxy_state.stream_handler if self.proxy_state is not None else None
@@ -120,7 +120,7 @@ class Leadership:
 
     @property
     def _me(self) -> str:
-        return f"node {self._name!r}" if self._name else "this node"
+        return f"node {self._name!r}"
 
     # --- changes of role ---
 
@@ -202,8 +202,7 @@ class Leadership:
         self.leader_state = leader_state
         self._subscribe()
         self.leaderships += 1
-        if self.cluster is not None:
-            _log.info("this node leads", node=self._name, leader_state=self.leaderships, sessions=len(leader_state.sessions))
+        _log.info("this node leads", node=self._name, leader_state=self.leaderships, sessions=len(leader_state.sessions))
 
     def _subscribe(self) -> None:
         """Have the leadership and the proxy follow the applied entries."""
@@ -252,5 +251,4 @@ class Leadership:
         streams = len(leader_state.tables.streams)
         leader_state.step_down(ending, error)
         self._past = [one for one in self._past if not one.is_stopped] + [leader_state]
-        if self.cluster is not None:
-            _log.info("this node no longer leads", node=self._name, leader_state=self.leaderships, streams=streams)
+        _log.info("this node no longer leads", node=self._name, leader_state=self.leaderships, streams=streams)

@@ -29,7 +29,7 @@ def is_close(status: ReplicatorStatus) -> bool:
 
 def can_vote(status: ReplicatorStatus) -> bool:
     """Whether the node counts for the majority now, so that another one may be stopped."""
-    return is_close(status) and status.role in ("leader", "follower", "single")
+    return is_close(status) and status.role in ("leader", "follower")
 
 
 class HealthService:

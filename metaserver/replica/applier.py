@@ -223,18 +223,13 @@ class Applier:
         """Keep a view of the state, to digest the range that the payload names. If no view can be taken, only the digest is
         missing."""
         self._store.skip(index)
-        self.mark_as(index, payload)
-        self._on_marked(index, payload)
-
-    def mark_as(self, number: int, payload: bytes) -> None:
-        """Mark the current state without a log entry, for a single node. `number` takes the place of the index."""
         try:
             view = self._store.view()
         except StoreError as error:
-            self._marks.refuse(number, str(error))
+            self._marks.refuse(index, str(error))
         else:
-            view.index = number
             self._marks.add(view, marks.decode(payload))
+        self._on_marked(index, payload)
 
     def end_of(self, index: int) -> bytes:
         """Like Marks.end_of."""

@@ -1,30 +1,31 @@
-"""Chooses the replicator for a data directory.
-
-A directory that was created for a new cluster or prepared to join one (raft/offline/founding.py) needs a cluster replicator.
-Any other belongs to a single node. Nothing here converts one into the other.
-"""
+"""Creates the replicator for a data directory, after checking that the options fit the directory."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Protocol
 
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core.cluster import formats
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.raft.api import ClusterControl, Replicator, StateMachine
+from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
 from keelfs.raft.errors import ReplicationError
-from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
+from keelfs.raft.log.base import is_of_node
+from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import NodeIdentity
+from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.syncer import SyncCounters
+from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.membership import Addresses, is_address
+from keelfs.raft.peer.peer_book import FILE_NAME as BOOK_NAME
 
-BOOK_NAME: Final = "peers"  # equals keelfs.raft.peer.peer_book.FILE_NAME, which a single node need not import
+_SINGLE_TAIL_BYTES: Final = 8 << 20
 
 
-class NodeReplicator(Replicator, Protocol):
-    """What both replicators provide in addition to keelfs.raft.api."""
+class NodeReplicator(Replicator, ClusterControl, Protocol):
+    """What the server needs of its replicator, in addition to keelfs.raft.api."""
 
     identity: NodeIdentity
     failed: asyncio.Future[ReplicationError]
@@ -32,42 +33,47 @@ class NodeReplicator(Replicator, Protocol):
     @property
     def space_low(self) -> bool: ...
 
+    async def replayed(self) -> None: ...
+
     def reserve(self) -> None: ...
 
     @property
     def counters(self) -> SyncCounters: ...
 
 
-class ChosenReplicator(NamedTuple):
-    """A node's replicator. `cluster` is the same object, or None on a single node."""
-
-    replicator: NodeReplicator
-    cluster: ClusterControl | None
-
-
-def replication_for(config: ServerConfig, state: StateMachine) -> ChosenReplicator:
-    """Create the replicator for the configured data directory, without starting it. Raises ServerError."""
+def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator:
+    """Create the replicator for the configured data directory, without starting it. Raises ServerError, LogCorrupt."""
     directory = config.data_dir
-    if not (directory / BASE_NAME).exists():
-        if (directory / BOOK_NAME).exists():  # a cluster's node creates it when it starts
-            raise ServerError(
-                f"{directory / BASE_NAME} with the members of the cluster is missing; remove this node from the cluster, and "
-                "add it again with an empty directory",
-                ServerExitCode.CORRUPT,
-            )
+    if (directory / BOOK_NAME).exists() and not (directory / BASE_NAME).exists():  # every start creates the book
+        raise ServerError(
+            f"{directory / BASE_NAME} with the members of the cluster is missing; remove this node from the cluster, and "
+            "add it again with an empty directory. If there is no other node, use `keelfs backup restore`",
+            ServerExitCode.CORRUPT,
+        )
+    wal = WalOptions(segment_bytes=config.log_segment_bytes)
+    if not is_of_node(RealDisk(), str(directory)):
         if config.peer_listen is not None:
             raise ServerError(
                 f"--peer is only for nodes of a cluster; make {directory} one with `keelfs cluster init` or `keelfs cluster "
                 "add`",
                 ServerExitCode.CONFIG,
             )
-        return ChosenReplicator(LocalReplicator(directory, state), None)
+        raft_log = RaftLogOptions(wal, tail_bytes=_SINGLE_TAIL_BYTES, retain_bytes=0)  # no follower asks for old entries
+        return ClusterReplicator(directory, state, ClusterOptions(raft_log=raft_log))
     if config.peer_listen is None or not config.name:
         raise ServerError(
             f"{directory} belongs to a node of a cluster; give its name and peer address, with --name and --peer",
             ServerExitCode.CONFIG,
         )
-    return _cluster(config, state, config.name, config.peer_listen)
+    options = ClusterOptions(
+        name=config.name,
+        peer_listen=config.peer_listen,
+        tls=config.tls,
+        raft_log=RaftLogOptions(wal, retain_bytes=config.log_retain_bytes),
+        state_format=formats.NEWEST,
+        addresses=own_addresses(config),
+    )
+    return ClusterReplicator(directory, state, options)
 
 
 def own_addresses(config: ServerConfig) -> Addresses | None:
@@ -75,21 +81,3 @@ def own_addresses(config: ServerConfig) -> Addresses | None:
     peer = config.advertise_peer or config.peer_listen or ""
     own = Addresses(peer, config.advertise_client or config.listen, config.advertise_admin or config.admin)
     return own if all(map(is_address, own)) else None
-
-
-def _cluster(config: ServerConfig, state: StateMachine, name: str, peer_listen: str) -> ChosenReplicator:
-    from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator  # not needed on a single node
-    from keelfs.raft.log.raft_log import RaftLogOptions
-    from keelfs.raft.log.wal import WalOptions
-
-    raft_log = RaftLogOptions(WalOptions(segment_bytes=config.log_segment_bytes), retain_bytes=config.log_retain_bytes)
-    options = ClusterOptions(
-        name=name,
-        peer_listen=peer_listen,
-        tls=config.tls,
-        raft_log=raft_log,
-        state_format=formats.NEWEST,
-        addresses=own_addresses(config),
-    )
-    node = ClusterReplicator(config.data_dir, state, options)
-    return ChosenReplicator(node, node)

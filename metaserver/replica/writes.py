@@ -422,7 +422,7 @@ class Writes:
         try:
             for number, volume, part in entries:
                 self._submit_entry(number, volume, part)
-            # A long estimate ends the step, because a single node applies at once. The sync then starts in the next one.
+            # A long estimate ends the step, because a lone voter applies at once. The sync then starts in the next one.
             if work is None or work.units < WORK_MAX:
                 self._replicator.flush()
         except Exception as error:

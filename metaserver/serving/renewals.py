@@ -21,7 +21,7 @@ GATHER_S: Final = 0.05
 
 
 class Renewals:
-    """The renewals of one leadership. `barrier`: None on a single node. `ending_of`: how a stream ends without a majority.
+    """The renewals of one leadership. `barrier`: None on a proxy. `ending_of`: how a stream ends without a majority.
     `leases`: the leader's, which tell whether a session may have exclusive ones.
     A proxy renews the other mounts by itself."""
 

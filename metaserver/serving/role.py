@@ -23,7 +23,7 @@ from keelfs.protos import meta_pb2
 class ServingRole(Protocol):
     @property
     def barrier(self) -> Barrier | None:
-        """What shows that the state here is current. None if it always is, or if shared leases show it."""
+        """What shows that the state here is current. None if shared leases show it."""
 
     @property
     def is_full(self) -> bool:

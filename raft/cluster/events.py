@@ -94,11 +94,15 @@ class EventHandler:
         if self._broken:
             return
         try:
-            result = self._apply_one(entry, token)
+            self._finish(entry, token, self._apply_one(entry, token))
         except Exception as error:
             log.exception("applying entry %d failed; the node stops", entry.index)
-            self.fail(Stopped(f"applying entry {entry.index} failed: {error!r}"))
-            return
+            stopped = Stopped(f"applying entry {entry.index} failed: {error!r}")
+            stopped.__cause__ = error
+            self.fail(stopped)
+
+    def _finish(self, entry: LogEntry, token: object | None, result: object) -> None:
+        """Answer the entry's proposer, or queue the entry again if the state machine has not finished it."""
         if isinstance(result, asyncio.Future):
             self._driver.awaited, result = result, UNFINISHED
         if result is UNFINISHED:

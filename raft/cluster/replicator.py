@@ -19,7 +19,7 @@ import math
 import os
 import random
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -35,17 +35,19 @@ from keelfs.raft.cluster.installer import ImageInstaller
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
-from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError, Stopped
+from keelfs.raft.errors import LogCorrupt, NotLeader, Refused, ReplicationError, Stopped
 from keelfs.raft.image.transfer import ImageTransfer, free_bytes
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import Disk, RealDisk
-from keelfs.raft.log.identity import NodeIdentity, load_identity
+from keelfs.raft.log.identity import NodeIdentity, load_identity, load_or_create
 from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
 from keelfs.raft.log.record import MARKER, PAYLOAD_MAX
+from keelfs.raft.log.spares import Housekeeper
 from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.syncer import SyncCounters, Syncer
-from keelfs.raft.membership import Addresses, Member, Membership, move
+from keelfs.raft.membership import SINGLE_NAME, Addresses, Member, Membership, move, single
 from keelfs.raft.offline import diverged
+from keelfs.raft.offline.founding import found_cluster
 from keelfs.raft.peer.peer_admission import Reason
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_transport import PeerTransport
@@ -58,9 +60,11 @@ _RECORD_INTERVAL_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class ClusterOptions:
-    name: str
-    peer_listen: str  # host:port for other nodes
-    tls: TlsFiles | None  # None: plaintext; the caller allows it only on loopback or on explicit request
+    """The defaults are those of a single server, which opens no port and founds its cluster at its first start."""
+
+    name: str = SINGLE_NAME
+    peer_listen: str | None = None  # host:port for other nodes
+    tls: TlsFiles | None = None  # None: plaintext; the caller allows it only on loopback or on explicit request
     timing: Timing = field(default_factory=Timing)
     flow: Flow = field(default_factory=Flow)
     raft_log: RaftLogOptions = field(default_factory=RaftLogOptions)
@@ -82,18 +86,20 @@ class ClusterReplicator:
         self,
         directory: str | os.PathLike[str],
         state: StateMachine,
-        options: ClusterOptions,
+        options: ClusterOptions | None = None,
         *,
         disk: Disk | None = None,
         policy: SyncPolicy | None = None,
+        housekeeper: Housekeeper | None = None,
     ) -> None:
         self.on_leading: Callable[[bool], None] = lambda leading: None
         self.on_ready: Callable[[], None] = lambda: None
         self._directory = os.fspath(directory)
         self._state = state
-        self._options = options
+        self._options = options or ClusterOptions()
         self._disk = disk or RealDisk()
         self._policy = policy
+        self._housekeeper = housekeeper
         self._rng = random.Random()
         self._calls = PendingCalls()
         # `start` creates the rest.
@@ -118,13 +124,27 @@ class ClusterReplicator:
         try:
             await asyncio.to_thread(self._open_files)
             self._make_node()
-            await self._transport.start(self._options.peer_listen)
+            if self._options.peer_listen is not None:
+                await self._transport.start(self._options.peer_listen)
         except BaseException:
             with contextlib.suppress(Exception):
                 await self._close()
             raise
         self._calls.stopped = None
         self._driver.tick()
+
+    async def replayed(self) -> None:
+        """Wait until a lone voter, which `start` has elected, has applied its whole log. Raises ReplicationError, or the
+        exception of the state machine."""
+        try:
+            await self.read_barrier()
+        except NotLeader:
+            raise Refused(errno.ENOSPC, f"the disk of {self._directory} has no room for the log; free some space") from None
+        except Stopped:
+            if not self.failed.done():
+                raise
+            failure = self.failed.result()
+            raise failure.__cause__ or failure from None
 
     async def stop(self) -> None:
         """Finish accepted proposals within `stop_s`, then close. Calls that are still unanswered get Stopped."""
@@ -140,14 +160,26 @@ class ClusterReplicator:
         disk, options = self._disk, self._options
         disk.make_directory(self._directory)
         diverged.require_unmarked(disk, self._directory)
+        if options.peer_listen is None and BASE_NAME not in disk.list(self._directory):
+            self._found_single()
         identity = load_identity(disk, self._directory)
         if identity is None:
             raise LogCorrupt(_no_identity(disk, self._directory))
         self.identity = identity
         self._raft_log = RaftLog.open(
-            self._directory, options.raft_log, disk=disk, identity=identity, state_index=self._state.index_applied
+            self._directory,
+            options.raft_log,
+            disk=disk,
+            identity=identity,
+            state_index=self._state.index_applied,
+            housekeeper=self._housekeeper,
         )
         self._book = PeerBook.open(disk, self._directory)
+
+    def _found_single(self) -> None:
+        member = single(load_or_create(self._disk, self._directory).node_id)
+        index, options = self._state.index_applied, self._options.raft_log.wal
+        found_cluster(self._disk, self._directory, member, state_index=index, options=options, housekeeper=self._housekeeper)
 
     def _make_node(self) -> None:
         options, raft_log, state, calls = self._options, self._raft_log, self._state, self._calls
@@ -339,6 +371,18 @@ class ClusterReplicator:
         future: asyncio.Future[Any] = self._loop.create_future()
         self._driver.input(question, self._calls.add(partial(settle, future)))
         return await future
+
+
+@contextlib.asynccontextmanager
+async def running_alone(directory: Path, state: StateMachine) -> AsyncIterator[ClusterReplicator]:
+    """Run the replicator of a stopped single server, for an offline tool. `state` holds the whole log when the body begins."""
+    replicator = ClusterReplicator(directory, state)
+    await replicator.start()
+    try:
+        await replicator.replayed()
+        yield replicator
+    finally:
+        await replicator.stop()
 
 
 class _MemberRecords:

@@ -296,7 +296,7 @@ class RaftNode(Replication):
         if gap < 0:
             self._leader_contact_at = min(self._leader_contact_at, now)
             self._election_at = now + self._election_timeout()
-        elif self._election_at < now + self.timing.heartbeat_s:
+        elif self._election_at < now + self.timing.heartbeat_s and not self._alone:
             self._election_at = now + self._rng.uniform(1, 2) * self.timing.heartbeat_s
         if self._transfer_until < NEVER:
             self._transfer_until = now + self.timing.transfer_s

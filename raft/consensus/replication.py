@@ -307,17 +307,21 @@ class Replication(Elections):
     def _synced(self, failure: ReplicationError | None) -> None:
         """Handle the outcome of a sync. A full disk drops the new entries: none of them may have been acknowledged."""
         if isinstance(failure, Refused):
-            self._taken_back()
+            self._taken_back(failure)
         elif failure is not None:
             raise failure
         self._learned = min(self._learned, self.raft_log.durable_index)
         if self._learned > self.commit_index and self.role != LEADER:
             self.commit_index = self._learned
 
-    def _taken_back(self) -> None:
+    def _taken_back(self, refusal: Refused) -> None:
         """Retract what depended on the entries that a full disk has removed from the log since the last sync."""
         last = self.raft_log.last_index
-        if self.role != FOLLOWER or self._asking:
+        if self.role == LEADER and not self.peers and self.noop_index <= last and self.members == self._told_membership:
+            # No other node has seen the entries. So their indexes can be used again, and this node can go on serving reads.
+            for index in [index for index in self._tokens if index > last]:
+                self.events.rejected(self._tokens.pop(index), refusal)
+        elif self.role != FOLLOWER or self._asking:
             # A leader has sent these entries, or a candidate has told voters how long its log is: neither is true any more.
             self._follow(self.term, None)
         if self._reply is not None and self._reply.match > last:

@@ -83,6 +83,12 @@ class BaseFile:
         self.value, self.exists = value, True
 
 
+def is_of_node(disk: Disk, directory: str) -> bool:
+    """Whether the directory has a base file that is not a single server's. Changes nothing. Raises LogCorrupt, OSError."""
+    data = load(disk, directory, FILE_NAME, _SIZE_MAX)
+    return data is not None and not _decode(data, os.path.join(directory, FILE_NAME)).membership.is_single
+
+
 def _encode(value: LogBase) -> bytes:
     membership = members.encode(value.membership)
     pending, index, term, its_index, its_membership = value.pending, 0, 0, 0, b""

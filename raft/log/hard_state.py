@@ -1,7 +1,7 @@
 """The durable term and vote of a node.
 
 A small checksummed file, replaced atomically by every `save`. If it cannot be read, the node does not start: a forgotten vote
-can be cast twice, so there is no safe default. Only cluster nodes need this file; a single node does not.
+can be cast twice, so there is no safe default.
 
 Two copies written in place would be faster (no rename), but a failed sync before a power loss can lose both, because reading
 them does not tell which one is on the disk.
@@ -23,8 +23,6 @@ from keelfs.raft.log.reserve import Reserve
 
 FILE_NAME = "hard_state"
 VOTE_MAX = 64
-#: Stands for a vote when only its term is known. It is no node's name, so no node gets another vote in that term.
-VOTE_UNKNOWN = "-"
 
 _FIELDS = struct.Struct("<8sQB64s")  # magic with version, term, length of the vote, vote
 _CRC = struct.Struct("<I")

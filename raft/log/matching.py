@@ -15,10 +15,10 @@ from dataclasses import dataclass
 
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.base import LogBase
-from keelfs.raft.log.hard_state import VOTE_UNKNOWN, HardState
+from keelfs.raft.log.hard_state import HardState
 
-SINGLE_TERM = 1  # a single node writes all entries in this term and has no hard state (local.py)
 _ADVICE = "Remove this node from the cluster, and add it again with an empty directory"
+_SINGLE_ADVICE = "Restore files that belong together; to go on with the state alone, move the wal directory away"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,6 @@ class RepairSteps:
 
     reset: tuple[int, int] | None = None  # the log continues after this index and term
     base: LogBase | None = None  # replace the base file by this
-    hard_state: HardState | None = None  # save this
 
 
 def match(found: FoundFiles) -> RepairSteps:
@@ -47,26 +46,31 @@ def match(found: FoundFiles) -> RepairSteps:
     applied = found.state_index
     reset, base = _reset(found), _base(found)
     last, last_term = reset or (found.last, found.last_term)
+    advice = _SINGLE_ADVICE if found.base is not None and found.base.membership.is_single else _ADVICE
     if found.first > applied + 1:
         raise LogCorrupt(
             f"{found.directory}: the state holds entries up to {applied}, the log begins with {found.first}: those between are "
-            f"missing. {_ADVICE}"
+            f"missing. {advice}"
         )
     if last < applied:
         raise LogCorrupt(
             f"{found.directory}: the state holds entries up to {applied}, the log ends with {last} although it was "
-            f"synced first: the disk lost acknowledged writes, or the log is an old copy. {_ADVICE}"
+            f"synced first: the disk lost acknowledged writes, or the log is an old copy. {advice}"
         )
-    return RepairSteps(reset, base, _hard_state(found, last_term))
+    if last_term > found.hard_state.term:  # a term is saved before the log gets an entry of it
+        raise LogCorrupt(
+            f"{found.directory}: the log has an entry of term {last_term}, but the last term that was saved with a vote is "
+            f"{found.hard_state.term}: that file is an old copy or a new one, and votes may be forgotten. {advice}"
+        )
+    return RepairSteps(reset, base)
 
 
 def _reset(found: FoundFiles) -> tuple[int, int] | None:
     base = found.base
     if base is None:
-        # A single node's state whose log was moved away, which is how to continue with the state alone.
-        if found.last == 0 and found.state_index and found.hard_state == HardState():
-            return found.state_index, SINGLE_TERM
         return None
+    if base.membership.is_single and found.last == 0 and found.state_index:
+        return found.state_index, found.hard_state.term  # a damaged log was moved away, and no other node could replace it
     pending = base.pending
     if pending is None or pending.index != found.state_index or pending.term == found.pending_term:
         return None  # not installed, or the log agrees with the state image, so its later entries stay valid
@@ -79,15 +83,3 @@ def _base(found: FoundFiles) -> LogBase | None:
     if base is None or base.pending is None:
         return None
     return LogBase(base.pending.membership if base.pending.index == found.state_index else base.membership)
-
-
-def _hard_state(found: FoundFiles, last_term: int) -> HardState | None:
-    """Check that a term was saved before the log got an entry of it; only a single node's log is exempt."""
-    if last_term <= found.hard_state.term:
-        return None
-    if found.base is None and last_term == SINGLE_TERM:
-        return HardState(SINGLE_TERM, VOTE_UNKNOWN)
-    raise LogCorrupt(
-        f"{found.directory}: the log has an entry of term {last_term}, but the last term that was saved with a vote is "
-        f"{found.hard_state.term}: that file is an old copy or a new one, and votes may be forgotten. {_ADVICE}"
-    )

@@ -144,8 +144,6 @@ class RaftLog:
             self._terms.reset(*repair.reset)
         if repair.base:
             self._base.save(repair.base)
-        if repair.hard_state:
-            self._hard_state.save(repair.hard_state)
 
     def _read_memberships(self) -> list[Membership]:
         wal, stored = self._wal, self._base.value.membership
@@ -174,7 +172,7 @@ class RaftLog:
 
     @property
     def voted_for(self) -> str:
-        """The node that got this node's vote in `term`; "" for none, or VOTE_UNKNOWN, which rules out every candidate."""
+        """The node that got this node's vote in `term`; "" for none."""
         return self._hard_state.state.voted_for
 
     def save_vote(self, term: int, voted_for: str) -> None:
@@ -384,8 +382,8 @@ def _terms(wal: Wal, directory: str) -> TermIndex:
     for index, term in wal.terms_found:
         if term < terms.last:
             raise LogCorrupt(
-                f"{directory}: entry {index} has term {term} after term {terms.last}: a single node went on with a cluster "
-                "node's log. Remove this node from the cluster, and add it again with an empty directory"
+                f"{directory}: entry {index} has term {term} after term {terms.last}: the log is damaged. "
+                "Remove this node from the cluster, and add it again with an empty directory"
             )
         terms.append(index, term)
     return terms

@@ -23,7 +23,7 @@ HEADER_SIZE = 32
 ALIGNMENT = 8
 POSITION_MAX = (1 << 24) - 1
 
-DATA: Final = 1  # a command for the state machine; the only kind that a single node writes
+DATA: Final = 1  # a command for the state machine
 NOOP: Final = 2  # a new leader's first entry: it commits the entries of earlier terms (Raft, section 5.4.2)
 MEMBERSHIP: Final = 3  # the membership from here on, as written by membership.encode
 MARKER: Final = 4  # a point at which every node digests its state

@@ -1,11 +1,10 @@
-"""Prepares a directory for a cluster: the first node founds it, every other node joins. Offline, once per directory.
+"""Prepares a directory for a cluster: the first node founds it, every other node joins. Offline.
 
 Rules:
-- The base file is written last. With it the directory belongs to a cluster node, and can be neither founded nor joined again.
-  Until then both can be repeated after a crash.
-- Founding keeps a single node's state, its identity, and the part of its log that the state lacks. That is how a single node
-  grows into a cluster. A log that the state holds completely is dropped: new nodes then receive the state, and need not
-  replay its history.
+- The base file is written last. Until then, founding and joining can be repeated after a crash.
+- A single server founds its cluster at its first start. Only its directory can be founded again, for a member with a name and
+  addresses, so that other nodes can join. That keeps its state, its identity, and the part of its log that the state lacks.
+  A log that the state holds completely is dropped: new nodes then receive the state, and need not replay its history.
 - A joining node brings no data: an unknown directory's content has no place in the cluster's history.
 
 Not here: how the cluster adds the new node (membership.add, by an entry of the log).
@@ -19,19 +18,19 @@ import uuid
 from collections.abc import Callable
 
 from keelfs.raft import membership as members
-from keelfs.raft.errors import Refused
+from keelfs.raft.errors import LogCorrupt, Refused
 from keelfs.raft.log import identity as identities
 from keelfs.raft.log.base import BaseFile, LogBase
 from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.hard_state import HardState, HardStateFile
 from keelfs.raft.log.identity import NodeIdentity
-from keelfs.raft.log.matching import SINGLE_TERM
 from keelfs.raft.log.raft_log import WAL_NAME
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.spares import Housekeeper
 from keelfs.raft.log.wal import Wal, WalOptions
 from keelfs.raft.membership import Member, Membership
 
+FIRST_TERM = 1
 STATE_NAME = "state"  # the state machine's directory
 
 
@@ -41,14 +40,14 @@ def found_cluster(
     member: Member,
     *,
     state_index: int = 0,
-    state_term: int = SINGLE_TERM,
+    state_term: int = FIRST_TERM,
     options: WalOptions | None = None,
     housekeeper: Housekeeper | None = None,
 ) -> Membership:
-    """Make the directory the first node of a cluster with this single member; returns the membership.
+    """Make the directory the first node of a cluster with only this member; returns the membership.
 
-    `state_index`: the index of the directory's state when it has no log (a restored image, taken at `state_term`; a single
-    node's log that was moved away). Raises Refused (EEXIST: there is a cluster already; EINVAL), LogCorrupt, Stopped, OSError
+    `state_index`: the index of the directory's state when it has no log (a restored image, taken at `state_term`).
+    Raises Refused (EEXIST: there is a cluster already; EINVAL), LogCorrupt, Stopped, OSError
     (EBUSY: a server runs on it).
     """
     disk.make_directory(directory)
@@ -60,11 +59,16 @@ def found_cluster(
         membership = members.initial(member)
         reserve = Reserve(disk, directory)
         base = BaseFile(disk, directory, reserve)
-        if base.exists:
+        if base.exists and not base.value.membership.is_single:
             raise Refused(errno.EEXIST, f"{directory} belongs to a cluster already")
         wal = Wal.open(os.path.join(directory, WAL_NAME), options, disk=disk, owner=identity.owner, housekeeper=housekeeper)
         try:
-            term = _prepare_log(wal, directory, state_index, state_term)
+            if not base.exists and wal.first_index <= wal.last_index:
+                raise LogCorrupt(
+                    f"{directory} has a log, but the file `base` with the members of its cluster is missing: it was lost, or "
+                    "a development version wrote this directory. Bring the file back, or use `keelfs backup restore`"
+                )
+            term = _prepare_log(wal, state_index, state_term)
         finally:
             wal.close()
         # This node wrote every entry of this term by itself, so it has voted for itself.
@@ -77,21 +81,13 @@ def found_cluster(
         disk.close(lock_fd)
 
 
-def _prepare_log(wal: Wal, directory: str, state_index: int, state_term: int) -> int:
+def _prepare_log(wal: Wal, state_index: int, state_term: int) -> int:
     """Prepare the log; returns the term in which the cluster begins."""
     if wal.last_index == 0 and state_index:
         wal.reset(state_index, state_term)
-    elif (
-        wal.first_index <= wal.last_index == state_index
-        and wal.term_at(state_index) == SINGLE_TERM
-        and not wal.memberships_found
-    ):
-        wal.reset(state_index, SINGLE_TERM)
-    term = wal.term_at(wal.last_index)
-    prepared = wal.first_index > wal.last_index == state_index and term == state_term  # here or by an earlier attempt
-    if wal.memberships_found or (term > SINGLE_TERM and not prepared):
-        raise Refused(errno.EEXIST, f"{directory}: the log is that of a cluster's node")
-    return max(term, SINGLE_TERM)
+    elif wal.first_index <= wal.last_index == state_index:
+        wal.reset(state_index, wal.term_at(state_index))
+    return max(wal.term_at(wal.last_index), FIRST_TERM)
 
 
 def join_cluster(disk: Disk, directory: str, cluster_id: str, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4) -> NodeIdentity:

@@ -90,6 +90,8 @@ def _identity(disk: Disk, directory: str) -> NodeIdentity:
 
 def _describe(raft_log: RaftLog, identity: NodeIdentity, directory: str, state_index: int) -> Survivor:
     membership = raft_log.membership
+    if membership.is_single:
+        raise Refused(errno.EINVAL, f"{directory} belongs to a single server, which needs no other node; just start it")
     own = next((member for member in membership.members if member.incarnation == identity.node_id), None)
     if own is None:
         raise Refused(errno.EINVAL, f"{directory} belongs to no member of its cluster: it was never added, or it was removed")

@@ -54,7 +54,7 @@ from keelfs.objects.ownership import Owner
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import changelog_pb2
-from keelfs.raft.local import LocalReplicator
+from keelfs.raft.cluster.replicator import running_alone
 
 _INSTEAD: Final = (
     "Stop it for good first. To rehearse, use `keelfs backup verify`; to get files back, restore one volume into a running "
@@ -310,15 +310,11 @@ def _register_groups(wanted: ClusterRestoreOptions, first: ArchiveReplay, furthe
 async def _log(directory: Path, replay: ArchiveReplay, changes: Sequence[ops.Op], done: RestoredCluster) -> None:
     store = replay.store
     with explained(directory):
-        replicator = LocalReplicator(directory, Applier(store))
-        await replicator.start()
-        try:
+        async with running_alone(directory, Applier(store)) as replicator:
             writes = Writes(replicator, store, partial(machine.last_time, store), wall_ns=time.time_ns)
             for op in changes:
                 if (result := await writes.call(op)).errno:
                     done.problems.append(f"a setting could not follow the restore: {result.detail}")
-        finally:
-            await replicator.stop()
 
 
 def _has_its_records(data: _Data) -> bool:

@@ -34,7 +34,8 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.protos import raft_pb2
-from keelfs.raft.local import LocalOptions, LocalReplicator
+from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
+from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.offline.founding import STATE_NAME
 
@@ -185,15 +186,18 @@ class StoppedNode:
         self.is_current = not is_node(directory)  # its cluster may have newer changes
         self._runner = asyncio.Runner()
         self._open = contextlib.ExitStack()
-        self._replicator: LocalReplicator | None = None
+        self._replicator: ClusterReplicator | None = None
         try:
             with explained(directory):
                 self._store = LayeredStore(LmdbStore.open(directory / STATE_NAME, create=False, readahead=True))
                 self._open.callback(self._store.close)
                 if self.is_current:
-                    options = LocalOptions(wal=WalOptions(segment_bytes=_SEGMENT_BYTES))
-                    self._replicator = LocalReplicator(directory, Applier(self._store, waived=waivers.load(directory)), options)
+                    options = ClusterOptions(raft_log=RaftLogOptions(WalOptions(segment_bytes=_SEGMENT_BYTES)))
+                    self._replicator = ClusterReplicator(
+                        directory, Applier(self._store, waived=waivers.load(directory)), options
+                    )
                     self._runner.run(self._replicator.start())
+                    self._runner.run(self._replicator.replayed())
         except BaseException:
             self.close()
             raise

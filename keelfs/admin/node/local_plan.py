@@ -70,7 +70,7 @@ class LocalNode:
 class LocalPlan:
     directory: Path
     nodes: tuple[LocalNode, ...]
-    single: bool = False  # one server that is no member of a cluster
+    single: bool = False  # one server without a port for other nodes
 
     @property
     def authority(self) -> str:

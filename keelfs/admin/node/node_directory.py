@@ -36,20 +36,20 @@ from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreMissing
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
+from keelfs.raft.cluster.replicator import running_alone
 from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError
 from keelfs.raft.image.file import ImageDamaged, ImageHeader, ImageReader
-from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log import atomic_file
 from keelfs.raft.log import identity as identities
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
+from keelfs.raft.log.base import is_of_node
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.hard_state import FILE_NAME as HARD_STATE_NAME
 from keelfs.raft.log.identity import NodeIdentity
-from keelfs.raft.log.matching import SINGLE_TERM
 from keelfs.raft.log.reserve import FILE_NAME as RESERVE_NAME
 from keelfs.raft.membership import Membership
 from keelfs.raft.offline import survivor
-from keelfs.raft.offline.founding import STATE_NAME, found_cluster, join_cluster
+from keelfs.raft.offline.founding import FIRST_TERM, STATE_NAME, found_cluster, join_cluster
 from keelfs.raft.offline.survivor import Survivor
 from keelfs.tls.certificates import CertificateError
 from keelfs.tls.contexts import own_principal, server_context
@@ -63,8 +63,11 @@ _UNIT_DIRECTORY: Final = Path("/var/lib/keelfs")
 
 
 def is_node(directory: Path) -> bool:
-    """Whether the directory belongs to a node of a cluster."""
-    return os.path.exists(directory / BASE_NAME)
+    """Whether the directory belongs to a node with a name and addresses, unlike an empty one or a single server's."""
+    try:
+        return is_of_node(RealDisk(), os.fspath(directory))
+    except (LogCorrupt, OSError):  # whoever opens the log reports that
+        return os.path.exists(directory / BASE_NAME)
 
 
 def how_to_start(directory: Path) -> str:
@@ -175,15 +178,11 @@ def found(directory: Path, made: NodeSettings) -> Membership:
 async def _bring_up_to_date(directory: Path) -> None:
     """Apply the rest of a single server's log to its state, because the cluster begins with the state alone."""
     with contextlib.closing(LayeredStore.open(directory / STATE_NAME, create=False)) as store:
-        replicator = LocalReplicator(directory, Applier(store, waived=waivers.load(directory)))
-        await replicator.start()
-        try:
+        async with running_alone(directory, Applier(store, waived=waivers.load(directory))):
             store.checkpoint()
-        finally:
-            await replicator.stop()
 
 
-def _found(directory: Path, made: NodeSettings, index: int, term: int = SINGLE_TERM) -> Membership:
+def _found(directory: Path, made: NodeSettings, index: int, term: int = FIRST_TERM) -> Membership:
     disk = RealDisk()
     path = os.fspath(directory)
     disk.make_directory(path)

@@ -23,12 +23,10 @@ from keelfs.config.target import noted_admin_addresses, server_admin_addresses
 from keelfs.protos import admin_pb2
 from keelfs.tls.certificate_expiry import date
 
-SINGLE = "single"  # the role of a single server
 _REFUSALS_SHOWN = 10
 _SESSIONS_SHOWN = 100
 _BACKUPS_SHOWN = 100
 _NODE_COLUMNS = ("node", "role", "term", "applied", "lag", "connected", "clients", "version", "note")
-_LEADING = (SINGLE, "leader")
 
 
 def describe(view: ClusterView, verdict: HealthVerdict, reply: admin_pb2.StatusReply | None) -> dict[str, Any]:
@@ -146,14 +144,14 @@ def status(
         emit_json(describe(view, verdict, reply))
         return
     _show_health(view, verdict)
-    if reply.role != SINGLE:
+    if reply.name:
         emit_table("", _NODE_COLUMNS, map(_row, view.nodes))
     _tell_format(view.nodes)
     _show_backups(view.every_backup)
     _show_cas(view.cas)
     show_server(reply)
     for node in view.nodes:
-        if node.name == view.leader and reply.role not in _LEADING:
+        if node.name == view.leader and reply.role != "leader":
             show(f"only the leader lists the mounts; see them with: keelfs status {node.client}")
 
 
@@ -175,7 +173,7 @@ def _show_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int
     _show_health(view, verdict)
     columns = ("group", "health", "leader", "voters", "mounts", "inodes", "metadata", "memory")
     emit_table("", columns, (_group_row(one, replies.get(one.group)) for one in view.groups))
-    if any(one.role != SINGLE for one in replies.values()):
+    if any(one.name for one in replies.values()):
         emit_table("", ("group", *_NODE_COLUMNS), ((one.group, *_row(node)) for one in view.groups for node in one.nodes))
     _tell_format([node for one in view.groups for node in one.nodes])
     _show_backups(view.every_backup)
@@ -193,7 +191,7 @@ def _group_row(view: ClusterView, reply: admin_pb2.StatusReply | None) -> tuple[
     if reply is None:
         return *health, "", "", "", "", ""
     sizes = reply.inodes, size_text(reply.store_bytes), size_text(reply.rss_bytes)
-    return *health, f"{view.together} of {len(view.voters)}", len(reply.sessions) if reply.role in _LEADING else "", *sizes
+    return *health, f"{view.together} of {len(view.voters)}", len(reply.sessions) if reply.role == "leader" else "", *sizes
 
 
 def _cas_of(groups: Sequence[ClusterView]) -> list[CaUse]:
@@ -275,7 +273,7 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
             ("version", reply.version),
             ("cluster", reply.cluster_id),
             ("node", reply.node_id),
-            *((("name", reply.name),) if reply.role != SINGLE else ()),
+            *((("name", reply.name),) if reply.name else ()),
             ("role", f"{reply.role} (term {reply.term})"),
             ("state", f"read-only: {reply.read_only_reason}" if reply.read_only else "writable"),
             *_troubles(reply),
@@ -288,7 +286,7 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
             ("inodes", reply.inodes),
             ("orphans", reply.orphans),
             ("slices to delete", reply.slices_pending_deletion),
-            *((("leases", _leases_text(reply)),) if reply.role in _LEADING else ()),
+            *((("leases", _leases_text(reply)),) if reply.role == "leader" else ()),
             *_late_mirrors(reply),
         )
     )

@@ -31,6 +31,7 @@ from keelfs.core.model import Inode
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.leader import elected_state
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica.applier import Applier, Proposal
@@ -62,7 +63,20 @@ class _Writes(Writes):
         )
 
 
+class _State(Applier):
+    """Also stands in for the replicator."""
+
+    confirm = None
+
+    def shared_index(self) -> int:
+        return self.index_applied
+
+
 class _Leader(LeaderState):
+    def __init__(self, resources: ServerResources) -> None:
+        with mock.patch.object(elected_state, "Barrier", return_value=None):  # so that reads are answered within the call
+            super().__init__(resources)
+
     def _make_writes(self, resources) -> Writes:
         return _Writes(resources.replicator, resources.store, time.time_ns, wall_ns=resources.time.wall_ns)
 
@@ -90,7 +104,7 @@ class LocalMeta:
 
     def __init__(self, settings_json: str = "{}", *, leases: bool = False) -> None:
         self.store = MemoryStore()
-        state = Applier(self.store)
+        state = _State(self.store)
         pressure = SimpleNamespace(overloaded=False, wait_for_capacity=None)
         self.leader = _Leader(
             ServerResources(

@@ -8,22 +8,20 @@ from pathlib import Path
 from keelfs.core import invariants
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.store.layered import LayeredStore
-from keelfs.raft.local import LocalReplicator
+from keelfs.raft.cluster.replicator import running_alone
 
 
 def violations(data: Path) -> list[str]:
-    """Recover in memory, as a server would after a crash, and check every invariant. The directory stays as it is."""
+    """Recover in memory, as a server would after a crash, and check every invariant. The state on disk stays as it is."""
     return asyncio.run(_violations(data))
 
 
 async def _violations(data: Path) -> list[str]:
     store = LayeredStore.open(data / "state", create=False)
-    replicator = LocalReplicator(data, Applier(store))
     try:
-        await replicator.start()
-        return [str(violation) for violation in invariants.check(store)]
+        async with running_alone(data, Applier(store)):
+            return [str(violation) for violation in invariants.check(store)]
     finally:
-        await replicator.stop()
         store.close()
 
 

@@ -21,7 +21,6 @@ from keelfs.metaserver import server
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.port.ports import ServedAddresses
-from keelfs.metaserver.replica.replication import ChosenReplicator
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2
@@ -120,12 +119,12 @@ class Node:
         await self.server.start()
         await self.server.wait()
 
-    def _replication(self, config: ServerConfig, state) -> ChosenReplicator:
+    def _replication(self, config: ServerConfig, state) -> ClusterReplicator:
         options = ClusterOptions(
             self.name, config.peer_listen, None, raft_log=RaftLogOptions(_WAL), state_format=formats.NEWEST
         )
         self.raft = ClusterReplicator(self.directory, state, options, disk=self.disk, policy=FixedPolicy(inline=True))
-        return ChosenReplicator(self.raft, self.raft)
+        return self.raft
 
 
 class Cluster:

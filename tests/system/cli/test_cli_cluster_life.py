@@ -88,6 +88,9 @@ def test_a_single_node_becomes_a_cluster_of_three(one: LocalCluster) -> None:
     one.ok("umount", one.mountpoint)
     init = ("cluster", "init", "--data", data[0], "--name", "n1", "--listen", address[0])
     one.refused(1, "a server runs on", *init)
+    early = one.run("cluster", "add", url, "--data", data[1], "--name", "n2", "--listen", address[1])
+    assert early.returncode
+    assert "keelfs cluster init" in early.stderr
     pid = int((data[0] / "state" / "keelfs.lock").read_text())
     os.kill(pid, signal.SIGTERM)
     wait_for(lambda: not os.path.exists(f"/proc/{pid}"), "the end of the single node")

@@ -74,7 +74,7 @@ def test_info_names_the_mount_that_holds_a_directory(
     ],
 )
 def test_status_tells_about_leases(capsys: pytest.CaptureFixture[str], facts: dict[str, Any], line: str) -> None:
-    status.show_server(admin_pb2.StatusReply(role=status.SINGLE, **facts))
+    status.show_server(admin_pb2.StatusReply(role="leader", **facts))
     assert line in [" ".join(text.split()) for text in capsys.readouterr().out.splitlines()]
 
 

@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
-from keelfs.metaserver.replica.replication import ChosenReplicator
 from keelfs.raft import membership
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import UNFINISHED, PeerProgress, ReplicatorStatus
@@ -228,8 +227,7 @@ async def cluster(directory: Path, names=("n1", "n2"), *, leader="n1", volume=Tr
         for name in names:
 
             def replication(config, state, name=name):
-                node = FakeReplicator(made.log, name, state, config.data_dir)
-                return ChosenReplicator(node, node)
+                return FakeReplicator(made.log, name, state, config.data_dir)
 
             options = {"name": name, "transfer_s": 0.1} | config
             running = serving(directory / name, volume=False, make_replication=replication, **options)

@@ -100,7 +100,7 @@ async def test_status_tells_sessions_and_indexes(tmp_path):
         peer = await harness.peer(client="host:/mnt:42")
         await peer.create(b"f")
         status = await stub.Status(admin_pb2.StatusRequest())
-        assert (status.role, status.read_only, status.inodes) == ("single", False, 2)
+        assert (status.role, status.read_only, status.inodes) == ("leader", False, 2)
         assert status.rss_bytes > 1 << 20
         assert status.cluster_id
         (session,) = status.sessions

@@ -174,11 +174,23 @@ async def test_a_single_node_shows_itself_and_has_no_members_to_change(tmp_path)
         (one,) = reply.members
         assert (one.client, one.admin, one.reachable, one.lag) == (harness.listen, harness.admin, True, 0)
         assert reply.leader == reply.name == one.name
-        for call in (stub.AddMember(learner()), stub.TransferLeadership(admin_pb2.MemberRequest())):
-            assert (await refused(call))[:2] == (Code.FAILED_PRECONDITION, "not-a-cluster")
+        with pytest.raises(grpc.aio.AioRpcError, match="keelfs cluster init"):
+            await stub.AddMember(learner())
+        with pytest.raises(grpc.aio.AioRpcError, match="cannot take over"):
+            await stub.TransferLeadership(admin_pb2.MemberRequest())
         index = (await stub.MarkDigest(admin_pb2.MarkDigestRequest())).index
         digest = await stub.Digest(admin_pb2.DigestRequest(index=index, timeout_ms=5000))
         assert (digest.index, len(digest.chain)) == (index, 16)
+
+
+async def test_a_single_server_serves_at_once_at_any_address(tmp_path):
+    async with serving(tmp_path) as harness:
+        assert not (await (await harness.peer()).create(b"old")).errno
+    async with serving(tmp_path, volume=False, listen="127.0.0.2:0") as harness, harness.admin_stub() as stub:
+        assert harness.server.leader_state is not None
+        (member,) = (await stub.Members(admin_pb2.MembersRequest())).members
+        assert (member.client, member.peer) == (harness.listen, "")
+        assert not (await (await harness.peer()).lookup(b"old")).errno
 
 
 async def test_ranges_follow_each_other_and_show_no_name(tmp_path, monkeypatch):

@@ -10,6 +10,8 @@ from keelfs.base.exit_codes import ServerExitCode
 from keelfs.metaserver.__main__ import parse, tls_files
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.replica.replication import replication_for
+from keelfs.raft.log.disk import RealDisk
+from keelfs.raft.offline.founding import join_cluster
 from keelfs.tls.contexts import TlsFiles
 
 TLS = TlsFiles("ca.crt", "n1.crt", "n1.key")
@@ -74,7 +76,7 @@ def test_the_options_of_a_cluster_node():
 def test_a_directory_and_its_options_belong_together(tmp_path):
     with pytest.raises(ServerError, match="keelfs cluster init"):
         replication_for(ServerConfig(tmp_path, peer_listen="127.0.0.1:0", name="n1"), None)
-    (tmp_path / "base").write_bytes(b"")
+    join_cluster(RealDisk(), str(tmp_path), "1" * 32)
     for fields in ({}, {"name": "n1"}, {"peer_listen": "127.0.0.1:0"}):
         with pytest.raises(ServerError, match="--name and --peer") as refused:
             replication_for(ServerConfig(tmp_path, **fields), None)

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from keelfs.raft.errors import LogCorrupt, Refused
+from keelfs.raft.log.base import is_of_node
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import NodeIdentity, create, load_identity, load_or_create
 from keelfs.raft.log.wal import Wal
-from keelfs.raft.membership import Member, Membership, initial
+from keelfs.raft.membership import Member, Membership, initial, single
 from keelfs.raft.offline.founding import found_cluster, join_cluster
 from tests.kit.servers.faulty_disk import FaultyDisk, InlineHousekeeper
 from tests.unit.raft.raft_log_harness import (
@@ -51,7 +52,7 @@ def found(disk: FaultyDisk, state_index: int = 0, state_term: int = 1) -> Member
 
 def found_or_founded(disk: FaultyDisk, state_index: int = 0, state_term: int = 1) -> bool:
     """Whether it was still to be done."""
-    if "base" in disk.list(DIRECTORY):
+    if is_of_node(disk, DIRECTORY):
         with pytest.raises(Refused, match="belongs to a cluster"):
             found(disk, state_index, state_term)
         return False
@@ -76,6 +77,7 @@ def seat(identity: NodeIdentity) -> Member:
 def single_node(disk: FaultyDisk, entries: int) -> None:
     """What a single node leaves behind."""
     owner = load_or_create(disk, DIRECTORY, uuids()).owner  # type: ignore[arg-type]
+    found_cluster(disk, DIRECTORY, single(identity_of(disk).node_id), options=WAL, housekeeper=InlineHousekeeper())
     wal = Wal.open(f"{DIRECTORY}/wal", WAL, disk=disk, owner=owner, housekeeper=InlineHousekeeper())
     for index in range(1, entries + 1):
         wal.append([(index, 1, entry(index).payload)])
@@ -132,13 +134,13 @@ def test_nobody_founds_twice_nor_on_a_cluster_nodes_log() -> None:
     join(disk)
     with pytest.raises(Refused, match="belongs to a cluster"):
         found(disk)
-    for more in ([entry(1, 2)], [change(1, 1, "n1")]):
+    for more in ([entry(1)], [entry(1, 2)], [change(1, 1, "n1")]):
         disk = FaultyDisk()
         raft_log = opened(disk, identity=load_or_create(disk, DIRECTORY))
         raft_log.save_vote(2, "")
         add(raft_log, *more)
         raft_log.close()
-        with pytest.raises(Refused, match="that of a cluster's node"):
+        with pytest.raises(LogCorrupt, match="has a log, but the file `base`"):
             found(disk)
     assert not disk._locks
     assert not disk._handles

@@ -1,9 +1,8 @@
-"""The contract of every Replicator. test_cluster_replicator.py has more tests for a cluster of three."""
+"""The contract of a Replicator, on a cluster of one. test_cluster_replicator.py has more tests for a cluster of three."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -11,48 +10,20 @@ from typing import Any
 
 import pytest
 
-from keelfs.raft.api import Replicator, StateMachine
-from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
-from keelfs.raft.errors import NotLeader, Refused, Stopped
-from keelfs.raft.local import LocalReplicator
-from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.log.identity import load_or_create
+from keelfs.raft.api import StateMachine
+from keelfs.raft.cluster.replicator import ClusterReplicator
+from keelfs.raft.errors import Refused, Stopped
 from keelfs.raft.log.record import PAYLOAD_MAX
 from keelfs.raft.log.sync_policy import AdaptivePolicy
-from keelfs.raft.membership import Member
-from keelfs.raft.offline.founding import found_cluster
 from tests.kit.servers.fixed_policy import FixedPolicy
-from tests.kit.waiting import until
 
-Make = Callable[[Path, StateMachine], Replicator]
-
-
-def cluster_of_one(path: Path, state: StateMachine) -> Replicator:
-    disk = RealDisk()
-    disk.make_directory(str(path))
-    identity = load_or_create(disk, str(path))
-    with contextlib.suppress(Refused):  # it was founded by an earlier start
-        found_cluster(disk, str(path), Member("n1", identity.node_id, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"))
-    return ClusterReplicator(path, state, ClusterOptions("n1", "127.0.0.1:0", None))
-
-
-async def ready(replicator: Replicator) -> None:
-    """Until it takes proposals and has replayed its log."""
-
-    async def leads() -> bool:
-        with contextlib.suppress(NotLeader):
-            await replicator.read_barrier()
-            return True
-        return False
-
-    await until(leads, "the replicator to lead")
+Make = Callable[[Path, StateMachine], ClusterReplicator]
 
 
 REPLICATORS: dict[str, Make] = {
-    "local-inline": lambda path, state: LocalReplicator(path, state, policy=FixedPolicy(inline=True)),
-    "local-thread": lambda path, state: LocalReplicator(path, state, policy=FixedPolicy(inline=False)),
-    "local-adaptive": lambda path, state: LocalReplicator(path, state, policy=AdaptivePolicy()),
-    "cluster-of-one": cluster_of_one,
+    "inline": lambda path, state: ClusterReplicator(path, state, policy=FixedPolicy(inline=True)),
+    "thread": lambda path, state: ClusterReplicator(path, state, policy=FixedPolicy(inline=False)),
+    "adaptive": lambda path, state: ClusterReplicator(path, state, policy=AdaptivePolicy()),
 }
 
 
@@ -101,14 +72,14 @@ class Node:
         self.state = Recorder(index_applied)
         self.replicator = self.make(self.path, self.state)
         await self.replicator.start()
-        await ready(self.replicator)
+        await self.replicator.replayed()
 
 
 @pytest.fixture(params=REPLICATORS)
 async def node(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Node]:
     node = Node(REPLICATORS[request.param], tmp_path / "raft")
     await node.replicator.start()
-    await ready(node.replicator)
+    await node.replicator.replayed()
     yield node
     await node.replicator.stop()
 

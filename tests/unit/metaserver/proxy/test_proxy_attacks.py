@@ -381,7 +381,7 @@ async def test_a_removed_node_serves_no_snapshot_and_the_time_alone_never_begins
         assert await refuses_snapshots(removed, "other")
 
         await restarted.stop(), await leader.stop()
-        await until(lambda: unused.server._leadership.cluster.alone_s() > 2, "the node is alone")
+        await until(lambda: unused.server.resources.replicator.alone_s() > 2, "the node is alone")
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(proxied_sessions, "ALONE_S", 2)
             assert await refuses_snapshots(unused, "other")

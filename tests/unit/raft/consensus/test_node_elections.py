@@ -11,7 +11,6 @@ from keelfs.raft.consensus.messages import Append, AppendReply, Message, PreVote
 from keelfs.raft.consensus.node import TERM_LEAP_MAX
 from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused
-from keelfs.raft.log.hard_state import VOTE_UNKNOWN
 from keelfs.raft.log.record import NOOP, LogEntry
 from tests.kit.servers.faulty_disk import Fault
 from tests.unit.raft.node_harness import TIMING, Lab, following, item, leading, pre_vote_request, replies, vote_request
@@ -170,15 +169,6 @@ def test_who_refuses_a_vote_in_a_new_term_can_still_give_it_to_another() -> None
     lab = Lab(1, 2)
     assert not lab.ask("n2", vote_request(lab, 5, last=1), VoteReply).granted
     assert lab.ask("n3", vote_request(lab, 5), VoteReply).granted
-
-
-def test_a_vote_of_which_only_the_term_is_known_goes_to_nobody() -> None:
-    """A single node's log becomes a cluster's: whom it would have voted for in term 1 is nobody's guess."""
-    lab = Lab(1, 1, term=1, vote=VOTE_UNKNOWN)
-    assert lab.ask("n2", vote_request(lab, 1), VoteReply) == VoteReply(1, False)
-    lab.follow("n3", 1)
-    assert not lab.told.halts
-    assert saved(lab) == (1, VOTE_UNKNOWN)
 
 
 def test_whom_a_node_follows_has_its_vote() -> None:

@@ -24,22 +24,27 @@ OPTIONS = WalOptions(segment_bytes=64 << 10, first_segment_bytes=32 << 10)
 WRITER = textwrap.dedent(
     """
     import asyncio, sys
-    from keelfs.raft.local import LocalOptions, LocalReplicator
+    from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
+    from keelfs.raft.log.raft_log import RaftLogOptions
     from keelfs.raft.log.wal import WalOptions
     from tests.kit.servers.fixed_policy import FixedPolicy
 
     class State:
-        index_applied = index_durable = 0
+        index_applied = index_durable = last_data = 0
+        digest, overloaded = bytes(16), False
+        def skip(self, index):
+            self.index_applied = index
         def apply(self, index, term, payload, hint):
             assert payload == b"%d" % index + b"." * (index % 700), index
-            self.index_applied = index
+            self.index_applied = State.last_data = index
             return index
 
     async def main(directory, inline):
-        options = LocalOptions(wal=WalOptions(segment_bytes=64 << 10, first_segment_bytes=32 << 10))
-        replicator = LocalReplicator(directory, State(), options, policy=FixedPolicy(inline=inline == "inline"))
+        options = ClusterOptions(raft_log=RaftLogOptions(WalOptions(segment_bytes=64 << 10, first_segment_bytes=32 << 10)))
+        replicator = ClusterReplicator(directory, State(), options, policy=FixedPolicy(inline=inline == "inline"))
         await replicator.start()
-        print("start", replicator.status().index_last, flush=True)
+        await replicator.replayed()
+        print("start", State.last_data, flush=True)
         index = replicator.status().index_last
         while True:
             batch = [replicator.propose(b"%d" % i + b"." * (i % 700)) for i in range(index + 1, index + 9)]

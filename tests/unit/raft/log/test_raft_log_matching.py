@@ -8,8 +8,9 @@ import pytest
 
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.base import Installation, LogBase
-from keelfs.raft.log.hard_state import VOTE_UNKNOWN, HardState
+from keelfs.raft.log.hard_state import HardState
 from keelfs.raft.log.matching import FoundFiles, RepairSteps, match
+from keelfs.raft.membership import initial, single
 from tests.unit.raft.raft_log_harness import membership
 
 OLD, NEW = membership("n1", index=2), membership("n1", "n2", index=60)
@@ -32,12 +33,8 @@ def test_what_belongs_together_needs_no_repair() -> None:
 
 
 def test_a_single_nodes_state_without_a_log_is_gone_on_with() -> None:
-    assert match(replace(FRESH, state_index=50)) == RepairSteps((50, 1), None, HardState(1, VOTE_UNKNOWN))
-
-
-def test_a_single_nodes_log_gives_its_term_to_the_hard_state() -> None:
-    found = replace(FRESH, state_index=5, last=9, last_term=1)
-    assert match(found) == RepairSteps(hard_state=HardState(1, VOTE_UNKNOWN))
+    found = replace(FRESH, state_index=50, base=LogBase(initial(single("disk"))), hard_state=HardState(3, "single"))
+    assert match(found) == RepairSteps((50, 3))
 
 
 @pytest.mark.parametrize("pending_term", [None, 7])

@@ -152,7 +152,7 @@ def test_a_flip_in_the_middle_of_the_last_batch_cuts_there_and_nothing_after_it_
 
 
 def test_a_missing_segment_is_refused() -> None:
-    """In the middle. A missing end is only missed by the state: test_local_replicator.py."""
+    """In the middle. A missing end is only missed by the state: test_cluster_of_one.py."""
     disk = log_of([entry] for entry in ENTRIES)
     del disk.names[sorted(path for path in disk.names if path.endswith(".wal"))[1]]
     with pytest.raises(LogCorrupt, match="a segment is missing"):

@@ -1,4 +1,4 @@
-"""The single-node replicator on a disk that the test holds still, fills or breaks: group commit, bounds, fail-stop, start."""
+"""A cluster of one on a disk that the test holds still, fills or breaks: group commit, bounds, fail-stop, start."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from typing import Any
 
 import pytest
 
+from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
+from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
-from keelfs.raft.local import LocalOptions, LocalReplicator
 from keelfs.raft.log.identity import load_or_create
+from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.wal import WalOptions
@@ -24,11 +26,22 @@ DIRECTORY = "/node"
 DEADLINE_S = 60
 SMALL = WalOptions(segment_bytes=FIRST_RECORD + 1024, first_segment_bytes=FIRST_RECORD + 1024)
 MEDIUM = WalOptions(segment_bytes=256 << 10)  # one is enough for most tests here, and cheap to hold in memory
-DEFAULT = LocalOptions(wal=MEDIUM)
+
+
+def options_with(wal: WalOptions, **more: Any) -> ClusterOptions:
+    """Options with an election timeout that no test could wait for."""
+    timing = Timing(election_min_s=3600, election_max_s=7200)
+    return ClusterOptions(raft_log=RaftLogOptions(wal, retain_bytes=0), timing=timing, **more)
+
+
+DEFAULT = options_with(MEDIUM)
 
 
 class Counter:
-    """A state machine that counts."""
+    """A state machine that answers with the number of payloads that it has applied."""
+
+    digest = bytes(16)
+    overloaded = False
 
     def __init__(self, index_applied: int = 0) -> None:
         self.index_applied = self.index_durable = index_applied
@@ -40,7 +53,11 @@ class Counter:
         if payload == b"boom":
             raise RuntimeError("boom")
         self.payloads.append(payload)
-        return index
+        return len(self.payloads)
+
+    def skip(self, index: int) -> None:
+        assert index == self.index_applied + 1
+        self.index_applied = index
 
 
 class Gate:
@@ -62,11 +79,11 @@ class Gate:
 def make(
     disk: FaultyDisk,
     state: Counter,
-    options: LocalOptions = DEFAULT,
+    options: ClusterOptions = DEFAULT,
     *,
     policy: SyncPolicy | None = None,
-) -> LocalReplicator:
-    return LocalReplicator(
+) -> ClusterReplicator:
+    return ClusterReplicator(
         DIRECTORY,
         state,
         options,
@@ -76,9 +93,10 @@ def make(
     )
 
 
-async def started(disk: FaultyDisk, state: Counter, options: LocalOptions = DEFAULT, **more: Any) -> LocalReplicator:
+async def started(disk: FaultyDisk, state: Counter, options: ClusterOptions = DEFAULT, **more: Any) -> ClusterReplicator:
     replicator = make(disk, state, options, **more)
     await replicator.start()
+    await replicator.replayed()
     return replicator
 
 
@@ -96,7 +114,7 @@ async def test_proposals_that_arrive_during_a_sync_share_the_next_one() -> None:
     gate.open()
     assert await asyncio.gather(first, *others) == list(range(1, 502))
     assert len(disk.writes) - writes == 2
-    assert replicator.counters.in_thread == 2
+    assert replicator.counters.in_thread == 3  # with the leader's first entry
     await replicator.stop()
 
 
@@ -106,7 +124,7 @@ async def test_proposals_of_one_turn_of_the_loop_share_one_sync_inline() -> None
     writes = len(disk.writes)
     assert await asyncio.gather(*[replicator.propose(b"x") for _ in range(300)]) == list(range(1, 301))
     assert len(disk.writes) - writes == 1
-    assert replicator.counters.inline == 1
+    assert replicator.counters.inline == 2  # with the leader's first entry
     await replicator.stop()
 
 
@@ -117,7 +135,7 @@ async def test_the_next_batch_is_synced_while_the_last_is_applied() -> None:
 
     class Slow(Counter):
         def apply(self, index: int, term: int, payload: bytes, hint: object | None) -> Any:
-            if index == 1:
+            if payload == b"1":
                 seen.append(gate_of_second.wait(DEADLINE_S))
             return super().apply(index, term, payload, hint)
 
@@ -138,6 +156,12 @@ async def test_the_next_batch_is_synced_while_the_last_is_applied() -> None:
     first = replicator.propose(b"1")
     await until(entered.is_set)
     second = replicator.propose(b"2")
+
+    def flush_once() -> None:  # as the server does when it has more entries
+        replicator.on_ready = lambda: None
+        replicator.flush()
+
+    replicator.on_ready = flush_once
     opened.set()
     assert (await first, await second) == (1, 2)
     assert seen == [True]
@@ -163,9 +187,9 @@ async def test_an_entry_submitted_by_an_answer_is_applied_after_its_predecessors
 
 async def test_a_batch_is_bounded() -> None:
     disk, state = FaultyDisk(), Counter()
-    replicator = await started(disk, state, LocalOptions(wal=MEDIUM, batch_entries_max=10, batch_bytes_max=1000))
+    replicator = await started(disk, state, options_with(MEDIUM, batch_bytes_max=800))
     writes = len(disk.writes)
-    await asyncio.gather(*[replicator.propose(b"") for _ in range(25)])
+    await asyncio.gather(*[replicator.propose(bytes(80)) for _ in range(25)])
     assert len(disk.writes) - writes == 3
     await asyncio.gather(*[replicator.propose(bytes(400)) for _ in range(4)])
     assert len(disk.writes) - writes == 5
@@ -174,17 +198,17 @@ async def test_a_batch_is_bounded() -> None:
 
 @pytest.mark.parametrize(
     ("options", "capacity"),
-    [(LocalOptions(wal=MEDIUM, queue_entries_max=5), 5), (LocalOptions(wal=MEDIUM, queue_bytes_max=320), 10)],
+    [(options_with(MEDIUM, queue_entries_max=4), 5), (options_with(MEDIUM, queue_bytes_max=320), 10)],
 )
-async def test_a_full_queue_refuses_and_takes_again_later(options: LocalOptions, capacity: int) -> None:
+async def test_a_full_queue_refuses_and_takes_again_later(options: ClusterOptions, capacity: int) -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state, options)
-    taken = [replicator.propose(b"") for _ in range(capacity)]
+    taken = [replicator.propose(bytes(32)) for _ in range(capacity)]
     with pytest.raises(Refused) as refused:
-        await replicator.propose(b"")
+        await replicator.propose(bytes(32))
     assert refused.value.errno == errno.EAGAIN
     await asyncio.gather(*taken)
-    assert await replicator.propose(b"") == capacity + 1
+    assert await replicator.propose(bytes(32)) == capacity + 1
     await replicator.stop()
 
 
@@ -258,7 +282,7 @@ async def test_replay_runs_in_bounded_pieces_and_lets_the_loop_turn() -> None:
     await asyncio.gather(*[replicator.propose(b"%03d" % number) for number in range(100)])
     await replicator.stop()
     state = Counter()
-    replicator = make(disk, state, LocalOptions(wal=MEDIUM, replay_bytes=400))
+    replicator = make(disk, state, options_with(MEDIUM, flow=Flow(handed_bytes=400)))
     seen: set[int] = set()
 
     async def watch() -> None:
@@ -268,6 +292,7 @@ async def test_replay_runs_in_bounded_pieces_and_lets_the_loop_turn() -> None:
 
     watcher = asyncio.create_task(watch())
     await replicator.start()
+    await replicator.replayed()
     watcher.cancel()
     assert state.payloads == [b"%03d" % number for number in range(100)]
     assert len(seen) > 5
@@ -276,16 +301,17 @@ async def test_replay_runs_in_bounded_pieces_and_lets_the_loop_turn() -> None:
 
 async def test_a_new_log_continues_after_the_state() -> None:
     disk = FaultyDisk()
-    for last in (1000, 1001):  # the second time the log is there
+    for last in (1000, 1002):  # the second time the log is there
         replicator = await started(disk, Counter(last))
-        assert await replicator.propose(b"x") == last + 1
+        await replicator.propose(b"x")
+        assert replicator.status().index_applied == last + 2
         assert replicator.status().log_first == 1001
         await replicator.stop()
 
 
 async def test_a_log_that_begins_after_the_state_is_refused() -> None:
     disk, state = FaultyDisk(), Counter()
-    replicator = await started(disk, state, LocalOptions(wal=SMALL))
+    replicator = await started(disk, state, options_with(SMALL))
     for _ in range(100):
         await replicator.propose(b"x")
     state.index_durable = 100
@@ -293,10 +319,10 @@ async def test_a_log_that_begins_after_the_state_is_refused() -> None:
     first = replicator.status().log_first
     assert first > 50
     await replicator.stop()
-    replicator = make(disk, Counter(20), LocalOptions(wal=SMALL))
+    replicator = make(disk, Counter(20), options_with(SMALL))
     with pytest.raises(LogCorrupt, match=rf"up to 20, the log begins with {first}"):
         await replicator.start()
-    replicator = await started(disk, Counter(first - 1), LocalOptions(wal=SMALL))
+    replicator = await started(disk, Counter(first - 1), options_with(SMALL))
     await replicator.stop()
 
 
@@ -305,7 +331,7 @@ async def test_a_log_that_ends_before_the_state_lost_something() -> None:
     replicator = await started(disk, state)
     await replicator.propose(b"x")
     await replicator.stop()
-    with pytest.raises(LogCorrupt, match="up to 5, the log ends with 1"):
+    with pytest.raises(LogCorrupt, match="up to 5, the log ends with 2"):
         await make(disk, Counter(5)).start()
 
 
@@ -316,10 +342,35 @@ async def test_a_state_that_cannot_apply_an_entry_at_start_keeps_the_node_down()
         await replicator.propose(b"boom")
     await replicator.stop()
     replicator = make(disk, Counter())
+    await replicator.start()
     with pytest.raises(RuntimeError, match="boom"):
-        await replicator.start()
+        await replicator.replayed()
     with pytest.raises(Stopped):
         await replicator.propose(b"x")
+    await replicator.stop()
+
+
+async def test_it_leads_without_opening_a_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.socket", None)
+    replicator = await started(FaultyDisk(), Counter())
+    monkeypatch.undo()
+    assert replicator.leading
+    await replicator.stop()
+
+
+async def test_a_start_without_room_for_its_first_entry_fails_and_loses_nothing() -> None:
+    disk, state = FaultyDisk(), Counter()
+    replicator = await started(disk, Counter())
+    await replicator.propose(b"kept")
+    await replicator.stop()
+    replicator = make(disk, Counter())
+    await replicator.start()
+    disk.plan(1, Fault.NO_SPACE)
+    with pytest.raises(Refused, match="free some space"):
+        await replicator.replayed()
+    await replicator.stop()
+    await (await started(disk, state)).stop()
+    assert state.payloads == [b"kept"]
 
 
 async def test_a_directory_in_use_is_refused_and_free_after_stop() -> None:
@@ -335,10 +386,10 @@ async def test_a_directory_in_use_is_refused_and_free_after_stop() -> None:
 
 async def test_low_space_is_reported_and_looked_at_again() -> None:
     disk = FaultyDisk()
-    replicator = LocalReplicator(
+    replicator = ClusterReplicator(
         DIRECTORY,
         Counter(),
-        LocalOptions(wal=WalOptions(segment_bytes=512 << 10, first_segment_bytes=256 << 10)),
+        options_with(WalOptions(segment_bytes=512 << 10, first_segment_bytes=256 << 10)),
         disk=disk,
         policy=FixedPolicy(inline=True),
         housekeeper=InlineHousekeeper(),
@@ -350,6 +401,7 @@ async def test_low_space_is_reported_and_looked_at_again() -> None:
 
     allocate, disk.allocate = disk.allocate, no_space  # type: ignore[method-assign]
     await replicator.start()
+    await replicator.replayed()
     assert not replicator.space_low
     assert await replicator.propose(bytes(100 << 10)) == 1
     seen = [replicator.space_low]
