@@ -52,8 +52,8 @@ class Context:
 
 def service(log: Log, renew: Any) -> AdminService:
     nothing: Any = None
-    resources: Any = SimpleNamespace(store=MemoryStore())
-    leadership: Any = SimpleNamespace(opened_s=0.0, cluster=None, leader=None, leader_state=log, renew=renew)
+    resources: Any = SimpleNamespace(store=MemoryStore(), replicator=None)
+    leadership: Any = SimpleNamespace(opened_s=0.0, leader=None, leader_state=log, renew=renew)
     return AdminService(resources, leadership, nothing)
 
 

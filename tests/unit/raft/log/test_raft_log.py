@@ -13,6 +13,7 @@ import pytest
 
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.log.base import BaseFile
+from keelfs.raft.log.hard_state import HardState, HardStateFile
 from keelfs.raft.log.identity import create
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import MARKER, MEMBERSHIP, NOOP, LogEntry
@@ -343,6 +344,7 @@ def test_members_that_cannot_be_read_keep_the_node_down() -> None:
     wal.append([entry(1), LogEntry(2, 1, b"\xff\xff", MEMBERSHIP)])
     wal.sync()
     wal.close()
+    HardStateFile(disk, DIRECTORY).save(HardState(1, ""))
     with pytest.raises(LogCorrupt, match="members in entry 2"):
         opened(disk)
 
