@@ -6,9 +6,8 @@ import errno
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
@@ -19,6 +18,7 @@ from keelfs.core.inode import acl_store
 from keelfs.core.model import CHUNK_BYTES, Ino, Inode
 from keelfs.core.space import quotas
 from keelfs.core.tree import tree_removal
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 from tests.kit.core.soundness import require_sound
 from tests.unit.core.staged_clone import StagedClone
@@ -279,16 +279,9 @@ class Clones(RuleBasedStateMachine):
             assert again.data == self.world.txn.data
 
 
-TestClones = Clones.TestCase
-TestClones.settings = settings(max_examples=15, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck))
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("tenth", range(10))
-def test_clones_for_long(tenth: int) -> None:
-    run_state_machine_as_test(
-        Clones, settings=settings(max_examples=200, stateful_step_count=80, deadline=None, print_blob=True)
-    )
+@pytest.mark.budget(full_s=25)
+def test_clones_during_random_changes(budget: Budget) -> None:
+    budget.run_machine(Clones, steps=80, examples=8)
 
 
 # --- single rules -----------------------------------------------------------------------------------------------------

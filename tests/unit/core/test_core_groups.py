@@ -14,29 +14,31 @@ from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import How, Place
 from keelfs.core.errors import FsError
 from keelfs.core.loaded import LoadOrigin
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 
 
 @pytest.mark.parametrize("key", keys.FIRST_NUMBER)
-@pytest.mark.parametrize("seed", range(5))
-def test_groups_never_give_the_same_number(key: bytes, seed: int) -> None:
+@pytest.mark.budget(quick_s=0.2, full_s=1)
+def test_groups_never_give_the_same_number(key: bytes, budget: Budget) -> None:
     """Invariant G1, also after skips, and after moves, which raise a counter into another group's stripe."""
-    rng, width = random.Random(seed), numbers.STRIPES.get(key, 1)
-    states = {group: DictTxn() for group in (1, 2, 3, numbers.GROUPS_MAX)}
-    for group, txn in states.items():
-        txn.put(keys.OWN_GROUP, codec.encode_counter(group))
-    given = []
-    for _ in range(200):
-        txn, other = rng.sample(list(states.values()), 2)
-        if rng.random() < 0.2:
-            numbers.raise_to(txn, volumes.counters(other))
-        count, before = rng.choice((1, width, rng.randint(1, width))), numbers.counter(txn, key)
-        first = numbers.next_free(txn, key, count)
-        assert before <= first <= before + width * numbers.GROUPS_MAX
-        txn.put(key, codec.encode_counter(first + count + rng.choice((0, 0, rng.randrange(100 * width)))))
-        given.append((first, first + count))
-    given.sort()
-    assert all(end <= following for (_, end), (following, _) in itertools.pairwise(given))
+    for seed in budget.seeds():
+        rng, width = random.Random(seed), numbers.STRIPES.get(key, 1)
+        states = {group: DictTxn() for group in (1, 2, 3, numbers.GROUPS_MAX)}
+        for group, txn in states.items():
+            txn.put(keys.OWN_GROUP, codec.encode_counter(group))
+        given = []
+        for _ in range(200):
+            txn, other = rng.sample(list(states.values()), 2)
+            if rng.random() < 0.2:
+                numbers.raise_to(txn, volumes.counters(other))
+            count, before = rng.choice((1, width, rng.randint(1, width))), numbers.counter(txn, key)
+            first = numbers.next_free(txn, key, count)
+            assert before <= first <= before + width * numbers.GROUPS_MAX
+            txn.put(key, codec.encode_counter(first + count + rng.choice((0, 0, rng.randrange(100 * width)))))
+            given.append((first, first + count))
+        given.sort()
+        assert all(end <= following for (_, end), (following, _) in itertools.pairwise(given))
 
 
 def test_a_range_that_fits_no_stripe_is_refused_only_with_groups() -> None:

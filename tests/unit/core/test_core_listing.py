@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keelfs.core import entry as e
 from keelfs.core import reads
 from keelfs.core.entry import ROOT
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 
 NAMES = [b"n%d" % number for number in range(12)]
@@ -16,40 +18,42 @@ CHANGE = st.tuples(
 )
 
 
-@given(
-    start=st.sets(st.sampled_from(NAMES)),
-    rounds=st.lists(st.tuples(st.integers(1, 4), st.lists(CHANGE, max_size=5)), min_size=1, max_size=20),
-)
-@settings(max_examples=150, deadline=None)
-def test_nothing_that_stays_is_missed_or_doubled(
-    start: set[bytes], rounds: list[tuple[int, list[tuple[str, bytes, bytes]]]]
-) -> None:
-    world = World(txn=DictTxn())
-    other = world.do(e.MkDir(world.root, b"other", 0o755, 0, ROOT)).inode
-    where = world.do(e.MkDir(world.root, b"where", 0o755, 0, ROOT)).inode
-    assert other is not None
-    assert where is not None
-    for name in sorted(start):
-        world.do(e.Create(where.ino, name, 0o644, 0, False, ROOT))
-    steady = names_of(world, where.ino)
-    seen: list[bytes] = []
-    cookies: list[int] = []
-    after, eof = 0, False
-    for limit, changes in rounds:
-        page = reads.readdir(world.txn, where.ino, after, limit)
-        seen += [one.name for one in page.entries]
-        cookies += [one.cookie for one in page.entries]
-        after, eof = cookies[-1] if cookies else 0, page.eof
-        if eof:
-            break
-        for change in changes:
-            disturb(world, where.ino, other.ino, *change)
-            steady &= names_of(world, where.ino)
-    if not eof:
-        seen += [one.name for one in reads.readdir(world.txn, where.ino, after, 1000).entries]
-    assert cookies == sorted(set(cookies))
-    for name in steady:
-        assert seen.count(name) == 1, f"{name!r} was seen {seen.count(name)} times"
+@pytest.mark.budget(full_s=5)
+def test_nothing_that_stays_is_missed_or_doubled(budget: Budget) -> None:
+    @given(
+        start=st.sets(st.sampled_from(NAMES)),
+        rounds=st.lists(st.tuples(st.integers(1, 4), st.lists(CHANGE, max_size=5)), min_size=1, max_size=20),
+    )
+    @settings(max_examples=40)
+    def check(start: set[bytes], rounds: list[tuple[int, list[tuple[str, bytes, bytes]]]]) -> None:
+        world = World(txn=DictTxn())
+        other = world.do(e.MkDir(world.root, b"other", 0o755, 0, ROOT)).inode
+        where = world.do(e.MkDir(world.root, b"where", 0o755, 0, ROOT)).inode
+        assert other is not None
+        assert where is not None
+        for name in sorted(start):
+            world.do(e.Create(where.ino, name, 0o644, 0, False, ROOT))
+        steady = names_of(world, where.ino)
+        seen: list[bytes] = []
+        cookies: list[int] = []
+        after, eof = 0, False
+        for limit, changes in rounds:
+            page = reads.readdir(world.txn, where.ino, after, limit)
+            seen += [one.name for one in page.entries]
+            cookies += [one.cookie for one in page.entries]
+            after, eof = cookies[-1] if cookies else 0, page.eof
+            if eof:
+                break
+            for change in changes:
+                disturb(world, where.ino, other.ino, *change)
+                steady &= names_of(world, where.ino)
+        if not eof:
+            seen += [one.name for one in reads.readdir(world.txn, where.ino, after, 1000).entries]
+        assert cookies == sorted(set(cookies))
+        for name in steady:
+            assert seen.count(name) == 1, f"{name!r} was seen {seen.count(name)} times"
+
+    budget.run_property(check)
 
 
 def disturb(world: World, where: int, other: int, what: str, name: bytes, name2: bytes) -> None:

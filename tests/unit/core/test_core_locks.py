@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, reads
@@ -16,6 +16,7 @@ from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, ROOT, Item, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.lock import lock_table, locks
 from keelfs.core.lock.locks import F_RDLCK, F_UNLCK, F_WRLCK, LAST, Lock, LockOwner, LockSet
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
 from tests.kit.core.soundness import require_sound
 
@@ -48,27 +49,31 @@ class NaiveLocks:
                 self.held[owner][part] = type_
 
 
-@settings(max_examples=400)
-@given(st.lists(st.tuples(st.sampled_from(OWNERS), TYPES, POINTS, POINTS), max_size=30))
-def test_ranges_are_what_a_table_says(calls: list[tuple[LockOwner, int, int, int]]) -> None:
-    naive, mine = NaiveLocks(), LockSet()
-    for owner, type_, one, other in calls:
-        low, high = sorted((one, other))
-        wanted = Lock(*owner, type_, PARTS[low][0], PARTS[high][1], 1)
-        blocked = naive.blocks(owner, type_, range(low, high + 1))
-        blockers = mine.blockers(wanted)
-        assert bool(blockers) == blocked
-        if blocked:
-            assert blockers == sorted(blockers, key=lambda lock: lock.first)
-            continue
-        naive.set(owner, type_, range(low, high + 1))
-        mine = mine.set(wanted)
-        found = {
-            owner: {part: type_ for lock in mine.held if lock.who == owner for part, type_ in parts_of(lock).items()}
-            for owner in OWNERS
-        }
-        assert found == naive.held
-        assert not mine.held or locks.decode(locks.encode(mine)) == mine
+@pytest.mark.budget(full_s=5)
+def test_ranges_are_what_a_table_says(budget: Budget) -> None:
+    @settings(max_examples=100)
+    @given(st.lists(st.tuples(st.sampled_from(OWNERS), TYPES, POINTS, POINTS), max_size=30))
+    def check(calls: list[tuple[LockOwner, int, int, int]]) -> None:
+        naive, mine = NaiveLocks(), LockSet()
+        for owner, type_, one, other in calls:
+            low, high = sorted((one, other))
+            wanted = Lock(*owner, type_, PARTS[low][0], PARTS[high][1], 1)
+            blocked = naive.blocks(owner, type_, range(low, high + 1))
+            blockers = mine.blockers(wanted)
+            assert bool(blockers) == blocked
+            if blocked:
+                assert blockers == sorted(blockers, key=lambda lock: lock.first)
+                continue
+            naive.set(owner, type_, range(low, high + 1))
+            mine = mine.set(wanted)
+            found = {
+                owner: {part: type_ for lock in mine.held if lock.who == owner for part, type_ in parts_of(lock).items()}
+                for owner in OWNERS
+            }
+            assert found == naive.held
+            assert not mine.held or locks.decode(locks.encode(mine)) == mine
+
+    budget.run_property(check)
 
 
 def owned(*ranges: tuple[int, int, int], owner: int = 1) -> tuple[Lock, ...]:
@@ -514,16 +519,9 @@ class LocksBesideTable(RuleBasedStateMachine):
         require_sound(self.world.txn)
 
 
-TestLocksBesideTable = LocksBesideTable.TestCase
-TestLocksBesideTable.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("tenth", range(10))
-def test_locks_beside_the_table_for_long(tenth: int) -> None:
-    run_state_machine_as_test(
-        LocksBesideTable, settings=settings(TestLocksBesideTable.settings, max_examples=100, print_blob=True)
-    )
+@pytest.mark.budget(full_s=15)
+def test_random_lock_operations_match_the_table(budget: Budget) -> None:
+    budget.run_machine(LocksBesideTable, steps=40)
 
 
 REQUESTS = st.builds(
@@ -534,17 +532,21 @@ REQUESTS = st.builds(
 )
 
 
-@given(st.lists(REQUESTS, max_size=8), st.lists(REQUESTS, max_size=8))
-@settings(max_examples=300)
-def test_the_first_request_that_is_not_blocked_is_always_granted_next(held: list[Lock], waiting: list[Lock]) -> None:
-    before = LockSet(waiters=tuple(locks.Waiter(seq, lock) for seq, lock in enumerate(waiting)))
-    for lock in held:
-        before = before if before.blockers(lock) else before.set(lock)
-    now, done = before, []
-    while found := next((one for one in now.waiters if not now.blockers(one.lock)), None):
-        done.append(found)
-        now = now.set(found.lock).cancel(found.lock.session, found.seq)
-    assert before.granted() == (now, done)
+@pytest.mark.budget(full_s=5)
+def test_the_first_request_that_is_not_blocked_is_always_granted_next(budget: Budget) -> None:
+    @given(st.lists(REQUESTS, max_size=8), st.lists(REQUESTS, max_size=8))
+    @settings(max_examples=100)
+    def check(held: list[Lock], waiting: list[Lock]) -> None:
+        before = LockSet(waiters=tuple(locks.Waiter(seq, lock) for seq, lock in enumerate(waiting)))
+        for lock in held:
+            before = before if before.blockers(lock) else before.set(lock)
+        now, done = before, []
+        while found := next((one for one in now.waiters if not now.blockers(one.lock)), None):
+            done.append(found)
+            now = now.set(found.lock).cancel(found.lock.session, found.seq)
+        assert before.granted() == (now, done)
+
+    budget.run_property(check)
 
 
 def test_granting_does_not_compare_each_held_lock_with_each_request(monkeypatch: pytest.MonkeyPatch) -> None:

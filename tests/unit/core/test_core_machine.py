@@ -9,9 +9,8 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from keelfs.core import entry as e
 from keelfs.core import machine, reads
@@ -20,6 +19,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.model import CHUNK_BYTES, INLINE_REACH, Extent
 from keelfs.metaserver.replica import tree_dump
 from tests.kit import acl_text
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 from tests.kit.core.soundness import require_sound
 from tests.unit.core.core_model import No, Node, Tree, User
@@ -300,18 +300,9 @@ def replayed(log: list[Entry]) -> DictTxn:
     return txn
 
 
-TestCoreBesideModel = CoreBesideModel.TestCase
-TestCoreBesideModel.settings = settings(
-    max_examples=30, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
-)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("tenth", range(10))
-def test_the_core_beside_the_model_for_long(tenth: int) -> None:
-    run_state_machine_as_test(
-        CoreBesideModel, settings=settings(TestCoreBesideModel.settings, max_examples=100, print_blob=True)
-    )
+@pytest.mark.budget(full_s=30)
+def test_random_operations_match_the_model(budget: Budget) -> None:
+    budget.run_machine(CoreBesideModel, steps=40)
 
 
 def test_a_refused_op_is_the_same_on_replay() -> None:

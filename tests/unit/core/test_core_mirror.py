@@ -13,39 +13,45 @@ from keelfs.core import codec, invariants, keys, numbers, reads
 from keelfs.core import entry as e
 from keelfs.core.cluster import forks, mirror
 from keelfs.core.entry import ROOT
+from tests.kit.budget import Budget
 from tests.kit.state_in_memory import MemoryStore
 from tests.unit.core.mirrored_core import NUMBERS, Copy, Source, change
 
 
-@settings(max_examples=60, deadline=None)
-@given(
-    changes=st.lists(st.tuples(NUMBERS, NUMBERS, NUMBERS, st.integers(0, 1)), min_size=1, max_size=40),
-    begin=st.floats(0, 1),
-    deliveries=st.lists(st.tuples(st.integers(-3, 0), st.integers(1, 6)), max_size=30),
-)
-def test_the_state_is_the_sources_at_every_index(changes: Any, begin: float, deliveries: Any) -> None:
+@pytest.mark.budget(full_s=10)
+def test_the_state_is_the_sources_at_every_index(budget: Budget) -> None:
     """Deliveries begin up to three records too early, as after a leader that proposed and died."""
-    source = Source()
-    for one in changes:
-        change(source, *one)
-    start = 1 + int(begin * (len(source.records) - 2))
-    copy = Copy(source, source.records[start])
-    position = start + 1
-    for back, count in [*deliveries, (0, len(source.records))]:
-        first = max(position + back, 0)
-        run = source.records[first : first + count]
-        results = copy.take(*run)
-        assert [result.errno for result in results] == [0] * len(run)
-        assert sum(result.count for result in results) == max(first + len(run) - position, 0)
-        position = max(position, first + len(run))
-        at = copy.at
-        assert (at.index, at.digest, at.halted) == (
-            source.records[position - 1].entry.index,
-            source.records[position - 1].digest,
-            "",
-        )
-        assert copy.state() == source.states[at.index]
-    assert copy.at.index == source.index
+
+    @settings(max_examples=20)
+    @given(
+        changes=st.lists(st.tuples(NUMBERS, NUMBERS, NUMBERS, st.integers(0, 1)), min_size=1, max_size=40),
+        begin=st.floats(0, 1),
+        deliveries=st.lists(st.tuples(st.integers(-3, 0), st.integers(1, 6)), max_size=30),
+    )
+    def check(changes: Any, begin: float, deliveries: Any) -> None:
+        source = Source()
+        for one in changes:
+            change(source, *one)
+        start = 1 + int(begin * (len(source.records) - 2))
+        copy = Copy(source, source.records[start])
+        position = start + 1
+        for back, count in [*deliveries, (0, len(source.records))]:
+            first = max(position + back, 0)
+            run = source.records[first : first + count]
+            results = copy.take(*run)
+            assert [result.errno for result in results] == [0] * len(run)
+            assert sum(result.count for result in results) == max(first + len(run) - position, 0)
+            position = max(position, first + len(run))
+            at = copy.at
+            assert (at.index, at.digest, at.halted) == (
+                source.records[position - 1].entry.index,
+                source.records[position - 1].digest,
+                "",
+            )
+            assert copy.state() == source.states[at.index]
+        assert copy.at.index == source.index
+
+    budget.run_property(check)
 
 
 def test_a_missing_record_is_not_jumped_over() -> None:

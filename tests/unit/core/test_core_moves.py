@@ -26,6 +26,7 @@ from keelfs.core.tree import trash
 from keelfs.metaserver.groups import departure
 from keelfs.metaserver.groups.departure import Unanswered
 from tests.kit import acl_text
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import SECOND, DictTxn, World
 from tests.unit.core.moving_groups import Cluster, Crash, Group, crash, lose_answer
 
@@ -59,12 +60,13 @@ def abort(cluster: Cluster) -> None:
             group.departure.abort("the test wants it")
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 5)]])
+@pytest.mark.rotating(3)
+@pytest.mark.parametrize(("seed", "stride"), [(1, 5), *[pytest.param(seed, 1, marks=pytest.mark.full) for seed in (2, 3, 4)]])
 @pytest.mark.parametrize("kind", ["source crashes", "target crashes", "abort"])
-async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, seed: int) -> None:
+async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, seed: int, stride: int) -> None:
     owners = set()
-    for at in itertools.count(2, 5 if seed == 1 else 1):  # the soak takes every step, before and after its effect
-        cluster, happened = Cluster(seed, steps=12 if seed == 1 else 30), list[e.Op]()
+    for at in itertools.count(2, stride):  # each step counts twice: before and after its effect
+        cluster, happened = Cluster(seed, steps=30 if stride == 1 else 12), list[e.Op]()
 
         def fault(count: int, is_after: bool, op: e.Op, at: int = at, cluster: Cluster = cluster) -> None:
             if 2 * count + is_after == at:
@@ -81,8 +83,7 @@ async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, see
     assert owners == ({1, 2} if kind == "abort" else {2})
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 40)]])
-async def test_a_volume_moves_back_and_forth_through_many_faults(seed: int) -> None:
+async def move_back_and_forth(seed: int) -> None:
     cluster = Cluster(seed)
 
     def fault(count: int, is_after: bool, op: e.Op) -> None:
@@ -95,6 +96,12 @@ async def test_a_volume_moves_back_and_forth_through_many_faults(seed: int) -> N
         moved += await cluster.move() is not cluster.owner
         cluster.check_at_rest()
     assert cluster.move_in(cluster.owner).moves == moved
+
+
+@pytest.mark.budget(full_s=15)
+async def test_a_volume_moves_back_and_forth_through_many_faults(budget: Budget) -> None:
+    for seed in budget.seeds():
+        await move_back_and_forth(seed)
 
 
 async def test_the_target_drops_its_notes_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:

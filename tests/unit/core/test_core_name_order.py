@@ -12,6 +12,7 @@ from keelfs.core import name_order, reads
 from keelfs.core.entry import ROOT
 from keelfs.core.snapshots import view
 from keelfs.core.snapshots.namespace import WithSnapshots, list_of
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 
 #: Bytes on both sides of the slash, and one that is not UTF-8.
@@ -44,8 +45,7 @@ def snapshot(world: World, name: bytes) -> int:
     return reads.lookup(WithSnapshots(world.txn), list_of(world.root), name).ino
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 20)]])
-def test_pages_equal_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def check_random_pages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(name_order, "PASSED_MAX", 2 + seed % 3)
     monkeypatch.setattr(view, "_SKIPPED_MAX", seed % 4)
     chance, world, live = random.Random(seed), new_world(), dict[bytes, bytes]()
@@ -70,6 +70,12 @@ def test_pages_equal_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -
             start = (start + b"\xff" * 600)[: chance.choice([len(start) - 2, len(start) - 1, len(start), 600])]
             limit = chance.choice([3, 1000])
             assert listed(world, ino, start, limit) == [one for one in places if one >= start], (start, limit)
+
+
+@pytest.mark.budget(full_s=5)
+def test_pages_equal_a_sorted_list(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
+    for seed in budget.seeds():
+        check_random_pages(seed, monkeypatch)
 
 
 def test_the_trash_and_the_snapshots_are_left_out_and_can_be_listed_themselves() -> None:

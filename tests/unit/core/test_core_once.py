@@ -14,6 +14,7 @@ from keelfs.core.cluster import formats
 from keelfs.core.context import LATE_NS
 from keelfs.core.entry import ROOT, Entry, Item
 from keelfs.core.errors import CorruptState, FsError
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, StrictTxn, World
 
 NAMES = st.sampled_from([b"a", b"b", b"c"])
@@ -48,34 +49,42 @@ def ops(draw: st.DrawFn) -> e.Op:
     )
 
 
-@given(st.lists(ops(), min_size=1, max_size=25), st.data())
-@settings(max_examples=60, deadline=None)
-def test_resent_items_change_nothing_and_get_the_first_result(wanted: list[e.Op], data: st.DataObject) -> None:
-    once = World(txn=DictTxn())
-    again = World(txn=DictTxn())
-    first = {}
-    for seq, op in enumerate(wanted, start=1):
-        first[seq] = once.apply(Item(once.session, seq, 0, op))[0]
-    for seq, op in enumerate(wanted, start=1):
-        resent = data.draw(st.lists(st.integers(1, seq), max_size=3))
-        items = [Item(again.session, seq, 0, op), *[Item(again.session, old, 0, wanted[old - 1]) for old in resent]]
-        results = again.apply(*items)
-        assert results == [first[seq], *[first[old]._replace(again=True) for old in resent]]
-    assert once.txn.data == again.txn.data
-    assert invariants.check(once.txn) == []
+@pytest.mark.budget(full_s=5)
+def test_resent_items_change_nothing_and_get_the_first_result(budget: Budget) -> None:
+    @given(st.lists(ops(), min_size=1, max_size=25), st.data())
+    @settings(max_examples=20)
+    def check(wanted: list[e.Op], data: st.DataObject) -> None:
+        once = World(txn=DictTxn())
+        again = World(txn=DictTxn())
+        first = {}
+        for seq, op in enumerate(wanted, start=1):
+            first[seq] = once.apply(Item(once.session, seq, 0, op))[0]
+        for seq, op in enumerate(wanted, start=1):
+            resent = data.draw(st.lists(st.integers(1, seq), max_size=3))
+            items = [Item(again.session, seq, 0, op), *[Item(again.session, old, 0, wanted[old - 1]) for old in resent]]
+            results = again.apply(*items)
+            assert results == [first[seq], *[first[old]._replace(again=True) for old in resent]]
+        assert once.txn.data == again.txn.data
+        assert invariants.check(once.txn) == []
+
+    budget.run_property(check)
 
 
-@given(st.lists(ops(), min_size=1, max_size=30))
-@settings(max_examples=60, deadline=None)
-def test_how_items_are_cut_into_entries_does_not_matter_to_replay(wanted: list[e.Op]) -> None:
-    world = World(txn=DictTxn())
-    items = tuple(Item(world.session, seq, max(0, seq - 5), op) for seq, op in enumerate(wanted, start=1))
-    world.apply(*items)
-    twin = DictTxn()
-    for entry in world.log:
-        machine.apply(twin, entry)
-    assert twin.data == world.txn.data
-    assert reads.results_kept(twin, world.session) <= 6
+@pytest.mark.budget(full_s=5)
+def test_how_items_are_cut_into_entries_does_not_matter_to_replay(budget: Budget) -> None:
+    @given(st.lists(ops(), min_size=1, max_size=30))
+    @settings(max_examples=20)
+    def check(wanted: list[e.Op]) -> None:
+        world = World(txn=DictTxn())
+        items = tuple(Item(world.session, seq, max(0, seq - 5), op) for seq, op in enumerate(wanted, start=1))
+        world.apply(*items)
+        twin = DictTxn()
+        for entry in world.log:
+            machine.apply(twin, entry)
+        assert twin.data == world.txn.data
+        assert reads.results_kept(twin, world.session) <= 6
+
+    budget.run_property(check)
 
 
 def test_acknowledged_results_are_forgotten_and_may_not_be_asked_for() -> None:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import errno
 from typing import Any
 
-from hypothesis import settings
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -14,6 +14,7 @@ from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads
 from keelfs.core.cluster import mirror, succession
 from keelfs.core.entry import Entry, Item, MirrorRecord
+from tests.kit.budget import Budget
 from tests.kit.state_in_memory import MemoryStore
 
 
@@ -187,5 +188,6 @@ class Owners(RuleBasedStateMachine):
         return {item.op.name for entry in late for item in entry.items if isinstance(item.op, e.CreateVolume)}
 
 
-Owners.TestCase.settings = settings(max_examples=200, stateful_step_count=25, deadline=None)
-TestOwners = Owners.TestCase
+@pytest.mark.budget(full_s=15)
+def test_one_cluster_owns_the_data_after_random_promotions(budget: Budget) -> None:
+    budget.run_machine(Owners, steps=25, examples=40)

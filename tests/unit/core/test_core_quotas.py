@@ -9,15 +9,15 @@ from __future__ import annotations
 import errno
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
 from keelfs.core.entry import ROOT, Cred, Item
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import FILE_SIZE_MAX, Limits
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
 from tests.unit.core.dump_and_load import check_reload
 
@@ -151,8 +151,9 @@ class Quotas(RuleBasedStateMachine):
         assert invariants.check(self.world.txn) == []
 
 
-TestQuotas = Quotas.TestCase
-TestQuotas.settings = settings(max_examples=30, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck))
+@pytest.mark.budget(full_s=30)
+def test_quotas_during_random_changes(budget: Budget) -> None:
+    budget.run_machine(Quotas, steps=50)
 
 
 def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> None:
@@ -175,13 +176,6 @@ def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> N
     assert [one.errno for one in results] == [apart.do(op).errno for op in ops(apart.root)] == [0] * 8
     for prefix in (keys.TREE, keys.OWNER, keys.LEDGER):
         assert list(together.txn.scan(prefix)) == list(apart.txn.scan(prefix))
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("tenth", range(10))
-def test_quotas_for_long(tenth: int) -> None:
-    """50,000 steps in all."""
-    run_state_machine_as_test(Quotas, settings=settings(TestQuotas.settings, max_examples=100, print_blob=True))
 
 
 def test_a_directory_that_is_its_own_ancestor_is_damage_and_no_endless_way_up() -> None:

@@ -11,7 +11,6 @@ import errno
 from unittest import mock
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
@@ -25,6 +24,7 @@ from keelfs.core.ops import compact_chunk
 from keelfs.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE
 from keelfs.core.tree import inode_removal
 from keelfs.metaserver.replica import tree_dump
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 from tests.kit.core.soundness import require_sound
 from tests.unit.core.dump_and_load import check_reload
@@ -246,18 +246,8 @@ def units_of(txn: DictTxn, ino: int) -> dict[int, tuple[int, int]]:
     return found
 
 
-TestFiles = Files.TestCase
-TestFiles.settings = settings(max_examples=15, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck))
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("tenth", range(10))
-def test_files_for_long(tenth: int) -> None:
-    from hypothesis.stateful import run_state_machine_as_test
-
-    run_state_machine_as_test(
-        Files, settings=settings(max_examples=200, stateful_step_count=60, deadline=None, print_blob=True)
-    )
+def test_random_range_operations_match_the_model(budget: Budget) -> None:
+    budget.run_machine(Files, steps=60, examples=8)
 
 
 # --- single rules -----------------------------------------------------------------------------------------------------

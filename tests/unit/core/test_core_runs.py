@@ -22,6 +22,7 @@ from keelfs.core.model import Ino, Limits
 from keelfs.core.snapshots import catalog, history
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.tree import inode_creation
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import SECOND, World
 
 CREDS = [ROOT, ROOT, Cred(0, 0, (), True), Cred(5, 6), Cred(5, 6, (7,), True)]
@@ -163,9 +164,10 @@ def state(world: World) -> dict[bytes, object]:
     return found
 
 
-def compare(seeds: range) -> None:
-    outcomes = Counter[int]()
-    for seed in seeds:
+def test_a_run_does_what_its_single_changes_do(budget: Budget) -> None:
+    outcomes, rounds = Counter[int](), 0
+    for seed in budget.seeds(*range(80)):  # these reach each of the errors below
+        rounds += 1
         scene = Scene(random.Random(seed))
         for turn in range(3):
             op, world = scene.run(), scene.world
@@ -180,17 +182,8 @@ def compare(seeds: range) -> None:
             if result.errno:
                 break
         assert not invariants.check(scene.world.txn)
-    assert outcomes[0] > len(seeds) // 2
+    assert outcomes[0] > rounds // 2
     assert outcomes.keys() >= {errno.EDQUOT, errno.EINVAL, errno.EPERM, errno.ENOENT}
-
-
-def test_a_run_does_what_its_single_changes_do() -> None:
-    compare(range(80))
-
-
-@pytest.mark.full
-def test_many_runs_do_what_their_single_changes_do() -> None:
-    compare(range(80, 1500))
 
 
 def test_a_file_needs_room_in_its_creators_quota_until_its_chown() -> None:

@@ -11,6 +11,7 @@ from keelfs.core import entry as e
 from keelfs.core import invariants, keys, reads
 from keelfs.core.entry import ROOT
 from keelfs.core.model import CHUNK_BYTES, EXTENTS_MAX, Extent
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
 
 
@@ -83,31 +84,32 @@ def test_inline_bytes_are_for_the_start_of_a_file() -> None:
     assert commit(world, ino, e.NewSlice(1, 0, first + 1, 100, 0, 100, b"i" * 100)) == errno.EINVAL
 
 
-@pytest.mark.parametrize("seed", range(8))
-def test_against_a_map_of_bytes(seed: int) -> None:
+@pytest.mark.budget(quick_s=0.2, full_s=1)
+def test_against_a_map_of_bytes(budget: Budget) -> None:
     """Random packs over a small range: every byte comes from where the last write put it, and what is freed is unreferenced."""
-    rng = random.Random(seed)
-    world, ino, next_slice = opened()
-    truth: dict[int, tuple[int, int]] = {}
-    for _ in range(40):
-        slices = []
-        for _ in range(rng.randint(1, 3)):
-            size = rng.randint(4, 40)
-            at = 0
-            while at < size:
-                length = rng.randint(1, size - at)
-                slices.append(e.NewSlice(0, rng.randint(0, 200), next_slice, size, at, length))
-                at += length
-            next_slice += 1
-        rng.shuffle(slices)
-        assert commit(world, ino, *slices) == 0, f"seed {seed}"
-        for one in slices:
-            truth |= {one.pos + n: (one.slice, one.off + n) for n in range(one.length)}
-        found = reads.read_slices(world.txn, ino, 0, 1).chunks[0]
-        laid = {x.pos + n: (x.slice, x.off + n) for x in found for n in range(x.length)}
-        assert laid == truth, f"seed {seed}"
-        assert pending_deletions(world) & {x.slice for x in found} == set(), f"seed {seed}"
-        assert invariants.check(world.txn) == [], f"seed {seed}"
+    for seed in budget.seeds():
+        rng = random.Random(seed)
+        world, ino, next_slice = opened()
+        truth: dict[int, tuple[int, int]] = {}
+        for _ in range(40):
+            slices = []
+            for _ in range(rng.randint(1, 3)):
+                size = rng.randint(4, 40)
+                at = 0
+                while at < size:
+                    length = rng.randint(1, size - at)
+                    slices.append(e.NewSlice(0, rng.randint(0, 200), next_slice, size, at, length))
+                    at += length
+                next_slice += 1
+            rng.shuffle(slices)
+            assert commit(world, ino, *slices) == 0, f"seed {seed}"
+            for one in slices:
+                truth |= {one.pos + n: (one.slice, one.off + n) for n in range(one.length)}
+            found = reads.read_slices(world.txn, ino, 0, 1).chunks[0]
+            laid = {x.pos + n: (x.slice, x.off + n) for x in found for n in range(x.length)}
+            assert laid == truth, f"seed {seed}"
+            assert pending_deletions(world) & {x.slice for x in found} == set(), f"seed {seed}"
+            assert invariants.check(world.txn) == [], f"seed {seed}"
 
 
 def test_a_chunk_has_a_largest_number_of_extents() -> None:

@@ -17,6 +17,7 @@ DERIVED = keys.SNAPSHOT_NAME + keys.SNAPSHOT_AGE + keys.SNAPSHOT_HEAD + keys.SNA
 OTHERS = DERIVED + keys.SNAPSHOT + keys.HISTORY
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("value", [None, b"\xff"])
 @pytest.mark.parametrize("kind", [keys.VERSION, *[pytest.param(bytes([one]), marks=pytest.mark.full) for one in OTHERS]])
 def test_a_repair_leaves_only_whole_snapshots(kind: bytes, value: bytes | None) -> None:

@@ -23,6 +23,7 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.serving import snapshot_changes
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
 from tests.unit.core.snapshot_run import Copy, Run, copy_of
 
@@ -103,12 +104,14 @@ async def require_exact(seed: int, steps: int) -> int:
     return count
 
 
-@pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 60)]])
-async def test_a_diff_equals_a_comparison_of_copies(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_changes, "WORK", 1 + seed % 2 * 5)
-    if seed % 3 == 1:  # histories become vague
+@pytest.mark.budget(full_s=15)
+@pytest.mark.parametrize("is_vague", [False, True])
+async def test_a_diff_equals_a_comparison_of_copies(budget: Budget, is_vague: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if is_vague:
         monkeypatch.setattr("keelfs.core.snapshots.history.SPANS_MAX", 1)
-    assert await require_exact(seed, 250 if seed < 2 else 500)
+    for seed in budget.seeds():
+        monkeypatch.setattr(snapshot_changes, "WORK", 1 + (seed + is_vague) % 2 * 5)
+        assert await require_exact(seed, 500 if seed % 3 == 2 else 250)
 
 
 def mkdir(world: World, parent: int, name: bytes, mode: int = 0o755) -> Ino:

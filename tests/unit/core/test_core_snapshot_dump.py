@@ -11,11 +11,11 @@ from keelfs.core import paging, reads
 from keelfs.core.snapshots.catalog import Scope
 from keelfs.metaserver.replica import dumper, tree_dump
 from keelfs.metaserver.store.lmdb_store import LmdbStore
+from tests.kit.budget import Budget
 from tests.unit.core.snapshot_run import Run
 
 
-@pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 30)]])
-def test_a_dump_is_the_same_whatever_happens_meanwhile(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def dump_during_changes(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, store, written = Run(seed), LmdbStore.open(tmp_path / "state"), dict[bytes, bytes]()
     world = run.world
     monkeypatch.setattr(tree_dump, "BATCH_NODES", 1)
@@ -47,3 +47,11 @@ def test_a_dump_is_the_same_whatever_happens_meanwhile(seed: int, tmp_path: Path
         assert next(pieces)[9:] == piece[9:]  # a frame's checksum includes the header
     assert first < store.index == last
     store.close()
+
+
+@pytest.mark.budget(full_s=10)
+def test_a_dump_is_the_same_whatever_happens_meanwhile(
+    budget: Budget, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for seed in budget.seeds():
+        dump_during_changes(seed, tmp_path_factory.mktemp("round"), monkeypatch)

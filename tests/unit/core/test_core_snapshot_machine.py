@@ -21,6 +21,7 @@ from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.tree import clone_walk
 from keelfs.metaserver.replica import log_format
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import SECOND
 from tests.unit.core.dump_and_load import Loader, dumped
 from tests.unit.core.snapshot_run import Run, walk
@@ -174,6 +175,7 @@ def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[type]:
 
 
 def test_each_snapshot_equals_a_copy_of_its_moment_whatever_the_operation() -> None:
+    """The seeds are fixed, because together they must reach every operation."""
     done = sum([run(seed, 200) for seed in range(4)], Counter[type]())
     assert machine.OPS.keys() - done.keys() == OF_CLUSTER, "these never succeeded; add new operations to Run.change or to Jobs"
 
@@ -187,15 +189,19 @@ def test_an_inode_in_too_many_places_is_kept_for_all_snapshots(limit: str, monke
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(10))
-def test_charging_a_file_to_its_directories_in_steps_changes_no_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.budget(full_s=10)
+def test_charging_a_file_to_its_directories_in_steps_changes_no_snapshot(
+    budget: Budget, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Only a file with names in thousands of directories gives Recharge any work. Here two are enough."""
     climb = ancestors.climb
     monkeypatch.setattr(ancestors, "climb", lambda starts, parent_of, *reach: climb(starts, parent_of, *reach or [1]))
-    run(seed, 500)
+    for seed in budget.seeds():
+        run(seed, 500)
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(10, 310))
-def test_each_snapshot_equals_a_copy_of_its_moment_for_long(seed: int) -> None:
-    run(seed, 500)
+@pytest.mark.budget(full_s=45)
+def test_each_snapshot_equals_a_copy_of_its_moment_in_random_histories(budget: Budget) -> None:
+    for seed in budget.seeds():
+        run(seed, 500)

@@ -9,9 +9,9 @@ from __future__ import annotations
 import datetime
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
@@ -22,6 +22,7 @@ from keelfs.core.model import Ino, Inode, Limits
 from keelfs.core.repair.plan import plan
 from keelfs.core.space import budgets
 from keelfs.core.tree import trash
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import SECOND, World
 from tests.unit.core.dump_and_load import check_reload
 from tests.unit.core.invariant_damage import DAMAGE, world
@@ -184,14 +185,8 @@ class Trash(RuleBasedStateMachine):
                 check_reload(self.world.txn, b"a")
 
 
-TestTrash = Trash.TestCase
-TestTrash.settings = settings(max_examples=25, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck))
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("tenth", range(10))
-def test_the_trash_for_long(tenth: int) -> None:
-    run_state_machine_as_test(Trash, settings=settings(TestTrash.settings, max_examples=100, print_blob=True))
+def test_the_trash_during_random_changes(budget: Budget) -> None:
+    budget.run_machine(Trash, steps=50)
 
 
 @settings(deadline=None)

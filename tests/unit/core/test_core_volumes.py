@@ -23,6 +23,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.model import CopiedRange, Ino, KeyChange, Limits, Volume
 from keelfs.core.ops import compact_chunk
 from tests.kit import acl_text
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
 from tests.kit.state_in_memory import MemoryStore
 
@@ -178,34 +179,38 @@ def without_counters(state: State) -> State:
 NUMBERS = st.integers(0, 40)
 
 
-@settings(max_examples=150, deadline=None)
-@given(
-    changes=st.lists(st.tuples(st.integers(1, 3), NUMBERS, NUMBERS, NUMBERS), min_size=1, max_size=50),
-    begin=st.floats(0, 1),
-    chosen=st.sampled_from([(1,), (2,), (3, 1)]),
-    runs=st.lists(st.integers(1, 5), max_size=20),
-)
-def test_a_part_is_what_it_was_at_the_source(changes: Any, begin: float, chosen: tuple[int, ...], runs: list[int]) -> None:
-    source = Source(3)
-    ready = len(source.records) - 1
-    for one in changes:
-        change(source, *one)
-    at = ready + int(begin * len(changes))
-    copy = Copy(source, at, chosen)
-    for run in [*runs, len(source.records)]:
-        taken = source.records[at + 1 : at + 1 + run]
-        assert [result.errno for result in copy.take(*taken)] == [0] * len(taken)
-        at += len(taken)
-        last = source.records[at]
-        assert (copy.at.index, copy.at.digest, copy.at.halted) == (last.entry.index, last.digest, "")
-        wanted = part(source.states[at], chosen)
-        assert without_counters(copy.state()) == without_counters(wanted)
-        if taken and last.entry.volume in chosen:
-            assert copy.state() == wanted
-    assert list(invariants.check(copy.store)) == []
-    assert sorted(one.id for one in reads.volumes(copy.store)) == sorted(chosen)
-    inodes = sum(reads.statfs(source.store, number).usage.inodes for number in chosen)
-    assert len(list(copy.store.scan(keys.INODE))) == inodes
+@pytest.mark.budget(full_s=10)
+def test_a_part_is_what_it_was_at_the_source(budget: Budget) -> None:
+    @settings(max_examples=30)
+    @given(
+        changes=st.lists(st.tuples(st.integers(1, 3), NUMBERS, NUMBERS, NUMBERS), min_size=1, max_size=50),
+        begin=st.floats(0, 1),
+        chosen=st.sampled_from([(1,), (2,), (3, 1)]),
+        runs=st.lists(st.integers(1, 5), max_size=20),
+    )
+    def check(changes: Any, begin: float, chosen: tuple[int, ...], runs: list[int]) -> None:
+        source = Source(3)
+        ready = len(source.records) - 1
+        for one in changes:
+            change(source, *one)
+        at = ready + int(begin * len(changes))
+        copy = Copy(source, at, chosen)
+        for run in [*runs, len(source.records)]:
+            taken = source.records[at + 1 : at + 1 + run]
+            assert [result.errno for result in copy.take(*taken)] == [0] * len(taken)
+            at += len(taken)
+            last = source.records[at]
+            assert (copy.at.index, copy.at.digest, copy.at.halted) == (last.entry.index, last.digest, "")
+            wanted = part(source.states[at], chosen)
+            assert without_counters(copy.state()) == without_counters(wanted)
+            if taken and last.entry.volume in chosen:
+                assert copy.state() == wanted
+        assert list(invariants.check(copy.store)) == []
+        assert sorted(one.id for one in reads.volumes(copy.store)) == sorted(chosen)
+        inodes = sum(reads.statfs(source.store, number).usage.inodes for number in chosen)
+        assert len(list(copy.store.scan(keys.INODE))) == inodes
+
+    budget.run_property(check)
 
 
 def test_an_entry_of_the_mirrors_own_volume_is_not_passed_over() -> None:

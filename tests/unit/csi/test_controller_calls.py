@@ -275,6 +275,7 @@ class Crashes:
         return step
 
 
+@pytest.mark.rotating(4)
 @pytest.mark.parametrize(("name", "then"), CRASHES)
 @pytest.mark.sampled(3)
 async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
@@ -332,6 +333,7 @@ async def test_a_call_outlives_its_caller_and_excludes_others_meanwhile(
     assert await scene.state() == start
 
 
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize("name", ["create", "restore", "expand", "delete", "snapshot", "delete a snapshot"])
 @pytest.mark.sampled(3)
 async def test_several_controllers_may_run_the_same_call_at_once(scene: Scene, name: str) -> None:

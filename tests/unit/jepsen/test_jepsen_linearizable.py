@@ -19,6 +19,7 @@ from jepsen.checkers.linearizable import IMPOSSIBLE
 from jepsen.checkers.models import Place, Register
 from jepsen.checkers.verdict import Undecided
 from jepsen.history import INFO, OK, Operation
+from tests.kit.budget import Budget
 from tests.unit.jepsen.correct_object import Refused, Run
 
 OPS = ("get", "get", "set", "create", "replace", "remove")
@@ -88,15 +89,19 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
     return sorted(made, key=lambda operation: operation.called)
 
 
-@settings(max_examples=300)
-@given(small_histories())
-def test_it_agrees_with_trying_all_orders(history: list[Operation]) -> None:
-    model = Register()
-    for initial in (model.initial, model.anything):
-        expected = by_all_orders(history, model, initial)
-        assert (linearizable.search(history, model, initial) is None) is expected
-    found = linearizable.check(history, model)
-    assert bool(found) is not by_all_orders(history, model, model.initial)
+@pytest.mark.budget(full_s=5)
+def test_it_agrees_with_trying_all_orders(budget: Budget) -> None:
+    @settings(max_examples=100)
+    @given(small_histories())
+    def check(history: list[Operation]) -> None:
+        model = Register()
+        for initial in (model.initial, model.anything):
+            expected = by_all_orders(history, model, initial)
+            assert (linearizable.search(history, model, initial) is None) is expected
+        found = linearizable.check(history, model)
+        assert bool(found) is not by_all_orders(history, model, model.initial)
+
+    budget.run_property(check)
 
 
 @settings(max_examples=25)

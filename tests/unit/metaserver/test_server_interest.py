@@ -21,6 +21,7 @@ from keelfs.core.tree import directory as entries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.open_files import OpenFiles
+from tests.kit.budget import Budget
 from tests.kit.servers.bare_stream import bare_stream
 from tests.unit.metaserver.instant_log import Bench
 
@@ -227,22 +228,34 @@ async def run(steps, watches_max, trash_days=0):
             reader.check()
 
 
-@settings(max_examples=400, deadline=None)
-@given(st.lists(READS | CHANGES | CHANGES, max_size=12))
-def test_no_stream_keeps_stale_metadata(steps):
-    asyncio.run(run(steps, 1000))
+@pytest.mark.budget(full_s=15)
+def test_no_stream_keeps_stale_metadata(budget: Budget) -> None:
+    @settings(max_examples=100)
+    @given(st.lists(READS | CHANGES | CHANGES, max_size=12))
+    def check(steps):
+        asyncio.run(run(steps, 1000))
+
+    budget.run_property(check)
 
 
-@settings(max_examples=60, deadline=None)
-@given(st.lists(READS | CHANGES, max_size=30))
-def test_nor_when_there_are_too_many_watches(steps):
-    asyncio.run(run(steps, 2))
+@pytest.mark.budget(full_s=5)
+def test_nor_when_there_are_too_many_watches(budget: Budget) -> None:
+    @settings(max_examples=30)
+    @given(st.lists(READS | CHANGES, max_size=30))
+    def check(steps):
+        asyncio.run(run(steps, 2))
+
+    budget.run_property(check)
 
 
-@settings(max_examples=100, deadline=None)
-@given(st.lists(READS | CHANGES, max_size=20))
-def test_nor_of_what_went_to_the_trash_or_is_there(steps):
-    asyncio.run(run(steps, 1000, trash_days=1))
+@pytest.mark.budget(full_s=5)
+def test_nor_of_what_went_to_the_trash_or_is_there(budget: Budget) -> None:
+    @settings(max_examples=30)
+    @given(st.lists(READS | CHANGES, max_size=20))
+    def check(steps):
+        asyncio.run(run(steps, 1000, trash_days=1))
+
+    budget.run_property(check)
 
 
 @pytest.mark.parametrize(

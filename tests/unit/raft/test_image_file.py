@@ -26,6 +26,7 @@ from keelfs.raft.image.file import (
 )
 from keelfs.raft.log.disk import Disk, RealDisk
 from keelfs.raft.membership import Member, Membership
+from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault, FaultyDisk, PowerLoss
 
 MEMBERS = tuple(
@@ -116,12 +117,13 @@ def test_chunks_that_are_missing_doubled_or_moved_are_noticed(image: bytes) -> N
             read_all(holding(head + b"".join(pieces[n] for n in order) + tail), PATH)
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_random_bytes_are_no_image(image: bytes, seed: int) -> None:
-    rng = random.Random(seed)
-    data = rng.choice([rng.randbytes(rng.randrange(5000)), image[: rng.randrange(200)] + rng.randbytes(3000)])
-    with pytest.raises(ImageDamaged):
-        read_all(holding(data), PATH)
+@pytest.mark.budget(quick_s=0.2, full_s=1)
+def test_random_bytes_are_no_image(image: bytes, budget: Budget) -> None:
+    for seed in budget.seeds():
+        rng = random.Random(seed)
+        data = rng.choice([rng.randbytes(rng.randrange(5000)), image[: rng.randrange(200)] + rng.randbytes(3000)])
+        with pytest.raises(ImageDamaged):
+            read_all(holding(data), PATH)
 
 
 def test_a_header_that_claims_too_much_is_refused_before_anything_is_read(image: bytes) -> None:

@@ -7,7 +7,7 @@ returned; they share, cut, overwrite and compact. After each step every slice nu
 
 from __future__ import annotations
 
-from hypothesis import HealthCheck, settings
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -19,6 +19,7 @@ from keelfs.core.model import CopiedRange
 from keelfs.core.ops.compact_chunk import digest
 from keelfs.metaserver.replica import slices_in_use
 from keelfs.objects.garbage import Needed, ObjectKind
+from tests.kit.budget import Budget
 from tests.kit.core.core_world import World
 
 RANGE = 6
@@ -118,7 +119,6 @@ class Garbage(RuleBasedStateMachine):
         assert invariants.check(self.world.txn) == []
 
 
-Garbage.TestCase.settings = settings(
-    max_examples=40, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
-)
-TestGarbage = Garbage.TestCase
+@pytest.mark.budget(full_s=15)
+def test_garbage_collection_during_random_changes(budget: Budget) -> None:
+    budget.run_machine(Garbage, steps=40)

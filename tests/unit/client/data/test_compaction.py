@@ -20,6 +20,7 @@ from keelfs.core.ops import compact_chunk
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, SliceExtent
+from tests.kit.budget import Budget
 from tests.kit.client.manual_threads import pump, read
 from tests.unit.client.data.manual_mount import ManualMount
 from tests.unit.client.local_slices import INO, LocalSlices
@@ -101,25 +102,29 @@ class World(ManualMount):
                 del self.store.objects[key]
 
 
-@settings(max_examples=60, deadline=None)
-@given(st.lists(st.tuples(st.integers(0, 5 * BLOCK), st.integers(1, 2 * BLOCK)), min_size=1, max_size=12))
-def test_a_compacted_chunk_reads_the_same(ranges: list[tuple[int, int]]) -> None:
-    async def run() -> None:
-        world = World()
-        await world.write(*ranges)
-        before = len(world.service.extents())
-        gain = await pump(world.path.compactor().compact(INO, 0, ASKED), world.threads)
-        after = world.service.extents()
-        assert len(after) == before - gain.pieces
-        world.forget_dead()
-        assert await world.read() == world.content
-        again = await pump(world.path.compactor().compact(INO, 0, ASKED), world.threads)
-        assert not any(again)
-        assert world.service.extents() == after
-        assert not world.service.open_numbers
-        await pump(world.path.close(), world.threads)
+@pytest.mark.budget(full_s=5)
+def test_a_compacted_chunk_reads_the_same(budget: Budget) -> None:
+    @settings(max_examples=20)
+    @given(st.lists(st.tuples(st.integers(0, 5 * BLOCK), st.integers(1, 2 * BLOCK)), min_size=1, max_size=12))
+    def check(ranges: list[tuple[int, int]]) -> None:
+        async def run() -> None:
+            world = World()
+            await world.write(*ranges)
+            before = len(world.service.extents())
+            gain = await pump(world.path.compactor().compact(INO, 0, ASKED), world.threads)
+            after = world.service.extents()
+            assert len(after) == before - gain.pieces
+            world.forget_dead()
+            assert await world.read() == world.content
+            again = await pump(world.path.compactor().compact(INO, 0, ASKED), world.threads)
+            assert not any(again)
+            assert world.service.extents() == after
+            assert not world.service.open_numbers
+            await pump(world.path.close(), world.threads)
 
-    asyncio.run(run())
+        asyncio.run(run())
+
+    budget.run_property(check)
 
 
 async def test_a_chunk_that_changes_is_not_touched_and_nothing_is_left() -> None:

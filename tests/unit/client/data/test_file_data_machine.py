@@ -9,7 +9,6 @@ import mmap
 import os
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
@@ -22,6 +21,7 @@ from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import object_keys
 from keelfs.objects.object_store import ObjectStoreError, ObjectStoreFull
 from keelfs.objects.slices import CHUNK_BYTES
+from tests.kit.budget import Budget
 from tests.kit.client.manual_threads import ManualClock, ManualThreads, pump, read
 from tests.kit.stores.memory_store import MemoryStore
 from tests.unit.client.local_slices import INO, LocalSlices
@@ -431,17 +431,6 @@ class FileMachine(RuleBasedStateMachine):
         self._run(self.path.close())
 
 
-FileMachine.TestCase.settings = settings(
-    max_examples=8, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
-)
-TestFileMachine = FileMachine.TestCase
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("tenth", range(10))
-def test_file_machine_for_long(tenth: int) -> None:
-    from hypothesis.stateful import run_state_machine_as_test
-
-    run_state_machine_as_test(
-        FileMachine, settings=settings(max_examples=200, stateful_step_count=60, deadline=None, print_blob=True)
-    )
+@pytest.mark.budget(full_s=40)
+def test_random_file_operations_match_the_model(budget: Budget) -> None:
+    budget.run_machine(FileMachine, steps=60, examples=8)

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from keelfs.client.data.dirty_extent import DirtyExtent, KeptWrites, Pack
+from tests.kit.budget import Budget
 
 BLOCK = 1 << 20
 DATA = random.Random(0).randbytes(BLOCK // 4)
@@ -28,17 +29,18 @@ def test_kept_writes_can_be_packed() -> None:
     assert Pack([extent_of(memoryview(DATA)), extent_of(memoryview(b"end"))]).blocks == [DATA + b"end"]
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_contents_and_memory_stay_right_through_overwrites_and_truncations(seed: int) -> None:
-    chance, extent, model, held = random.Random(seed), DirtyExtent(0, 0, BLOCK), bytearray(), 0
-    for _ in range(40):
-        at = len(model) if chance.random() < 0.7 else max(len(model) - chance.randrange(len(DATA)), 0)
-        if chance.random() < 0.1:
-            held -= extent.shrink(at)
-            del model[at:]
-        with memoryview(DATA)[chance.choice((0, 0, 77, -5)) :] as data:
-            held += extent.put(at, data)
-            model[at : at + len(data)] = data
-    extent.use = extent.length
-    assert extent.contents() == model
-    assert extent.unfrozen_bytes == held
+@pytest.mark.budget(quick_s=0.2, full_s=1)
+def test_contents_and_memory_stay_right_through_overwrites_and_truncations(budget: Budget) -> None:
+    for seed in budget.seeds():
+        chance, extent, model, held = random.Random(seed), DirtyExtent(0, 0, BLOCK), bytearray(), 0
+        for _ in range(40):
+            at = len(model) if chance.random() < 0.7 else max(len(model) - chance.randrange(len(DATA)), 0)
+            if chance.random() < 0.1:
+                held -= extent.shrink(at)
+                del model[at:]
+            with memoryview(DATA)[chance.choice((0, 0, 77, -5)) :] as data:
+                held += extent.put(at, data)
+                model[at : at + len(data)] = data
+        extent.use = extent.length
+        assert extent.contents() == model
+        assert extent.unfrozen_bytes == held

@@ -104,6 +104,7 @@ CASES = [
 ]
 
 
+@pytest.mark.rotating(24)
 @pytest.mark.parametrize(("count", "size", "step", "pace", "start", "files", "written"), CASES)
 def test_streams_fetch_what_they_read_within_the_buffer(
     count: int, size: int, step: int, pace: str, start: str, files: str, written: int

@@ -14,6 +14,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.files.access_times import NOATIME
 from keelfs.client.operations import AttrChanges
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.budget import Budget
 from tests.kit.client.kernel_calls import answer, walk
 from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, mount
@@ -172,8 +173,8 @@ def seen(raw: bytes) -> bytes:
 @pytest.mark.hypothesis
 @pytest.mark.parametrize("leases", [False, True])
 @pytest.mark.parametrize("huge", [10**6, 3])
-@pytest.mark.parametrize("examples", [60, pytest.param(1500, marks=pytest.mark.full)])
-def test_what_is_believed_is_true(huge: int, leases: bool, examples: int) -> None:
+@pytest.mark.budget(full_s=12)
+def test_what_is_believed_is_true(huge: int, leases: bool, budget: Budget) -> None:
     async def run(steps: list[tuple]) -> None:
         one = Run(huge, leases)
         await one.prepare()
@@ -185,8 +186,8 @@ def test_what_is_believed_is_true(huge: int, leases: bool, examples: int) -> Non
         await one.check()
 
     @given(steps=st.lists(step, max_size=40))
-    @settings(max_examples=examples, deadline=None)
+    @settings(max_examples=30)
     def holds(steps: list[tuple]) -> None:
         asyncio.run(run(steps))
 
-    holds()
+    budget.run_property(holds)

@@ -15,6 +15,7 @@ from keelfs.client.lease import demand, held_directories, local_state
 from keelfs.core import footprint
 from keelfs.metaserver.lease import records
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.budget import Budget
 from tests.kit.client.kernel_calls import answer, close, write
 from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
@@ -141,15 +142,19 @@ async def test_a_mount_that_fills_a_directory_keeps_its_lease(tmp_path: Path, mo
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(12))
-async def test_random_changes_in_partial_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+async def test_random_changes_in_partial_directories(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch, budget: Budget
+) -> None:
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 1000)
-    monkeypatch.setattr(local_state, "INODES_MAX", 8 + seed)
-    monkeypatch.setattr(held_directories, "RESOLVED_MAX", 4 + seed)
-    async with scene(tmp_path, trash_days=seed % 2) as both:
-        for path in ("a", "a/b", "c"):
-            await both.one.mkdir(path)
-            for name in OLD[:3]:
-                await both.one.write(f"{path}/{name}")
-        workers = 1 + seed % 4
-        await asyncio.gather(*[change_and_look(both, random.Random(f"{seed} {n}"), n, 300 // workers) for n in range(workers)])
+    for seed in budget.seeds():
+        monkeypatch.setattr(local_state, "INODES_MAX", 8 + seed % 12)
+        monkeypatch.setattr(held_directories, "RESOLVED_MAX", 4 + seed % 12)
+        async with scene(tmp_path_factory.mktemp("round"), trash_days=seed % 2) as both:
+            for path in ("a", "a/b", "c"):
+                await both.one.mkdir(path)
+                for name in OLD[:3]:
+                    await both.one.write(f"{path}/{name}")
+            workers = 1 + seed % 4
+            await asyncio.gather(
+                *[change_and_look(both, random.Random(f"{seed} {n}"), n, 300 // workers) for n in range(workers)]
+            )

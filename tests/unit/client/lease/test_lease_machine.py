@@ -23,6 +23,7 @@ from keelfs.core.model import CHUNK_BYTES, Inode
 from keelfs.core.ops.compact_chunk import digest
 from keelfs.protos import meta_pb2 as pb
 from tests.kit import acl_text
+from tests.kit.budget import Budget
 from tests.kit.client.local_meta import ROOT, LocalMeta
 
 NS: Final = 1_000_000_000
@@ -355,20 +356,16 @@ async def run(steps: list[Step]) -> None:
         await beside.compare()
 
 
-@settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
-@given(st.lists(STEPS, max_size=40))
-@example([Step("commit_slices", 1, 0, b"a", b"a", 4)])  # a lease does not change the answer to an append
-@example([Step("compact_chunk", 1, 0, b"a", b"a", 0), Step("readdir", 0, 0, b"a", b"a", 0)])
-@example(
-    [Step("create", 0, 0, b"b", b"a", 0), *(Step(kind, 2, 0, b"a", b"a", 0) for kind in ("commit_slices", "compact_chunk"))]
-)
-def test_a_lease_changes_no_answer(steps: list[Step]) -> None:
-    asyncio.run(run(steps))
+@pytest.mark.budget(full_s=30)
+def test_a_lease_changes_no_answer(budget: Budget) -> None:
+    @settings(max_examples=50, suppress_health_check=list(HealthCheck))
+    @given(st.lists(STEPS, max_size=40))
+    @example([Step("commit_slices", 1, 0, b"a", b"a", 4)])  # a lease does not change the answer to an append
+    @example([Step("compact_chunk", 1, 0, b"a", b"a", 0), Step("readdir", 0, 0, b"a", b"a", 0)])
+    @example(
+        [Step("create", 0, 0, b"b", b"a", 0), *(Step(kind, 2, 0, b"a", b"a", 0) for kind in ("commit_slices", "compact_chunk"))]
+    )
+    def check(steps: list[Step]) -> None:
+        asyncio.run(run(steps))
 
-
-@pytest.mark.full
-@pytest.mark.parametrize("tenth", range(10))
-@settings(max_examples=300, deadline=None, suppress_health_check=list(HealthCheck))
-@given(st.lists(STEPS, max_size=40))
-def test_a_lease_changes_no_answer_for_long(tenth: int, steps: list[Step]) -> None:
-    asyncio.run(run(steps))
+    budget.run_property(check)

@@ -18,6 +18,7 @@ from keelfs.core.tree.inode_creation import new_inode
 from keelfs.protocol.wire import accept
 from keelfs.protos import meta_pb2 as pb
 from tests.kit import acl_text
+from tests.kit.budget import Budget
 
 TOP: Final = 2
 ROOT: Final = pb.Cred()
@@ -94,12 +95,12 @@ def everything(state: LocalState) -> object:
     return records, store._groups, store.variable_bytes, state.inodes, state.names, [*state.directories]
 
 
-@pytest.mark.parametrize("seeds", [60, pytest.param(600, marks=pytest.mark.full)])
-def test_the_open_run_does_what_runs_of_one_do(seeds: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.budget(full_s=10)
+def test_the_open_run_does_what_runs_of_one_do(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
     prepared, prepare = Counter[int](), inode_creation.prepare
     monkeypatch.setattr(inode_creation, "prepare", lambda txn, *rest: prepared.update([id(txn)]) or prepare(txn, *rest))
-    saved = 0
-    for seed in range(seeds):
+    saved = []
+    for seed in budget.seeds(*range(1, 30)):  # enough rounds for the average below
         rng, long, single = random.Random(seed), leased(), leased()
         single._commit = partial(commit_slices.apply, single.store)
         prepared.clear()
@@ -109,6 +110,6 @@ def test_the_open_run_does_what_runs_of_one_do(seeds: int, monkeypatch: pytest.M
             assert outcome(long, request, number) == outcome(single, request, number), (seed, request)
             if rng.random() < 0.03 and (ino := max(single.inodes)) != TOP:
                 assert long.drop(ino) == single.drop(ino)
-        saved += prepared[id(single.store)] - prepared[id(long.store)]
+        saved.append(prepared[id(single.store)] - prepared[id(long.store)])
         assert everything(long) == everything(single), seed
-    assert saved > 15 * seeds
+    assert sum(saved) > 15 * len(saved)

@@ -21,6 +21,7 @@ from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.metaserver.lease import headroom
 from keelfs.metaserver.serving.changes import LoggedChanges
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.budget import Budget
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, scene
 
@@ -199,19 +200,19 @@ async def work(both: Scene, rng: random.Random, worker: int, steps: int) -> None
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(12))
 async def test_random_changes_stay_within_the_quotas_of_owners(
-    tmp_path: Path, small_windows: None, monkeypatch: pytest.MonkeyPatch, seed: int
+    tmp_path_factory: pytest.TempPathFactory, small_windows: None, monkeypatch: pytest.MonkeyPatch, budget: Budget
 ) -> None:
     monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 1000)
-    async with scene(tmp_path, trash_days=seed % 2) as both:
-        await both.limit_owner(QUOTA_USER, DEFAULT_ID, bytes=3 * MIB)
-        await both.limit_owner(QUOTA_GROUP, BEN.gid, bytes=2 * MIB)
-        await asyncio.gather(*[work(both, random.Random(f"{seed} {n}"), n, 100) for n in range(4)])
-        for mount in (both.one, both.two):
-            await mount.sync()
-        server, volume = both.harness.server, both.one.meta.attachment.volume_id
-        assert server.leader_state.leases.recalled
-        for kind, number in ((keys.USER, ANN.uid), (keys.USER, BEN.uid), (keys.GROUP, BEN.gid)):
-            held = quotas.of_owner(server.store, volume, kind, number)
-            assert held.bytes <= held.limits.bytes
+    for seed in budget.seeds():
+        async with scene(tmp_path_factory.mktemp("round"), trash_days=seed % 2) as both:
+            await both.limit_owner(QUOTA_USER, DEFAULT_ID, bytes=3 * MIB)
+            await both.limit_owner(QUOTA_GROUP, BEN.gid, bytes=2 * MIB)
+            await asyncio.gather(*[work(both, random.Random(f"{seed} {n}"), n, 100) for n in range(4)])
+            for mount in (both.one, both.two):
+                await mount.sync()
+            server, volume = both.harness.server, both.one.meta.attachment.volume_id
+            assert server.leader_state.leases.recalled
+            for kind, number in ((keys.USER, ANN.uid), (keys.USER, BEN.uid), (keys.GROUP, BEN.gid)):
+                held = quotas.of_owner(server.store, volume, kind, number)
+                assert held.bytes <= held.limits.bytes

@@ -27,6 +27,7 @@ from keelfs.metaserver.session.endings import MOVED
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
 from tests.kit import acl_text
+from tests.kit.budget import Budget
 from tests.kit.client.kernel_calls import answer, close, read
 from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
@@ -338,14 +339,21 @@ async def test_a_leased_directory_that_moves_under_a_quota_obeys_it(both: Scene,
 # --- at random --------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", [*range(4), *[pytest.param(seed, marks=pytest.mark.full) for seed in range(4, 60)]])
-async def test_random_changes_are_seen_at_once_while_leases_come_and_go(tmp_path: Path, greedy: None, seed: int) -> None:
-    async with scene(tmp_path, trash_days=seed % 2, capacity_bytes=(seed % 3 == 0) << 40) as both:
-        for path in ("a", "a/b", "c"):
-            await both.one.mkdir(path)
-        workers = 1 + seed % 4
-        await asyncio.gather(*[change_and_look(both, random.Random(f"{seed} {n}"), n, 400 // workers) for n in range(workers)])
-        assert both.harness.server.leader_state.leases.recalled > 10
+@pytest.mark.budget(full_s=15)
+@pytest.mark.parametrize("workers", [1, 2, 4])
+async def test_random_changes_are_seen_at_once_while_leases_come_and_go(
+    tmp_path_factory: pytest.TempPathFactory, greedy: None, budget: Budget, workers: int
+) -> None:
+    for seed in budget.seeds():
+        async with scene(
+            tmp_path_factory.mktemp("round"), trash_days=(seed + workers) % 2, capacity_bytes=((seed + workers) % 3 == 2) << 40
+        ) as both:
+            for path in ("a", "a/b", "c"):
+                await both.one.mkdir(path)
+            await asyncio.gather(
+                *[change_and_look(both, random.Random(f"{seed} {n}"), n, 400 // workers) for n in range(workers)]
+            )
+            assert both.harness.server.leader_state.leases.recalled > 10
 
 
 async def test_a_holder_makes_no_change_that_the_service_could_refuse_for_its_depth(

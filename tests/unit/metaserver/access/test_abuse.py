@@ -15,6 +15,7 @@ from keelfs.core.access.grant import Mode, Role
 from keelfs.core.cluster import positions
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.budget import Budget
 from tests.kit.servers.granted import secured
 from tests.kit.servers.samples import other_requests, requests_about, sample
 from tests.unit.metaserver.access.neighbourhood import AS_USER, Scene
@@ -42,20 +43,24 @@ def mutate(rng: random.Random, message: Any, inodes: list[int]) -> None:
                 value.append(new) if field.is_repeated else setattr(message, field.name, new)
 
 
-@pytest.mark.parametrize("seed", [0, 3, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(4, 200))])
-async def test_mutated_requests_neither_stop_the_server_nor_damage_the_state(tmp_path: Path, seed: int) -> None:
-    rng = random.Random(seed)
-    async with secured(tmp_path) as site:
-        scene = await Scene().build(site, trash_days=seed & 1)
-        await site.grant("eve", path=b"home", **AS_USER if seed & 2 else {})
-        one, other = [await sample(scene.admin, name, scene.own.top) for name in (b"one", b"other")]
-        async with scene.eve() as eve:
-            first = (await eve.ask(pb.AllocateIds(kind=2, count=10))).first
-            for number in range(first, first + 10):
-                for message in rng.sample(list((requests_about(one, other, number) | other_requests(one)).values()), 50):
-                    mutate(rng, message, [*one, *other, *scene.other, 0, 2**64 - 1])
-                    assert (await eve.ask(message)).errno != errno.EIO, message
-        assert not invariants.check(site.server.store)
+@pytest.mark.budget(full_s=30)
+@pytest.mark.parametrize("as_user", [False, True])
+async def test_mutated_requests_neither_stop_the_server_nor_damage_the_state(
+    tmp_path_factory: pytest.TempPathFactory, budget: Budget, as_user: bool
+) -> None:
+    for seed in budget.seeds():
+        rng = random.Random(seed)
+        async with secured(tmp_path_factory.mktemp("round")) as site:
+            scene = await Scene().build(site, trash_days=(seed + as_user) % 2)
+            await site.grant("eve", path=b"home", **AS_USER if as_user else {})
+            one, other = [await sample(scene.admin, name, scene.own.top) for name in (b"one", b"other")]
+            async with scene.eve() as eve:
+                first = (await eve.ask(pb.AllocateIds(kind=2, count=10))).first
+                for number in range(first, first + 10):
+                    for message in rng.sample(list((requests_about(one, other, number) | other_requests(one)).values()), 50):
+                        mutate(rng, message, [*one, *other, *scene.other, 0, 2**64 - 1])
+                        assert (await eve.ask(message)).errno != errno.EIO, message
+            assert not invariants.check(site.server.store)
 
 
 async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path: Path) -> None:

@@ -9,7 +9,6 @@ import random
 from hashlib import blake2b
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
@@ -18,6 +17,7 @@ from keelfs.metaserver.changelog.block import START, Point
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory
 from keelfs.metaserver.changelog.segments import ChangelogSegment, Segments, Trimmed
 from keelfs.metaserver.store.errors import StoreError
+from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault, FaultyDisk, PowerLoss
 
 BYTES_MAX = 1 << 18  # of files that are an eighth of it, 64 KiB at least
@@ -150,8 +150,9 @@ class ChangelogMachine(RuleBasedStateMachine):
         assert node.log.last == node.applied
 
 
-TestChangelog = ChangelogMachine.TestCase
-TestChangelog.settings = settings(max_examples=40, stateful_step_count=25, deadline=None)
+@pytest.mark.budget(full_s=10)
+def test_random_changelog_operations_match_the_model(budget: Budget) -> None:
+    budget.run_machine(ChangelogMachine, steps=25)
 
 
 def test_a_reader_of_another_history_is_told() -> None:

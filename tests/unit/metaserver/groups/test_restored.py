@@ -38,6 +38,7 @@ async def move(cluster: Groups, group: int, *, replace_copy: bool = False) -> No
     await cluster.admin(lambda client: relocation.move(client, "a", group, print, replace_copy=replace_copy))
 
 
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize(
     ("path", "new_home"),
     [((1, 2), 1), *[pytest.param(*one, marks=pytest.mark.full) for one in (((2,), 1), ((1,), 2), ((2, 1), 2))]],

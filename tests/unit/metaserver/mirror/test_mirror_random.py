@@ -6,7 +6,7 @@ the links to the source are cut, with changes under way everywhere. Checked agai
  - a strong read is the newest state;
  - in the end the mirrors' states are the source's, byte for byte, and after the promotion of one both go on from there.
 
-KEELFS_MIRROR_SEED repeats a run's decisions, though not its moments.
+A seed repeats a run's decisions, but not its timing.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import os
 import random
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ import pytest
 
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, meta_pb2
+from tests.kit.budget import Budget
 from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.servers.mirrored import copied, equal, mirror_stub
 from tests.kit.servers.stream_peer import Peer, serving
@@ -122,17 +122,12 @@ class Model:
         mount.seen = found
 
 
-async def test_whatever_breaks_between_a_source_and_its_mirror(tmp_path: Path) -> None:
-    seed = int(os.environ.get("KEELFS_MIRROR_SEED") or random.SystemRandom().randrange(10**6))
-    print(f"KEELFS_MIRROR_SEED={seed}")
-    await run(tmp_path, random.Random(seed), 20)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("seed", range(40))
-async def test_whatever_breaks_for_long(tmp_path: Path, seed: int) -> None:
-    print(f"KEELFS_MIRROR_SEED={seed}")
-    await run(tmp_path, random.Random(seed), 150)
+@pytest.mark.budget(full_s=60)
+async def test_whatever_breaks_between_a_source_and_its_mirror(
+    tmp_path_factory: pytest.TempPathFactory, budget: Budget
+) -> None:
+    for seed in budget.seeds():
+        await run(tmp_path_factory.mktemp("round"), random.Random(seed), steps=20 * (1 + seed % 3))
 
 
 async def run(tmp_path: Path, chance: random.Random, steps: int) -> None:

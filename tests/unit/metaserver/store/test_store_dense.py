@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 from keelfs.core.chain import NO_DIGEST
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.page_walk import PageFile, check_pages
+from tests.kit.budget import Budget
 
 
 def file_keys(number: int, parent: int) -> list[tuple[bytes, bytes]]:
@@ -48,8 +50,7 @@ def test_files_made_in_sequence_leave_full_pages(
     store.close()
 
 
-@pytest.mark.parametrize("seed", range(6))
-def test_any_mixture_of_gaps_updates_and_deletions_is_written_exactly(tmp_path: Path, seed: int) -> None:
+def check_random_writes(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     store = LmdbStore.open(tmp_path)
     model: dict[bytes, bytes] = {}
@@ -73,6 +74,13 @@ def test_any_mixture_of_gaps_updates_and_deletions_is_written_exactly(tmp_path: 
         assert store.index == index
     check_pages(tmp_path / "data.mdb")
     store.close()
+
+
+@pytest.mark.budget(full_s=5)
+def test_any_mixture_of_gaps_updates_and_deletions_is_written_exactly(budget: Budget) -> None:
+    for seed in budget.seeds():
+        with tempfile.TemporaryDirectory() as directory:
+            check_random_writes(Path(directory), seed)
 
 
 def test_the_page_reader_finds_each_key_where_lmdb_put_it(tmp_path: Path) -> None:

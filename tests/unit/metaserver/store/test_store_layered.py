@@ -11,7 +11,6 @@ import threading
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -20,6 +19,7 @@ from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.overlay import Overlay
 from keelfs.metaserver.store.pacing import RUN_KEYS, sorted_runs
+from tests.kit.budget import Budget
 from tests.kit.state_in_memory import MemoryStore
 
 #: Few enough keys that layers often say different things about the same one; short ones, one group, several groups.
@@ -166,11 +166,10 @@ class MemoryMachine(LayeredMachine):
         return MemoryStore()
 
 
-LayeredMachine.TestCase.settings = MemoryMachine.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
-)
-TestLayeredMachine = LayeredMachine.TestCase
-TestMemoryMachine = MemoryMachine.TestCase
+@pytest.mark.parametrize("machine", [LayeredMachine, MemoryMachine])
+@pytest.mark.budget(full_s=10)
+def test_random_store_operations_match_the_model(budget: Budget, machine: type[LayeredMachine]) -> None:
+    budget.run_machine(machine, steps=40)
 
 
 def mark(store: LayeredStore) -> None:

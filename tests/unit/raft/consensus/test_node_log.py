@@ -12,6 +12,7 @@ from keelfs.raft.consensus.timing import Flow
 from keelfs.raft.consensus.upstream import FOLLOWER, LEADER
 from keelfs.raft.errors import LogCorrupt, OutcomeUnknown, Refused
 from keelfs.raft.log.record import DATA, LogEntry, record_size
+from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault
 from tests.unit.raft.node_harness import TIMING, UNBATCHED, Lab, digest, following, item, leading
 from tests.unit.raft.raft_log_harness import OPTIONS
@@ -68,31 +69,32 @@ def test_e3_what_matches_stays_although_an_older_message_comes_again() -> None:
     assert lab.terms == [1] * 5
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_5_3_followers_in_any_state_end_with_the_leaders_log(seed: int) -> None:
+@pytest.mark.budget(quick_s=0.2, full_s=1)
+def test_5_3_followers_in_any_state_end_with_the_leaders_log(budget: Budget) -> None:
     """Figure 7: whatever is missing or too much. The leader goes by the answers alone."""
-    rng = random.Random(seed)
-    common = sorted(rng.choices(range(1, 4), k=rng.randrange(6)))
-    mine = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(6)))]
-    theirs = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(1, 8))), 8]
-    while [*itertools.takewhile(lambda pair: pair[0] == pair[1], zip(mine, theirs, strict=False))][len(common) :]:
-        mine = common  # of equal terms at an index the rest would have to be equal as well
-    lab = Lab(*mine)
-    log = [item(index, term) for index, term in enumerate(theirs, 1)]
-    prev, rounds = len(log), 0
-    while True:
-        rounds += 1
-        part = tuple(log[prev : prev + rng.randrange(1, 4)])
-        reply = lab.ask("n2", Append(8, prev, theirs[prev - 1] if prev else 0, 0, 0, part), AppendReply)
-        if not reply.success:
-            assert reply.match < prev
-            prev = reply.match
-        elif reply.match == len(log):
-            break
-        else:
-            prev = reply.match
-    assert log_of(lab) == [(entry.index, entry.term) for entry in log]
-    assert rounds <= len({*mine}) + len(log) + 2
+    for seed in budget.seeds():
+        rng = random.Random(seed)
+        common = sorted(rng.choices(range(1, 4), k=rng.randrange(6)))
+        mine = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(6)))]
+        theirs = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(1, 8))), 8]
+        while [*itertools.takewhile(lambda pair: pair[0] == pair[1], zip(mine, theirs, strict=False))][len(common) :]:
+            mine = common  # of equal terms at an index the rest would have to be equal as well
+        lab = Lab(*mine)
+        log = [item(index, term) for index, term in enumerate(theirs, 1)]
+        prev, rounds = len(log), 0
+        while True:
+            rounds += 1
+            part = tuple(log[prev : prev + rng.randrange(1, 4)])
+            reply = lab.ask("n2", Append(8, prev, theirs[prev - 1] if prev else 0, 0, 0, part), AppendReply)
+            if not reply.success:
+                assert reply.match < prev
+                prev = reply.match
+            elif reply.match == len(log):
+                break
+            else:
+                prev = reply.match
+        assert log_of(lab) == [(entry.index, entry.term) for entry in log]
+        assert rounds <= len({*mine}) + len(log) + 2
 
 
 def test_an_entry_is_durable_before_it_is_acknowledged() -> None:

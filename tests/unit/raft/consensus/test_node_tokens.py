@@ -26,11 +26,11 @@ from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.consensus.timing import Flow
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import Stopped
+from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault
 from tests.unit.raft.node_harness import Lab, item, seats
 from tests.unit.raft.raft_log_harness import member
 
-SEEDS = range(150)
 STEPS = 120
 
 
@@ -143,8 +143,7 @@ class Walk:
         lab.pass_time(3.0, lambda: lab.receive("n2", Append(term, last + 8, term, last + 8, 0), flush=False))
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_every_token_comes_back_exactly_once(seed: int) -> None:
+def check_walk(seed: int) -> None:
     walk = Walk(seed)
     lab = walk.lab
     for _ in range(STEPS):
@@ -162,10 +161,16 @@ def test_every_token_comes_back_exactly_once(seed: int) -> None:
     assert indexes == sorted(set(indexes)), seed  # in order, each once
 
 
+@pytest.mark.budget(full_s=10)
+def test_every_token_comes_back_exactly_once(budget: Budget) -> None:
+    for seed in budget.seeds():
+        check_walk(seed)
+
+
 def test_the_walk_goes_everywhere() -> None:
     """A walk that never led, or never finished a write, would prove nothing."""
     results = []
-    for seed in list(SEEDS)[:40]:
+    for seed in range(40):
         walk = Walk(seed)
         for _ in range(STEPS):
             walk.step()

@@ -8,6 +8,7 @@ import pytest
 
 from keelfs.raft.errors import LogCorrupt, Stopped
 from keelfs.raft.log.hard_state import FILE_NAME, HardState, HardStateFile
+from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault, FaultyDisk, PowerLoss
 
 DIRECTORY = "/node"
@@ -18,24 +19,25 @@ def test_a_new_node_has_not_voted() -> None:
     assert HardStateFile(FaultyDisk(), DIRECTORY).state == HardState(0, "")
 
 
-@pytest.mark.parametrize("seed", range(200))
-def test_a_saved_vote_survives_whatever_happens_next(seed: int) -> None:
-    rng = random.Random(seed)
-    disk, saved, tried = FaultyDisk(), HardState(), HardState()
-    for _ in range(8):
-        disk.plan(rng.randint(1, 30), rng.choice((Fault.POWER, Fault.SYNC_FAILS, Fault.NO_SPACE)), rng.random())
-        try:
-            file = HardStateFile(disk, DIRECTORY)
-            assert file.state in (saved, tried)
-            saved = tried = file.state
-            for _ in range(4):
-                tried = HardState(saved.term + 1, rng.choice(("", NODE)))
-                file.save(tried)
-                saved = tried
-        except (PowerLoss, Stopped, OSError):
-            pass
-        disk = disk.rebooted(rng) if rng.random() < 0.6 else disk.killed()
-    assert HardStateFile(disk, DIRECTORY).state in (saved, tried)
+@pytest.mark.budget(quick_s=0.2, full_s=1)
+def test_a_saved_vote_survives_whatever_happens_next(budget: Budget) -> None:
+    for seed in budget.seeds():
+        rng = random.Random(seed)
+        disk, saved, tried = FaultyDisk(), HardState(), HardState()
+        for _ in range(8):
+            disk.plan(rng.randint(1, 30), rng.choice((Fault.POWER, Fault.SYNC_FAILS, Fault.NO_SPACE)), rng.random())
+            try:
+                file = HardStateFile(disk, DIRECTORY)
+                assert file.state in (saved, tried)
+                saved = tried = file.state
+                for _ in range(4):
+                    tried = HardState(saved.term + 1, rng.choice(("", NODE)))
+                    file.save(tried)
+                    saved = tried
+            except (PowerLoss, Stopped, OSError):
+                pass
+            disk = disk.rebooted(rng) if rng.random() < 0.6 else disk.killed()
+        assert HardStateFile(disk, DIRECTORY).state in (saved, tried)
 
 
 def test_a_file_that_cannot_be_read_is_refused_whatever_is_wrong_with_it() -> None:

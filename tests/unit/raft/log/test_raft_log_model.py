@@ -16,7 +16,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
@@ -28,6 +27,7 @@ from keelfs.raft.log.record import MEMBERSHIP, NOOP, LogEntry
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.membership import Membership
+from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault, FaultyDisk, PowerLoss
 from tests.unit.raft.raft_log_harness import OPTIONS as USUAL
 from tests.unit.raft.raft_log_harness import change, entry, membership, opened
@@ -268,6 +268,6 @@ class RaftLogMachine(RuleBasedStateMachine):
         assert self.raft_log._tail.size_bytes <= OPTIONS.tail_bytes
 
 
-RaftLogMachine.TestCase.settings = settings(max_examples=120, stateful_step_count=30, deadline=None, print_blob=True)
-TestRaftLog = RaftLogMachine.TestCase
-TestRaftLog.pytestmark = [pytest.mark.timeout(900)]  # a failure takes Hypothesis minutes to make small
+@pytest.mark.timeout(900)  # Hypothesis takes minutes to shrink a failure
+def test_random_log_operations_match_the_model(budget: Budget) -> None:
+    budget.run_machine(RaftLogMachine, steps=30, examples=30)

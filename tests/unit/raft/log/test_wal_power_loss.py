@@ -16,11 +16,11 @@ from keelfs.raft.errors import Refused, Stopped
 from keelfs.raft.log.record import LogEntry
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import Wal, WalOptions
+from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 
 DIRECTORY = "/wal"
 OPTIONS = WalOptions(segment_bytes=FIRST_RECORD + 2048, first_segment_bytes=FIRST_RECORD + 1024)
-SEEDS = 400
 LIVES = 6
 STEPS = 25
 
@@ -106,11 +106,7 @@ def simulate(seed: int) -> None:
     Life(rng, disk, model)
 
 
-@pytest.mark.parametrize("block", range(8))
-def test_every_acknowledged_entry_survives_and_no_other_appears(block: int) -> None:
-    for seed in range(block * SEEDS // 8, (block + 1) * SEEDS // 8):
-        try:
-            simulate(seed)
-        except BaseException as error:
-            error.add_note(f"seed {seed}")
-            raise
+@pytest.mark.budget(full_s=15)
+def test_every_acknowledged_entry_survives_and_no_other_appears(budget: Budget) -> None:
+    for seed in budget.seeds():
+        simulate(seed)

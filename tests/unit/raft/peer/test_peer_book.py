@@ -8,6 +8,7 @@ import pytest
 
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.peer.peer_book import FILE_NAME, PEERS_MAX, KnownDisk, PeerBook
+from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault, FaultyDisk, PowerLoss
 
 DIRECTORY = "/node"
@@ -102,21 +103,22 @@ def test_on_a_full_disk_the_reserve_is_used(caplog: pytest.LogCaptureFixture) ->
     assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
 
 
-@pytest.mark.parametrize("seed", range(60))
-def test_a_start_that_was_counted_is_never_counted_again(seed: int) -> None:
-    rng = random.Random(seed)
-    disk, counted = FaultyDisk(), 0
-    for _ in range(10):
-        disk.plan(rng.randint(1, 12), rng.choice((Fault.POWER, Fault.NO_SPACE)), rng.random())
-        try:
-            book = opened(disk)
-            assert book.start > counted
-            counted = book.start
-            book.met("n2", disk_at(counted))
-        except (PowerLoss, OSError):
-            pass
-        disk = disk.rebooted(rng) if rng.random() < 0.6 else disk.killed()
-    assert opened(disk).start > counted
+@pytest.mark.budget(quick_s=0.2, full_s=1)
+def test_a_start_that_was_counted_is_never_counted_again(budget: Budget) -> None:
+    for seed in budget.seeds():
+        rng = random.Random(seed)
+        disk, counted = FaultyDisk(), 0
+        for _ in range(10):
+            disk.plan(rng.randint(1, 12), rng.choice((Fault.POWER, Fault.NO_SPACE)), rng.random())
+            try:
+                book = opened(disk)
+                assert book.start > counted
+                counted = book.start
+                book.met("n2", disk_at(counted))
+            except (PowerLoss, OSError):
+                pass
+            disk = disk.rebooted(rng) if rng.random() < 0.6 else disk.killed()
+        assert opened(disk).start > counted
 
 
 def test_a_file_that_cannot_be_read_keeps_the_node_down() -> None:
