@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 
 import pytest
@@ -77,8 +76,8 @@ def test_5_3_followers_in_any_state_end_with_the_leaders_log(budget: Budget) -> 
         common = sorted(rng.choices(range(1, 4), k=rng.randrange(6)))
         mine = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(6)))]
         theirs = [*common, *sorted(rng.choices(range(max((*common, 1)), 7), k=rng.randrange(1, 8))), 8]
-        while [*itertools.takewhile(lambda pair: pair[0] == pair[1], zip(mine, theirs, strict=False))][len(common) :]:
-            mine = common  # of equal terms at an index the rest would have to be equal as well
+        if any(mine[at] == theirs[at] for at in range(len(common), min(len(mine), len(theirs)))):
+            mine = common  # in Raft, logs with equal terms at an index are equal up to that index
         lab = Lab(*mine)
         log = [item(index, term) for index, term in enumerate(theirs, 1)]
         prev, rounds = len(log), 0
