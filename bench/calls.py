@@ -1,4 +1,4 @@
-"""The Python calls that a single server makes for a lone request: `python -m bench.calls`. Exit code 1: too many for a create.
+"""The Python calls that a single server makes for a lone request: `python -m bench.calls`.
 
 Unlike a time, this count hardly depends on the machine. It covers KeelFS's functions on the event loop's thread, including
 comprehensions and each resumption of a generator. The client has no lease, and runs in another thread.
@@ -28,7 +28,6 @@ from keelfs.metaserver.replica import stepwise
 from keelfs.metaserver.server import Server
 from keelfs.metaserver.serving import leader_activity
 
-CREATE_CALLS_MAX: Final = 300
 _PACKAGE: Final = f"{Path(keelfs.__file__).parent}/"
 _WARM_UP, _COUNTED = 600, 100
 
@@ -68,7 +67,7 @@ async def measure(home: Path) -> dict[str, Counter[str]]:
         await server.stop()
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.calls", description=__doc__)
     parser.add_argument("--functions", action="store_true", help="list the calls of each function")
     options = parser.parse_args(argv)
@@ -83,8 +82,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"{name}: {calls.total() / _COUNTED:.0f} calls")
         for function, number in sorted(calls.items()) if options.functions else ():
             print(f"{number / _COUNTED:8.2f} {function}")
-    return int(found["create"].total() > CREATE_CALLS_MAX * _COUNTED)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

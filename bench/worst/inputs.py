@@ -48,11 +48,13 @@ def largest_acl(permissions: int = 7) -> bytes:
 
 
 class Inputs:
-    """A volume with a trash, and a tenant with a grant for one directory. `depth`, `links`: less than the limits, for a quick
-    trial. Methods raise BenchError."""
+    """A volume with a trash, and a tenant with a grant for one directory. A quick trial lowers `depth`, `links`, and the
+    `chunks` of a sparse file. Methods raise BenchError."""
 
-    def __init__(self, leader: Leader, depth: int = model.DEPTH_MAX, links: int = model.NAMES_MAX) -> None:
-        self.leader, self.depth, self.links = leader, depth, links
+    def __init__(
+        self, leader: Leader, depth: int = model.DEPTH_MAX, links: int = model.NAMES_MAX, chunks: int = SPARSE_CHUNKS
+    ) -> None:
+        self.leader, self.depth, self.links, self.chunks = leader, depth, links, chunks
         self.store = f"file://{leader.plan.directory}/objects"
         self.admin = Admin(leader.node.admin, leader.plan.client_tls)
         self._names = itertools.count()
@@ -177,9 +179,9 @@ class Inputs:
         self.tenant.all(asks)
         return self._put(ino, parent, name)
 
-    def sparse(self, parent: int = 0, name: bytes = b"", chunks: int = SPARSE_CHUNKS) -> int:
+    def sparse(self, parent: int = 0, name: bytes = b"", chunks: int = 0) -> int:
         """A file with one byte in each of very many chunks."""
-        ino = self.file(self.top, _NEW)
+        ino, chunks = self.file(self.top, _NEW), chunks or self.chunks
         row = [{"chunk": at, "slice": one, "size": 1, "len": 1} for at, one in enumerate(self.numbers(ops.SLICE_IDS, chunks))]
         self.tenant.all(("commit_slices", {"ino": ino, "slices": row[at : at + 64]}) for at in range(0, chunks, 64))
         return self._put(ino, parent, name)

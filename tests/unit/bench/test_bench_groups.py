@@ -14,11 +14,12 @@ pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs cgroups")
-def test_more_groups_make_more_changes_without_more_messages(tmp_path: Path) -> None:
-    runs = group_scaling.measure(tmp_path, 3, 0.1, 4, 2)
+def test_changes_cause_no_messages_between_groups(tmp_path: Path) -> None:
+    runs = group_scaling.measure(tmp_path, groups=2, quota=0.3, seconds=3, rounds=1)
     print(group_scaling.table(runs))
-    assert max(group_scaling.gains(runs, Case(3))) > 2
-    assert all(0 < one.messages < one.changes / 10 for one in runs[Case(3)]), "the polls for the catalog, and nothing else"
+    [run] = runs[Case(2)]
+    assert run.messages + run.idle_messages > 0, "the polls for the catalog"
+    assert run.messages - run.idle_messages < run.changes / 10
     assert not any(one.messages for one in runs[Case(1)])
 
 

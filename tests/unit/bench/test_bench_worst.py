@@ -18,7 +18,7 @@ def test_every_operation_and_admin_call_has_a_row_or_a_reason():
 
 @pytest.mark.full
 def test_a_small_trial_measures_every_row_and_checks_the_volume(tmp_path):
-    with leading(tmp_path) as leader, closing(Inputs(leader, depth=130, links=300)) as inputs:
+    with leading(tmp_path) as leader, closing(Inputs(leader, depth=130, links=300, chunks=64)) as inputs:
         steps = dict(measure(inputs))
     assert len(steps) == len(set(WORST.values()))
     assert all(0 < one.unpaused_s <= one.longest_s for one in steps.values())
