@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -327,9 +328,10 @@ async def test_a_kubernetes_that_hangs_holds_up_no_other_page(monkeypatch):
     monkeypatch.setattr(kubernetes, "_PATIENCE_S", 0)
     before = asyncio.all_tasks()
     visit = SimpleNamespace(kubernetes=observer.KubernetesObserver(SimpleNamespace(pages=pages), "keelfs"), has=bool)
+    monkeypatch.setattr(visit.kubernetes, "wake", wake := AsyncMock(wraps=visit.kubernetes.wake))
     try:
-        async with asyncio.timeout(5):  # the page about Kubernetes waits for 10 s
-            assert await kubernetes.known(visit) == Known(None, {"Kubernetes": "the lists of Kubernetes are still loading"})
+        assert await kubernetes.known(visit) == Known(None, {"Kubernetes": "the lists of Kubernetes are still loading"})
+        wake.assert_awaited_once_with(0)  # only the page about Kubernetes waits longer
     finally:
         for task in (left := asyncio.all_tasks() - before):
             task.cancel()

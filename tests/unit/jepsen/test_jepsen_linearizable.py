@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import time
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from math import inf
@@ -183,7 +182,7 @@ def test_an_entry_is_in_one_place() -> None:
 
 
 @pytest.mark.full
-def test_a_hundred_thousand_operations_take_seconds() -> None:
+def test_a_long_history_takes_few_steps_for_each_operation() -> None:
     """On 100 keys, as a long run has them."""
     attributes = Attributes()
 
@@ -191,9 +190,13 @@ def test_a_hundred_thousand_operations_take_seconds() -> None:
         op, _, value = attributes.choose(rng, process)
         return op, f"k{rng.randrange(100)}", value
 
-    history = Run(1, processes=8, lost=0.001).history(100_000, choose, attributes.apply)
-    began = time.process_time()
-    assert linearizable.check(history, Register()) == []
-    spent = time.process_time() - began
-    print(f"{spent:.1f} s")
-    assert spent < 20
+    class CountingRegister(Register):
+        steps = 0
+
+        def step(self, state: Any, operation: Operation) -> Any:
+            self.steps += 1
+            return super().step(state, operation)
+
+    history, model = Run(1, processes=8, lost=0.001).history(100_000, choose, attributes.apply), CountingRegister()
+    assert linearizable.check(history, model) == []
+    assert 0 < model.steps < 10 * len(history)

@@ -470,14 +470,14 @@ async def test_a_name_is_listened_on_at_all_its_addresses() -> None:
     await listener.close(0.0)
 
 
-async def test_close_ends_everything_in_its_time() -> None:
+async def test_close_ends_everything_without_using_up_its_grace_period() -> None:
     async with listening() as port:
         attached = await port.attached()
         await port.raw(MAGIC)
         await until(lambda: port.listener.counts()[:2] == (1, 2), "an opening and a stream")
         (stream,) = port.service.streams
         stream.end(STARTING)
-        await asyncio.wait_for(port.listener.close(5.0), 2.0)
+        await asyncio.wait_for(port.listener.close(3600.0), DEADLINE_S)
         assert (await attached.end()).reason == "starting"
         assert port.listener.counts() == (0, 0, 0)
         with pytest.raises(OSError, match="refused"):

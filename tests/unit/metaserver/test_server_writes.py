@@ -15,6 +15,7 @@ from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
 from tests.kit.state_in_memory import MemoryStore
+from tests.kit.waiting import DEADLINE_S
 from tests.unit.metaserver.instant_log import SlowLog, settle
 
 OP = ops.CloseSession(1, False)
@@ -268,7 +269,7 @@ async def test_stop_answers_everything_that_was_taken():
     log.land()
     await turn()
     log.land()
-    await asyncio.wait_for(stopping, 5)
+    await asyncio.wait_for(stopping, DEADLINE_S)
     assert [getattr(a, "first", None) for a in answers] == [None, 1, 2]
 
 
@@ -437,7 +438,7 @@ async def test_a_background_op_goes_first_in_the_next_entry():
     await turn()
     assert [item.op for item in log.proposed[0][1].items] == [OP, ops.Reap((7,), 1)]
     log.land()
-    await asyncio.wait_for(background, 5)
+    await asyncio.wait_for(background, DEADLINE_S)
 
 
 async def test_a_background_op_goes_alone_when_no_entry_comes():
@@ -447,7 +448,7 @@ async def test_a_background_op_goes_alone_when_no_entry_comes():
     await settle(lambda: log.proposed)
     assert [item.op for item in log.proposed[0][1].items] == [OP]
     log.land()
-    await asyncio.wait_for(background, 5)
+    await asyncio.wait_for(background, DEADLINE_S)
 
 
 async def test_a_background_op_is_not_left_behind_when_the_server_stops():
@@ -458,7 +459,7 @@ async def test_a_background_op_is_not_left_behind_when_the_server_stops():
     stopping = asyncio.create_task(writes.stop())
     await turn()
     log.land()
-    await asyncio.wait_for(asyncio.gather(background, stopping), 5)
+    await asyncio.wait_for(asyncio.gather(background, stopping), DEADLINE_S)
 
 
 async def test_a_background_op_fails_when_the_node_leads_no_longer():
@@ -467,4 +468,4 @@ async def test_a_background_op_fails_when_the_node_leads_no_longer():
     await turn()
     writes.end(NotLeader(None))
     with pytest.raises(NotLeader):
-        await asyncio.wait_for(background, 5)
+        await asyncio.wait_for(background, DEADLINE_S)

@@ -24,7 +24,7 @@ from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationEr
 from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
 from tests.kit.servers.fixed_policy import FixedPolicy
-from tests.kit.waiting import let_pass, let_pass_async, until
+from tests.kit.waiting import DEADLINE_S, let_pass, let_pass_async, until
 from tests.unit.raft.cluster_in_process import PATIENT, RAFT_LOG, TIMING, Cluster, Node
 
 needs_timeouts = pytest.mark.parametrize("cluster", [TIMING], indirect=True, ids=["timeouts"])
@@ -269,7 +269,7 @@ async def test_what_is_proposed_during_a_sync_is_flushed_at_its_end(tmp_path: Pa
         second = leader.propose(b"second")
         await let_pass_async(0.01, "the sync is slow")
         hold.set()
-        assert list(await asyncio.wait_for(asyncio.gather(first, second), 5)) == [1, 2]
+        assert list(await asyncio.wait_for(asyncio.gather(first, second), DEADLINE_S)) == [1, 2]
     finally:
         await cluster.stop()
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import time
 
 import pytest
 
 from keelfs.client.cache import staleness
+from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import DirItem
 from keelfs.client.session.events import LOST
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import answer, at_once, make, names, refusal, walk
@@ -154,24 +155,24 @@ async def test_parents_and_dots(fs: FileSystem, meta: LocalMeta) -> None:
     assert [(item.name, item.ino) for item in await walk(fs, ROOT)][:2] == [(b".", ROOT), (b"..", ROOT)]
 
 
-async def test_a_hundred_thousand_entries_are_listed_and_removed_in_linear_time(meta: LocalMeta) -> None:
-    fs = mount(meta, page_entries=4096)
+async def test_listing_and_removing_all_entries_takes_linear_work(meta: LocalMeta, monkeypatch: pytest.MonkeyPatch) -> None:
+    fs, count = mount(meta, page_entries=4096), 20_000
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     directory = fs.cache.dirs.at(top)
-    from keelfs.client.operations import DirItem
-
-    for n in range(100_000):
+    for n in range(count):
         directory.set(DirItem(b"n%d" % n, 10_000 + n, 8, n + 3, None))
-    started = time.perf_counter()
-    seen = 0
-    cookie = 2
+    copied, compact = [], CachedDirectory._compact  # noqa: SLF001
+    monkeypatch.setattr(CachedDirectory, "_compact", lambda self: copied.append(len(self.names)) or compact(self))
+    served, removed, cookie = 0, 0, 2
     while items := at_once(fs.listings.readdir(top, 1 << 8, cookie, plus=False)):
+        served += len(items)
         for item in items[:32]:
             directory.remove(item.name)
-            seen += 1
+            removed += 1
         cookie = items[:32][-1].cookie
-    assert seen == 100_000
-    assert time.perf_counter() - started < 10  # it takes half a second; quadratic work would take minutes
+    assert removed == count
+    assert served < 3 * count
+    assert 0 < sum(copied) < 2 * count
 
 
 @pytest.mark.parametrize("cause", ["a lost stream", "another reader"])

@@ -17,11 +17,11 @@ import pytest
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.redial import LOST_TICKS, PING_TICKS, STALL_TICKS, DialRound, Doubt, Endpoints, Pulse
+from keelfs.client.session.redial import AFTER_LOSS, LOST_TICKS, PING_TICKS, STALL_TICKS, DialRound, Doubt, Endpoints, Pulse
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import Address, VolumeUrl, parse_address
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.waiting import until
+from tests.kit.waiting import DEADLINE_S, until
 from tests.unit.client.fake_meta_service import FakeMeta, State, Stream, attr, mkdir, silent
 
 QUICK = Timeouts(attach_s=5.0, election_s=0.0, close_s=0.5, stagger_s=0.1)
@@ -135,11 +135,9 @@ async def test_a_hint_that_cannot_be_followed_does_no_harm(nodes: list[FakeMeta]
         await client.change(mkdir())
 
 
-async def test_an_address_that_swallows_everything_costs_little(nodes: list[FakeMeta], black_hole: Address) -> None:
-    loop = asyncio.get_running_loop()
-    began = loop.time()
-    async with connected(black_hole, nodes[1], nodes[0]) as client:
-        assert loop.time() - began < 2.0  # and not the 5 s of an attempt
+async def test_an_address_that_never_answers_does_not_block_the_others(nodes: list[FakeMeta], black_hole: Address) -> None:
+    patient = replace(QUICK, attach_s=3600)  # so the first attempt is still open when another one succeeds
+    async with asyncio.timeout(DEADLINE_S), connected(black_hole, nodes[1], nodes[0], timeouts=patient) as client:
         await client.change(mkdir())
 
 
@@ -187,16 +185,15 @@ async def test_a_session_moves_to_the_new_leader_with_everything_unanswered(node
 
 
 async def test_the_death_of_the_leader_is_over_when_another_one_leads(nodes: list[FakeMeta]) -> None:
-    """An outage of 0.3 s is not seen as one of two seconds."""
-    loop = asyncio.get_running_loop()
     async with connected(*nodes) as client:
         await client.change(mkdir(b"a"))
-        died = loop.time()
         await nodes[0].stop()
         future = client.change(mkdir(b"b"))
-        loop.call_later(0.3, nodes[1].lead)
+        await until(lambda: len(nodes[1].attaches) >= 3, "several searches without a leader")
+        refused = len(nodes[1].attaches)
+        nodes[1].lead()
         await future
-        assert loop.time() - died < 1.5
+        assert len(nodes[1].attaches) == refused + 1
         assert [name for _, _, name in nodes[1].applied] == [b"a", b"b"]
 
 
@@ -280,17 +277,15 @@ async def test_a_node_with_another_protocol_does_not_end_a_session(nodes: list[F
 # --- a leader that is frozen ---
 
 
-async def test_a_frozen_leader_is_left_for_one_that_leads(nodes: list[FakeMeta]) -> None:
-    loop = asyncio.get_running_loop()
+async def test_a_frozen_leader_is_left_for_one_that_leads(nodes: list[FakeMeta], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.client.session.redial.LOST_TICKS", 10**6)  # silence alone never ends the connection
     async with connected(*nodes) as client:
         resets: list[str] = []
         client.events.reset.subscribe(resets.append)
         await client.change(mkdir(b"a"))
         nodes[0].frozen = True
         nodes[1].lead()
-        began = loop.time()
-        await client.change(mkdir(b"b"))
-        assert loop.time() - began < 4.0  # and not the ten seconds of a silent line
+        await asyncio.wait_for(client.change(mkdir(b"b")), DEADLINE_S)
         assert resets == ["lost", "reconnected"]
         await until(lambda: nodes[0].live.broken)  # nothing of ours stays in its queues
         nodes[0].wake()
@@ -380,6 +375,13 @@ async def test_a_session_that_is_over_is_over_wherever_it_is_said(nodes: list[Fa
 
 
 # --- the rules alone ---
+
+
+def test_the_delay_between_searches_is_a_small_part_of_the_outage() -> None:
+    outage_s = 0.0
+    for retries in range(30):
+        assert AFTER_LOSS.delay_s(retries) <= 0.1 + outage_s / 4
+        outage_s += AFTER_LOSS.delay_s(retries)
 
 
 def test_a_round_asks_each_once_and_the_hinted_one_sooner() -> None:

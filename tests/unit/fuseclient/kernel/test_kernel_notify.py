@@ -42,7 +42,7 @@ class Listener:
 
     def __init__(self, *, tracks_names: bool = True) -> None:
         self.ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.ours.settimeout(5)
+        self.ours.settimeout(DEADLINE_S)
         self.now_s = 0.0
         self.nodes = NodeTable(77)
         self.nodes.add_all(range(2, 1000))
@@ -156,7 +156,7 @@ def test_attributes_are_forgotten_before_the_call_returns(listener: Listener) ->
     notifier.invalidate_inode(9, data=False)
     assert listener.messages(1) == [notify.inval_inode(9, data=False)]
     notifier.invalidate_inode(10, data=True)
-    listener.ours.settimeout(5)
+    listener.ours.settimeout(DEADLINE_S)
     assert set(listener.messages(2)) == {notify.inval_inode(10, data=False), notify.inval_inode(10, data=True)}
     wait_for(lambda: notifier.sent == 1, "the count")
 

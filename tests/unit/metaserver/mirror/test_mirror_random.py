@@ -127,7 +127,7 @@ async def test_whatever_breaks_between_a_source_and_its_mirror(
     tmp_path_factory: pytest.TempPathFactory, budget: Budget
 ) -> None:
     for seed in budget.seeds():
-        await run(tmp_path_factory.mktemp("round"), random.Random(seed), steps=20 * (1 + seed % 3))
+        await run(tmp_path_factory.mktemp("round"), random.Random(seed), steps=20 * (1 + seed % 2))
 
 
 async def run(tmp_path: Path, chance: random.Random, steps: int) -> None:

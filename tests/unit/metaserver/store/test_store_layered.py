@@ -345,7 +345,9 @@ class Expected:
 def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path) -> None:
     rng = random.Random(20)
     expected = Expected()
-    for round_ in range(10):
+    round_ = 0
+    while round_ < 10 or expected.index <= 100:  # a slow machine needs more rounds
+        round_ += 1
         command = [sys.executable, "-c", CRASHER, str(tmp_path), str(round_)]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
@@ -359,7 +361,6 @@ def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path
         assert index >= max(reported, default=0), f"round {round_}: a finished checkpoint is missing"
         assert dict(store.full_scan()) == expected.at(index), f"round {round_}: index {index}"
         store.close()
-    assert expected.index > 100
 
 
 def test_written_anew_it_is_the_same_and_takes_no_more_than_it_needs(tmp_path: Path) -> None:
