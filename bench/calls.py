@@ -67,7 +67,7 @@ async def measure(home: Path) -> dict[str, Counter[str]]:
         await server.stop()
 
 
-def main(argv: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.calls", description=__doc__)
     parser.add_argument("--functions", action="store_true", help="list the calls of each function")
     options = parser.parse_args(argv)
@@ -82,8 +82,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"{name}: {calls.total() / _COUNTED:.0f} calls")
         for function, number in sorted(calls.items()) if options.functions else ():
             print(f"{number / _COUNTED:8.2f} {function}")
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

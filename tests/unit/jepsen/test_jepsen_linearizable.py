@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import time
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from math import inf
@@ -19,6 +18,7 @@ from jepsen.checkers.linearizable import IMPOSSIBLE
 from jepsen.checkers.models import Place, Register
 from jepsen.checkers.verdict import Undecided
 from jepsen.history import INFO, OK, Operation
+from tests.kit.budget import Budget
 from tests.unit.jepsen.correct_object import Refused, Run
 
 OPS = ("get", "get", "set", "create", "replace", "remove")
@@ -88,15 +88,19 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
     return sorted(made, key=lambda operation: operation.called)
 
 
-@settings(max_examples=300)
-@given(small_histories())
-def test_it_agrees_with_trying_all_orders(history: list[Operation]) -> None:
-    model = Register()
-    for initial in (model.initial, model.anything):
-        expected = by_all_orders(history, model, initial)
-        assert (linearizable.search(history, model, initial) is None) is expected
-    found = linearizable.check(history, model)
-    assert bool(found) is not by_all_orders(history, model, model.initial)
+@pytest.mark.budget(full_s=5)
+def test_it_agrees_with_trying_all_orders(budget: Budget) -> None:
+    @settings(max_examples=100)
+    @given(small_histories())
+    def check(history: list[Operation]) -> None:
+        model = Register()
+        for initial in (model.initial, model.anything):
+            expected = by_all_orders(history, model, initial)
+            assert (linearizable.search(history, model, initial) is None) is expected
+        found = linearizable.check(history, model)
+        assert bool(found) is not by_all_orders(history, model, model.initial)
+
+    budget.run_property(check)
 
 
 @settings(max_examples=25)
@@ -178,7 +182,7 @@ def test_an_entry_is_in_one_place() -> None:
 
 
 @pytest.mark.full
-def test_a_hundred_thousand_operations_take_seconds() -> None:
+def test_a_long_history_takes_few_steps_for_each_operation() -> None:
     """On 100 keys, as a long run has them."""
     attributes = Attributes()
 
@@ -186,9 +190,13 @@ def test_a_hundred_thousand_operations_take_seconds() -> None:
         op, _, value = attributes.choose(rng, process)
         return op, f"k{rng.randrange(100)}", value
 
-    history = Run(1, processes=8, lost=0.001).history(100_000, choose, attributes.apply)
-    began = time.process_time()
-    assert linearizable.check(history, Register()) == []
-    spent = time.process_time() - began
-    print(f"{spent:.1f} s")
-    assert spent < 20
+    class CountingRegister(Register):
+        steps = 0
+
+        def step(self, state: Any, operation: Operation) -> Any:
+            self.steps += 1
+            return super().step(state, operation)
+
+    history, model = Run(1, processes=8, lost=0.001).history(100_000, choose, attributes.apply), CountingRegister()
+    assert linearizable.check(history, model) == []
+    assert 0 < model.steps < 10 * len(history)

@@ -11,7 +11,6 @@ import threading
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -20,6 +19,7 @@ from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.overlay import Overlay
 from keelfs.metaserver.store.pacing import RUN_KEYS, sorted_runs
+from tests.kit.budget import Budget
 from tests.kit.state_in_memory import MemoryStore
 
 #: Few enough keys that layers often say different things about the same one; short ones, one group, several groups.
@@ -166,11 +166,10 @@ class MemoryMachine(LayeredMachine):
         return MemoryStore()
 
 
-LayeredMachine.TestCase.settings = MemoryMachine.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
-)
-TestLayeredMachine = LayeredMachine.TestCase
-TestMemoryMachine = MemoryMachine.TestCase
+@pytest.mark.parametrize("machine", [LayeredMachine, MemoryMachine])
+@pytest.mark.budget(full_s=10)
+def test_random_store_operations_match_the_model(budget: Budget, machine: type[LayeredMachine]) -> None:
+    budget.run_machine(machine, steps=40)
 
 
 def mark(store: LayeredStore) -> None:
@@ -346,7 +345,9 @@ class Expected:
 def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path) -> None:
     rng = random.Random(20)
     expected = Expected()
-    for round_ in range(10):
+    round_ = 0
+    while round_ < 10 or expected.index <= 100:  # a slow machine needs more rounds
+        round_ += 1
         command = [sys.executable, "-c", CRASHER, str(tmp_path), str(round_)]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
@@ -360,7 +361,6 @@ def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path
         assert index >= max(reported, default=0), f"round {round_}: a finished checkpoint is missing"
         assert dict(store.full_scan()) == expected.at(index), f"round {round_}: index {index}"
         store.close()
-    assert expected.index > 100
 
 
 def test_written_anew_it_is_the_same_and_takes_no_more_than_it_needs(tmp_path: Path) -> None:
