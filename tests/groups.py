@@ -25,7 +25,7 @@ SLOW: Final = (
 SHARED: Final = ("kubernetes/", "system/gateway/")
 
 #: Each test of these files is a group: the tests are long and share nothing.
-SPLIT: Final = ("system/test_docs_examples.py",)
+SPLIT: Final = ("pairs/test_stages.py", "system/test_docs_examples.py")
 
 #: The tests that mostly wait, for processes and their timers. The longest groups come first, so that none is left for the end.
 WAITING: Final = (

@@ -12,11 +12,10 @@ import pytest
 
 from tests.kit.real.floods import Flood
 from tests.kit.waiting import let_pass
-from tests.pairs import events, features
+from tests.pairs import events, features, steady_rotation
 from tests.pairs.place import Place, Stage
 
-# Mounts end a rotation that makes them no faster, as it does when their programs get too little CPU time.
-pytestmark = [pytest.mark.full, pytest.mark.alone]
+pytestmark = [pytest.mark.full, pytest.mark.rotating(3)]
 
 
 def flood_in(place: Place, name: str) -> Flood:
@@ -29,6 +28,7 @@ def flood_in(place: Place, name: str) -> Flood:
 def stage(home: Path, request: pytest.FixtureRequest) -> Iterator[Stage]:
     options: dict[str, Any] = getattr(request, "param", {})
     with Stage(home, **options) as running:
+        running.cluster.mount_patch = steady_rotation.__name__
         running.start()
         yield running
         running.is_whole()

@@ -1,0 +1,402 @@
+"""Features and events on other stages: with tokens, takeover, encryption, proxies, Raft groups, mirrors and restores.
+
+Each test starts its own stage, so they run on any worker (tests/groups.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from _pytest.mark import ParameterSet
+
+from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
+from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
+from tests.kit.real import bursts, suspensions
+from tests.kit.real.cluster import keelfs
+from tests.kit.real.inode_flags import set_flags
+from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.stores.class_server import PRICES, bucket_with_classes
+from tests.kit.waiting import let_pass, wait_for
+from tests.pairs.events import (
+    EVENTS,
+    Event,
+    another_raft_group,
+    another_store,
+    archive_and_recall,
+    backup_and_restore,
+    colder_class,
+    compaction_of_all,
+    compression,
+    deep_check,
+    dump_and_load,
+    failover,
+    garbage_collection,
+    killed_mount,
+    killed_proxy,
+    killed_server,
+    killed_worker,
+    new_keys,
+    quarantine,
+    rehearsal,
+    restored_cluster,
+    start_mirror,
+    sync_and_back,
+)
+from tests.pairs.features import (
+    FLAGGED,
+    seen,
+    seen_in_snapshots,
+    snapshots,
+)
+from tests.pairs.in_use import happen, use_all
+from tests.pairs.place import Stage
+
+#: No test here has more cases than this.
+one_case_a_day = pytest.mark.rotating(10)
+
+
+def in_groups(size: int, *events: Event) -> list[ParameterSet]:
+    """Split a list of events into cases for `make test-full`, because checking every feature after each one takes seconds."""
+    groups = (events[start : start + size] for start in range(0, len(events), size))
+    return [pytest.param(group, id="-".join(event.__name__ for event in group), marks=pytest.mark.full) for group in groups]
+
+
+@one_case_a_day
+@pytest.mark.parametrize("events", [pytest.param((killed_server,), id="one"), *in_groups(3, *EVENTS)])
+def test_events_while_everything_is_in_use_under_a_token(home: Path, events: tuple[Event, ...]) -> None:
+    with Stage(home, "team") as confined:
+        confined.start()
+        in_use = use_all(confined)
+        for event in events:
+            happen(confined, event, in_use)
+        assert [line for line in confined.cluster.log("n1").splitlines() if "access denied" in line] == []
+
+
+@one_case_a_day
+@pytest.mark.parametrize("events", [pytest.param((), id="token"), *in_groups(2, *EVENTS)])
+def test_takeovers_while_everything_is_in_use(home: Path, events: tuple[Event, ...]) -> None:
+    with Stage(home, "" if events else "team", takeover=True) as held:
+        held.start()
+        in_use = use_all(held)
+        happen(held, killed_worker, in_use)
+        for event in events:
+            happen(held, lambda stage, event=event: event(stage) + killed_worker(stage), in_use)  # type: ignore[misc]
+
+
+@one_case_a_day
+@pytest.mark.parametrize("events", in_groups(3, new_keys, killed_worker, *EVENTS))
+def test_events_while_everything_is_in_use_on_an_encrypted_volume(
+    home: Path, monkeypatch: pytest.MonkeyPatch, events: tuple[Event, ...]
+) -> None:
+    keelfs("volume", "key", "create", home / "key")
+    monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
+    with Stage(home, takeover=True) as encrypted:
+        encrypted.start()
+        in_use = use_all(encrypted)
+        for event in events:
+            happen(encrypted, event, in_use)
+
+
+@one_case_a_day
+@pytest.mark.parametrize("events", in_groups(2, *EVENTS))
+def test_events_while_everything_is_in_use_in_a_cache_group(home: Path, events: tuple[Event, ...]) -> None:
+    with Stage(home, takeover=True, group=True) as shared:
+        shared.start()
+        in_use = use_all(shared)
+        for event in (killed_worker, *events):
+            happen(shared, event, in_use)
+        wait_for(lambda: [one["cache_group_members"] for one in shared.cluster.status()["sessions"]].count(2) == 2, "the group")
+
+
+@one_case_a_day
+@pytest.mark.parametrize(
+    "events", in_groups(2, killed_proxy, failover, killed_worker, killed_mount, compression, sync_and_back, compaction_of_all)
+)
+@pytest.mark.parametrize("directory", ["", "team"], ids=["whole", "token"])
+def test_events_while_everything_is_in_use_at_proxies(home: Path, directory: str, events: tuple[Event, ...]) -> None:
+    with Stage(home, directory, takeover=True, group=not directory, proxied=True) as stage:
+        stage.start()
+        wait_for(lambda: [stage.cluster.proxy_of(name) for name in ("one", "two")] == ["n4", "n2"], "the mounts' nodes")
+        in_use = use_all(stage)
+        for event in events:
+            happen(stage, event, in_use)
+
+
+@one_case_a_day
+@pytest.mark.parametrize("events", in_groups(3, killed_proxy, failover, killed_proxy, killed_mount, sync_and_back))
+def test_events_while_everything_is_in_use_in_a_crowd(home: Path, events: tuple[Event, ...]) -> None:
+    with Stage(home, "team", proxied=True) as stage:
+        stage.cluster.mount_patch = "jepsen.crowd"
+        stage.start()
+        in_use = use_all(stage)
+        for event in events:
+            happen(stage, event, in_use)
+
+
+@one_case_a_day
+@pytest.mark.parametrize(
+    "events",
+    in_groups(2, killed_worker, garbage_collection, compaction_of_all, dump_and_load, backup_and_restore, another_store),
+)
+@pytest.mark.parametrize("directory", ["", "team"], ids=["whole", "token"])
+def test_a_volume_moves_between_raft_groups_while_everything_is_in_use(
+    home: Path, directory: str, events: tuple[Event, ...]
+) -> None:
+    with Stage(home, directory, takeover=True, group=not directory, raft_groups=2) as stage:
+        stage.start()
+        in_use = use_all(stage)
+        for event in (another_raft_group, *events):
+            happen(stage, event, in_use)
+        happen(stage, lambda stage: another_raft_group(stage) + garbage_collection(stage) + deep_check(stage), in_use)
+
+
+@one_case_a_day
+@pytest.mark.parametrize(
+    "events", in_groups(2, compression, another_raft_group, compaction_of_all, garbage_collection, another_store, deep_check)
+)
+@pytest.mark.parametrize(
+    ("takeover", "is_pod"), [(False, False), (True, False), (True, True)], ids=["plain", "takeover", "pod"]
+)
+def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool, is_pod: bool, events: tuple[Event, ...]) -> None:
+    with Stage(home, takeover=takeover, raft_groups=2, attached=True, is_pod=is_pod) as stage:
+        stage.start()
+        in_use = use_all(stage)
+        for event in events:
+            if takeover:
+                happen(stage, killed_worker, in_use)
+            happen(stage, event, in_use)
+
+
+@pytest.mark.full
+def test_data_changes_its_storage_class_while_everything_is_in_use(home: Path) -> None:
+    with bucket_with_classes(home) as bucket, Stage(home) as stage:
+        stage.cluster.store = bucket
+        stage.start()
+        stage.run("volume", "set", stage.cluster.url, *PRICES)
+        stage.run("policy", "set", stage.cluster.url, "write=WARM", "--yes")
+        in_use = use_all(stage)
+        for event in (colder_class, compaction_of_all, archive_and_recall, backup_and_restore):
+            happen(stage, event, in_use)
+
+
+def happen_during_runs(stage: Stage, event: Event, name: str) -> None:
+    """The first mount sends runs before, during and after the event. Then the second must show their result."""
+    top, ended, made = stage.place(name).here, threading.Event(), dict[str, bytes]()
+    stage.run("quota", "set", top, "--bytes", "10GiB")  # the quota in FEATURES is too small for a lease
+
+    def work() -> None:
+        while not ended.is_set():
+            bursts.fill(folder := top / str(len(made)), b"first")  # a new directory comes with a lease
+            for size in (9000, 50, 3000, 20_000):
+                bursts.churn(folder, data := os.urandom(size))
+                let_pass(0.015, "the load is paced, but a batch does not become idle")
+            made[folder.name] = data
+
+    with ThreadPoolExecutor(1) as pool:
+        working = pool.submit(work)
+        try:
+            wait_for(lambda: made or working.done(), "the first runs")
+            for copy in event(stage):
+                stage.cluster.unmount(copy.name)
+        finally:
+            ended.set()
+        working.result()
+    sync_file_system(top)
+    for folder, data in made.items():
+        bursts.require_result(stage.tops[1] / name / folder, data)
+
+
+@pytest.mark.full
+@one_case_a_day
+@pytest.mark.parametrize(
+    ("options", "events"),
+    [
+        pytest.param({}, EVENTS[:7], id="plain-first"),
+        pytest.param({}, [event for event in EVENTS[7:] if event is not quarantine], id="plain-rest"),  # it refuses changes
+        pytest.param({"directory": "team", "takeover": True}, [killed_worker, killed_server] * 2, id="token"),
+        pytest.param({"takeover": True, "raft_groups": 2}, [another_raft_group, killed_worker] * 2, id="groups"),
+        pytest.param({"directory": "team", "proxied": True}, [killed_proxy, failover], id="proxies"),
+        pytest.param({"takeover": True}, [new_keys, killed_worker, killed_server], id="encrypted"),
+    ],
+)
+def test_events_while_runs_are_in_flight(
+    home: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], events: list[Event]
+) -> None:
+    if new_keys in events:
+        keelfs("volume", "key", "create", home / "key")
+        monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
+    with Stage(home, **options) as stage:
+        stage.start()
+        for number, event in enumerate(events):
+            happen_during_runs(stage, event, f"{number}-{event.__name__}")
+        stage.is_whole()
+
+
+@pytest.mark.full
+@one_case_a_day
+@pytest.mark.parametrize("kind", ["plain", "token", "encrypted", "moved"])
+def test_a_restored_cluster_has_what_every_feature_has_made_and_every_feature_works(
+    home: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    if kind == "encrypted":
+        keelfs("volume", "key", "create", home / "key")
+        monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
+    with Stage(home, "team" if kind == "token" else "", raft_groups=1 + (kind == "moved")) as stage:
+        suspensions.prepare(stage.cluster)
+        stage.start()
+        places = [place for place, _ in use_all(stage, "before")]
+        for event in (another_raft_group, another_store) if kind == "moved" else ():
+            event(stage)
+        sync_file_system(*stage.tops)
+        wanted = [seen(place.there) for place in places], seen_in_snapshots(stage.tops[1])
+        tokens = suspensions.SuspendedTokens(stage.cluster, stage.cluster.url)
+        assert tokens.refused() == {"unsaved", "saved"}
+        for place in places:  # other clients keep their access, also with another token of the same issuer
+            place.check()
+        restored_cluster(stage)
+        assert tokens.refused() == {"saved"}
+        assert [seen(place.there) for place in places] == wanted[0]
+        assert seen_in_snapshots(stage.tops[1]) == wanted[1]
+        in_use = use_all(stage, "after")
+        for event in (garbage_collection, rehearsal):
+            happen(stage, event, in_use)
+        for place in places:
+            place.check()
+
+
+@pytest.mark.full
+def test_a_snapshot_is_read_and_mounted_while_there_is_no_leader(home: Path) -> None:
+    with Stage(home, proxied=True) as stage:
+        stage.start()
+        cluster, place = stage.cluster, stage.place("set")
+        stage.volume.create_snapshot("set", "v1")
+        url = f"{cluster.url}/set@v1"
+        before = cluster.mount("before", url=url)
+        wait_for(lambda: cluster.proxy_of("before") == "n2", "the mount's node")
+        cluster.kill("n1", "n3")
+        during = cluster.mount("during", url=url)
+        with (during / "file").open("rb") as kept:
+            assert (before / "file").read_bytes() == place.contents
+            cluster.kill("n2")
+            for top in (before, during):  # at the learner now
+                assert not (top / "missing").exists()
+                assert (top / "file").read_bytes() == place.contents
+            cluster.start_nodes(["n1", "n2", "n3"])
+            wait_for(lambda: None not in map(cluster.proxy_of, ("before", "during")), "the leader to know both mounts")
+            os.posix_fadvise(kept.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            assert kept.read() == place.contents
+        place.check()
+
+
+@pytest.mark.full
+def test_snapshots_outlast_failovers(home: Path) -> None:
+    with Stage(home, nodes=3) as replicated:
+        replicated.start()
+        place = replicated.place("failover")
+        in_use = [(place, snapshots(place))]
+        for _ in range(2):
+            happen(replicated, failover, in_use)
+
+
+@pytest.mark.full
+def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
+    with Stage(home) as source:
+        source.start()
+        place = source.place("promotion")
+        snapshots(place)
+        sync_file_system(*source.tops)
+        wanted = seen_in_snapshots(source.tops[1])
+        assert len(wanted) == 2
+        mirror = start_mirror(source, "promoted")
+        assert "is a mirror" in mirror.keelfs("backup", "run", mirror.url, check=False).stderr
+        keelfs("mirror", "promote", mirror.address, "--yes")
+        mirror.keelfs("backup", "run", mirror.url)
+        file = source.cluster.mount("writer", url=mirror.url) / place.name / "file"
+
+        def overwritten() -> bool:
+            with contextlib.suppress(OSError):
+                return file.write_bytes(bytes(30_000)) > 0
+            return False
+
+        wait_for(overwritten, "the promoted mirror to take changes")
+        source.cluster.unmount("writer")
+        source.run("compact", mirror.url)
+        source.run("gc", mirror.url, "--delete", "--older-than", "0s")
+        assert seen_in_snapshots(source.cluster.mount("reader", url=mirror.url)) == wanted
+        source.cluster.unmount("reader")
+        source.run("fsck", mirror.url)
+
+
+@pytest.mark.full
+@one_case_a_day
+@pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
+def test_a_snapshot_alone_keeps_what_every_feature_has_made(
+    home: Path, monkeypatch: pytest.MonkeyPatch, is_encrypted: bool
+) -> None:
+    """In a pair, live files still have most of the data, and mounts have cached it. Here neither is so."""
+    if is_encrypted:
+        keelfs("volume", "key", "create", home / "key")
+        monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
+    with Stage(home) as stage:
+        stage.start()
+        in_use, top = use_all(stage), stage.tops[1]
+        sync_file_system(*stage.tops)
+        wanted = {path.name: seen(path) for path in top.iterdir() if path.name != ".trash"}
+        stage.volume.create_snapshot(".", "all")
+        for place, _ in in_use:
+            place.held.close()
+        for name in FLAGGED:
+            set_flags(top / "in-use-inode_flags" / name, 0)
+        (top / "removed").mkdir()
+        for name in wanted:
+            (top / name).rename(top / "removed" / name)
+        stage.run("file", "remove", "--skip-trash", "--wait", top / "removed")
+        old_store = Path(stage.cluster.store.removeprefix("file://"))
+        for event in (*[new_keys] * is_encrypted, compaction_of_all, garbage_collection, another_store):
+            event(stage)
+        shutil.rmtree(old_store)
+        then = stage.cluster.mount("cold") / ".snapshots" / "all"
+        assert {path.name: seen(path) for path in then.iterdir()} == wanted
+        stage.is_whole()
+
+
+@pytest.mark.full
+def test_open_files_of_a_snapshot_outlast_a_takeover_with_passthrough_in_a_cache_group(home: Path) -> None:
+    with Stage(home, takeover=True, group=True) as stage:
+        stage.start()
+        wait_for(lambda: [one["cache_group_members"] for one in stage.cluster.status()["sessions"]].count(2) == 2, "the group")
+        place, old = stage.place("open"), os.urandom(8 * FILE_BYTES_MIN)
+        stage.held.enter_context(place.held)
+        names = ("copied", "plain")
+        for name in names:
+            (place.here / name).write_bytes(old)
+        stage.volume.create_snapshot(place.name, "v1")
+        then = place.here / ".snapshots" / "v1"
+        for name in names:
+            (place.there / name).write_bytes(old[::-1])
+        for folder in (then, place.here):
+            os.getxattr(folder / "copied", name_of(CacheAction.FINISH, 0))
+        has_copies = [
+            CachedBytes.decode(os.getxattr(one / "copied", name_of(CacheAction.CHECK, 0))).copies for one in (then, place.here)
+        ]
+        assert has_copies[0] == has_copies[1]  # the kernel may lack passthrough
+        fds = [place.open(then / name, os.O_RDONLY) for name in names]
+        killed_worker(stage)
+        assert [os.pread(fd, len(old), 0) == old for fd in fds] == [True, True]
+        assert (place.there / ".snapshots" / "v1" / "plain").read_bytes() == old
+        assert (place.here / "copied").read_bytes() == old[::-1]
+        stage.volume.delete_snapshot(place.name, "v1")
+        killed_worker(stage)
+        stage.volume.create_snapshot(place.name, "v1")
+        assert (then / "copied").read_bytes() == old[::-1]
+        for fd in fds:
+            with contextlib.suppress(OSError):
+                assert os.pread(fd, 100, 0) == old[:100]
+        stage.is_whole()
