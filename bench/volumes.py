@@ -6,39 +6,30 @@ Exit code 1: creating a volume, listing them or a page takes a second or more.
 from __future__ import annotations
 
 import argparse
-import http.client
 import json
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
 from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final
-from urllib.parse import urlencode
 
 from bench.nodes import RaftGroups, raft_groups
 from bench.processes import cpu_s
-from bench.programs import BenchError
+from bench.questions import PAGE_PATHS, command_s, dashboard
 from bench.recording import record
 from keelfs.admin.node.free_ports import free_ports
-from keelfs.admin.node.processes import stop_child
-from keelfs.base.background import spawn
 from keelfs.client.volume_url import Address
-from keelfs.dashboard.logins import sign_login
-from keelfs.dashboard.pages import PAGES
 from keelfs.protos.referral import PORTS
 
 GOAL_S: Final = 1.0
 _THREADS: Final = 32
 _FIRST: Final = "v00000"
-_LEFT_OUT: Final = ("/session", "/kubernetes")  # they need a mount, and Kubernetes
 _CREATE, _LIST, _PAGE = "`keelfs format`", "`keelfs volume list`", "the slowest page of the dashboard"
 _IDLE: Final = "CPU of the idle servers, in a second"
 _WITH_GOAL: Final = (_CREATE, _LIST, _PAGE)
@@ -54,47 +45,6 @@ def fill(servers: RaftGroups, volumes: int) -> None:
 
     with ThreadPoolExecutor(_THREADS) as pool:
         list(pool.map(create, range(_THREADS)))
-
-
-def _options(servers: RaftGroups) -> list[str]:
-    tls = servers.supervisor.plan.client_tls
-    return [f"--tls-ca={tls.ca}", f"--tls-cert={tls.cert}", f"--tls-key={tls.key}"]
-
-
-def _command_s(servers: RaftGroups, *words: str) -> float:
-    began_s = time.monotonic()
-    done = subprocess.run([sys.executable, "-m", "keelfs", *words, *_options(servers)], capture_output=True, check=False)
-    if done.returncode:
-        raise BenchError(f"keelfs {words[0]} has failed: {(done.stderr or done.stdout)[-500:]!r}")
-    return time.monotonic() - began_s
-
-
-@contextmanager
-def _dashboard(servers: RaftGroups) -> Iterator[Callable[[str], float]]:
-    """Yields a function that times a page. It logs in anew, because answers are kept for each login."""
-    plan, port = servers.supervisor.plan, free_ports(1, 1)[0]
-    words = ["cluster", "dashboard", servers.listen(1), "--listen", f"127.0.0.1:{port}", *_options(servers)]
-    ages_s = count()
-
-    def page_s(path: str) -> float:
-        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as browser:
-            form = urlencode({"token": sign_login(plan.client_tls, time.time() - next(ages_s), actions=False)})
-            browser.request("POST", "/login", form, {"Origin": f"http://127.0.0.1:{port}"})
-            with browser.getresponse() as reply:
-                cookie, _ = reply.headers.get("Set-Cookie", "").partition(";")[0], reply.read()
-            began_s = time.monotonic()
-            browser.request("GET", f"{path}?volume={_FIRST}", headers={"Cookie": cookie})
-            with browser.getresponse() as reply:
-                body = reply.read()
-        if reply.status != http.HTTPStatus.OK or b"Not available" in body or b"page is missing" in body:
-            raise BenchError(f"the page {path} is incomplete, with status {reply.status}")
-        return time.monotonic() - began_s
-
-    child = spawn(words, plan.directory / "dashboard.log")
-    try:
-        yield page_s
-    finally:
-        stop_child(child)
 
 
 def _scrape_s(metrics: Address) -> float:
@@ -113,7 +63,7 @@ def measure(home: Path, groups: int, volumes: int, rounds: int, idle_s: float) -
     metrics, numbers = Address("127.0.0.1", free_ports(1, PORTS * groups)[0]), count()
     with raft_groups(home, groups, metrics) as servers:
         fill(servers, volumes)
-        command, server = partial(_command_s, servers), servers.listen(1)
+        command, server = partial(command_s, servers.supervisor.plan), servers.listen(1)
         found = {
             _CREATE: median(lambda: command("format", f"keel://{server}/new{next(numbers)}", "--store", servers.store)),
             _LIST: median(lambda: command("volume", "list", server)),
@@ -121,8 +71,8 @@ def measure(home: Path, groups: int, volumes: int, rounds: int, idle_s: float) -
             "`keelfs status`": median(lambda: command("status", server)),
             "`keelfs top --once`": median(lambda: command("top", "--once", server)),
         }
-        with _dashboard(servers) as page_s:
-            pages = {page.path: median(partial(page_s, page.path)) for page in PAGES if page.path not in _LEFT_OUT}
+        with dashboard(servers.supervisor.plan, _FIRST) as page_s:
+            pages = {path: median(partial(page_s, path)) for path in PAGE_PATHS}
         print(f"{groups} groups:", *(f"{path} {seconds:.2f}" for path, seconds in pages.items()), file=sys.stderr)
         found |= {_PAGE: max(pages.values()), "a scrape of the first group's metrics": _scrape_s(metrics)}
         before_s = cpu_s(servers.pids)

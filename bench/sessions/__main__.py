@@ -25,6 +25,7 @@ from typing import Final
 from bench import load, processes, programs
 from bench.nodes import LEADER, ClusterNodes, make_volume
 from bench.programs import BenchError
+from bench.questions import PAGE_PATHS, command_s, dashboard
 from bench.recording import record
 from bench.sessions import handshake
 from bench.sessions.crowd import DIRECTORY, Crowd
@@ -153,6 +154,22 @@ def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
     run.expect("connections lost without a fault", crowd.ask("reconnects") - reconnects, 0)
 
 
+def _ask(run: Run) -> None:
+    """Time an administrator's commands and pages. The phase shows how long they hold up the real mount."""
+    plan, crowd = run.nodes.plan, run.crowd
+    proxied = crowd.ask("choose") - crowd.ask("choose", run.nodes.address())
+    run.goals.append(f"| mounts at proxies | {proxied:,} | |")
+    with run.phase("commands and pages"):
+        for command in ("status", "top --once"):
+            run.goals.append(f"| `keelfs {command}` | {command_s(plan, *command.split(), plan.authority):.1f} s | |")
+        try:
+            with dashboard(plan, VOLUME) as page_s:
+                seconds, path = max((page_s(path), path) for path in PAGE_PATHS)
+            run.goals.append(f"| the slowest page of the dashboard, `{path}` | {seconds:.1f} s | |")
+        except BenchError as error:  # the later phases are still worth measuring
+            run.missed.append(str(error))
+
+
 def _fail(run: Run, mount: Path, ask_after_s: float) -> None:
     """Kill the follower with the most mounts, and then the leader. Then all mounts ask the new one at once."""
     crowd, followers = run.crowd, run.nodes.addresses()
@@ -207,6 +224,7 @@ def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -
     signer = make_client(nodes.tls.ca.parent, CLASS)
     run = Run(nodes, stack.enter_context(Crowd(f"{url}/{CLAIM}", options.sessions, signer)), worker)
     _work(run, mount, options)
+    _ask(run)
     _fail(run, mount, options.ask_after)
     return run
 

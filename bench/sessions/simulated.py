@@ -21,11 +21,11 @@ from keelfs.client.data.delete_worker import BATCH_SLICES, poll_s
 from keelfs.client.files.listings import page_request
 from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.placement import AUTO
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.statistics.reports import INTERVAL_S
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import settings
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
 from keelfs.protos.report_pb2 import MountReport
@@ -58,8 +58,8 @@ class SimulatedMount:
 
     @classmethod
     async def connect(cls, url: VolumeUrl, name: str, *, access: ConnectionSecurity, clock: SharedTime) -> SimulatedMount:
-        options = pb.Attach(leases=True)
-        meta = await MetaClient.connect(url, name, access=access, options=options, node=AUTO, clock=clock, timeouts=_TIMEOUTS)
+        options, node = pb.Attach(leases=True), settings().prefer_node
+        meta = await MetaClient.connect(url, name, access=access, options=options, node=node, clock=clock, timeouts=_TIMEOUTS)
         return cls(meta, clock)
 
     def begin(self, number: int, *, is_slow: bool, is_idle: bool) -> None:
