@@ -48,7 +48,7 @@ def snapshots(release: Release) -> list[Json]:
 
 def new_class(namespace: Namespace, parameters: Json, secret: str = "keelfs-csi", **fields: Any) -> Json:
     """A class with the name of the namespace. Returns the field of a claim that selects it."""
-    given = {} if "store" in parameters else {"volume": "main", "directory": "soak"}
+    given = {} if "store" in parameters else {"volume": "main", "directory": "named"}
     given |= {"csi.storage.k8s.io/secret-name": secret, "csi.storage.k8s.io/secret-namespace": "keelfs"} | parameters
     namespace.delete("storageclass", namespace.name)
     head = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": namespace.name}}

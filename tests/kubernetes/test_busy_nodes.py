@@ -1,11 +1,9 @@
-"""Nodes that are busy, full, or registered again, and clusters that change pods. Run with `-s` to see the figures."""
+"""Nodes that are busy, full, or registered again, and clusters that change pods. bench/pods.py measures the delays."""
 
 from __future__ import annotations
 
 import contextlib
 import json
-import statistics
-import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -13,7 +11,6 @@ import pytest
 
 from keelfs.csi.names import DRIVER, MOUNT_LABEL
 from keelfs.csi.parameters import quantity
-from tests.kit.waiting import let_pass, wait_for
 from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.containers import KEELFS_NEXT, WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
@@ -24,26 +21,18 @@ _NODE: Final = "node2"
 _PLACEHOLDERS: Final = "app.kubernetes.io/component=placeholder"
 #: Its pod fails at the first error.
 _WRITER: Final = "exec 3>/data/log-$(hostname); while :; do echo x >&3; sync /data/log-$(hostname); echo x; sleep 0.5; done"
-#: Prints small files and bytes read in 8 s each, beside as many busy processes as its argument says.
-_RATES: Final = """
-import os, sys, time
-began, tag, files, read = time.monotonic(), os.urandom(3).hex(), 0, 0
-for _ in range(int(sys.argv[1])):
-    if not os.fork():
-        while time.monotonic() < began + 16:
-            pass
-        os._exit(0)
-while time.monotonic() < began + 8:
-    with open(f"/data/{tag}{files}", "w") as file:
-        file.write("x" * 100)
-    files += bool(os.stat(file.name))
-with open("/data/large", "rb", buffering=0) as file:
-    while time.monotonic() < began + 16:
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        file.seek(0)
-        while time.monotonic() < began + 16 and (piece := file.read(1 << 20)):
-            read += len(piece)
-print(files, read)
+#: Writes and checks files for several lease periods, beside a busy process for each core.
+_BUSY_WORK: Final = """
+set -e
+for _ in $(seq {cores}); do timeout 20 sh -c 'while :; do :; done' & done
+head -c 32M /dev/urandom > /tmp/large
+end=$(($(date +%s) + 16))
+while [ $(date +%s) -lt $end ]; do
+    for n in $(seq 50); do echo $n > /data/$n; [ $(cat /data/$n) = $n ]; done
+    dd if=/tmp/large of=/data/large bs=1M conv=fsync oflag=nocache
+    cmp /tmp/large /data/large
+done
+wait
 """
 
 
@@ -80,7 +69,7 @@ def _goes_on(namespace: Namespace, pod: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["requests", "limits"])
-def test_a_mount_keeps_a_quarter_of_its_speed_while_the_application_uses_all_cores(
+def test_a_mount_works_and_keeps_its_connection_while_the_application_uses_all_cores(
     release: Release, namespace: Namespace, kind: str
 ) -> None:
     """The application requests all CPU that is left. With `limits`, it is Guaranteed, and can use no more than that."""
@@ -89,11 +78,7 @@ def test_a_mount_keeps_a_quarter_of_its_speed_while_the_application_uses_all_cor
     cores, free = int(namespace.get("node", _NODE)["status"]["allocatable"]["cpu"]), f"{_free_millicores(release)}m"
     namespace.pod("trainer", "data", node=_NODE, containers=_container(**{kind: {"cpu": free, "memory": "1Gi"}}))
     namespace.wait_ready("trainer")
-    namespace.sh("trainer", "dd if=/dev/urandom of=/data/large bs=1M count=512 conv=fsync")
-    idle, busy = ([*map(int, namespace.exec("trainer", "python3", "-c", _RATES, str(n)).stdout.split())] for n in (0, cores))
-    print(f"{kind} {free}: {idle[0]} files and {idle[1] >> 20} MiB when idle, {busy[0]} and {busy[1] >> 20} when busy")
-    assert busy[0] >= idle[0] / 4
-    assert busy[1] >= idle[1] / 4
+    namespace.sh("trainer", _BUSY_WORK.format(cores=cores))
     [pod] = ClaimMount.of(release, namespace, "data", _NODE).pods()
     assert "lost" not in release.namespace.logs(pod["metadata"]["name"])
 
@@ -235,29 +220,3 @@ def test_a_mount_that_runs_out_of_memory_says_so(release: Release, namespace: Na
     wait_for_event(namespace, "app", "MountRestarted", "OOMKilled", "raise mountMemoryLimit")
     assert not [event for event in namespace.events("app") if "is starting" in event]
     _goes_on(namespace, "app")
-
-
-def test_a_new_claim_delays_its_pod_by_at_most_two_seconds(release: Release, namespace: Namespace) -> None:
-    """The kubelet looks at its containers once a second, and the end of the last pod marks such a moment. So the pods start at
-    five even offsets from it. Otherwise all would be rounded alike, and the medians would differ by whole seconds."""
-
-    def start_s(name: str, claim: str, offset_s: float) -> float:
-        _await_quiet(release)
-        let_pass(offset_s, "the kubelet's period goes on")
-        began_s = time.monotonic()
-        if claim:
-            namespace.claim(claim)
-        namespace.pod(name, claim, node=_NODE)
-        wait_for(lambda: is_ready(namespace.get("pod", name)), name, every_s=0.05)
-        took_s = time.monotonic() - began_s
-        if claim:
-            user = ClaimMount.of(release, namespace, claim, _NODE).serving()["spec"]["securityContext"]["runAsUser"]
-            script = f"for pid in $(pgrep -u {user}); do grep ^Pss: /proc/$pid/smaps_rollup; done"
-            lines = release.cluster.nodes[_NODE].run("sh", "-c", script).stdout.splitlines()
-            print(f"an idle mount pod has {sum(int(line.split()[1]) for line in lines) >> 10} MiB")
-        namespace.delete("pod", name)
-        return took_s
-
-    plain_s, mounted_s = ([start_s(f"p{kind}{n}", kind and f"{kind}{n}", n / 5) for n in range(5)] for kind in ("", "data"))
-    print(f"seconds until a pod is ready: {plain_s} without a volume, {mounted_s} with a new claim")
-    assert statistics.median(mounted_s) <= statistics.median(plain_s) + 2

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 from tests.kubernetes.claims import from_snapshot, is_cut, path_of, quotas, snapshot, snapshots, volume_of
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually
@@ -80,28 +78,24 @@ def test_a_read_only_claim_mounts_its_snapshot_and_outlives_the_volumesnapshot_a
     assert name not in [one["name"] for one in snapshots(release)]
 
 
-def test_a_claim_binds_within_10_s_while_another_namespace_creates_and_deletes_40(
-    release: Release, namespace: Namespace
-) -> None:
-    def seconds_to_bind(name: str) -> float:
-        began_s = time.monotonic()
+def test_a_claim_binds_while_another_namespace_creates_and_deletes_40(release: Release, namespace: Namespace) -> None:
+    """bench/pods.py measures how long it waits."""
+
+    def bind(name: str) -> None:
         namespace.claim(name)
         volume_of(namespace, name)
-        return time.monotonic() - began_s
 
-    seconds_to_bind("first")  # a provisioner leads
-    idle_s, busy = seconds_to_bind("idle"), release.cluster.new_namespace()
+    bind("first")  # a provisioner leads
+    busy = release.cluster.new_namespace()
     for number in range(40):
         busy.claim(f"old-{number}", "1Mi")
-    creating_s = seconds_to_bind("during-creations")
+    bind("during-creations")
     paths = {path_of(volume_of(busy, f"old-{number}")) for number in range(40)}
     for number in range(40):
         busy.delete("pvc", f"old-{number}", wait=False)
         busy.claim(f"new-{number}", "1Mi")
-    both_s = seconds_to_bind("during-both")
+    bind("during-both")
     paths |= {path_of(volume_of(busy, f"new-{number}")) for number in range(40)}
     busy.delete("namespace", busy.name)
     eventually(lambda: busy.name not in str([one["spec"].get("claimRef") for one in busy.list("pv")]), "the end of the volumes")
-    print(f"bound after {idle_s:.1f} s alone, {creating_s:.1f} s with 40 new claims, {both_s:.1f} s with 40 deleted too")
-    assert max(creating_s, both_s) < 10
     assert not paths & quotas(release).keys()

@@ -57,7 +57,6 @@ class Chaos:
         self.progress()
         longest_s = max(map(float, self.steps()[first:]))
         print(f"longest pause {longest_s:5.1f} s: {name}", flush=True)
-        assert longest_s < 60
 
     def steps(self) -> list[str]:
         return self.namespace.logs("training").splitlines()

@@ -68,7 +68,7 @@ until (: >/dev/tcp/127.0.0.1/{_S3_PORT}) 2>/dev/null; do sleep 0.1; done
 
 
 def marks_of(page: str) -> list[pytest.MarkDecorator]:
-    """`make test` follows the guides for users and operators, and the soak also the examples that explain concepts."""
+    """`make test` follows the guides for users and operators, and `make test-full` also those that explain concepts."""
     marks = {"docs/concepts/": pytest.mark.full, "docs/concepts/leases.md": pytest.mark.leases}
     marks["docs/guides/snapshots.md"] = marks["docs/operations/promote-a-mirror.md"] = pytest.mark.full  # no time left
     return [pytest.mark.examples(page=page), *(mark for start, mark in marks.items() if page.startswith(start))]

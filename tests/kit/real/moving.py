@@ -10,15 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.kit.real.cluster import VOLUME, Cluster
-from tests.kit.real.zygote import COMMAND_S
-
-PAUSE_MAX_S = 2.0
 
 
-def move(cluster: Cluster, group: int, within_s: float = COMMAND_S) -> None:
-    assert (
-        f"is in Raft group {group}" in cluster.keelfs("volume", "move", cluster.url, "--group", group, within_s=within_s).stderr
-    )
+def move(cluster: Cluster, group: int) -> None:
+    assert f"is in Raft group {group}" in cluster.keelfs("volume", "move", cluster.url, "--group", group).stderr
     with cluster.admin() as client:
         assert client.volume(VOLUME).group == group
 

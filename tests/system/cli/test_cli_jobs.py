@@ -178,6 +178,7 @@ done
         *(pytest.param(*one, marks=pytest.mark.full) for one in (("", ""), (USERS, "--takeover"), (USERS, "--driver pyfuse3"))),
     ],
 )
+@pytest.mark.rotating(3)
 def test_a_mount_in_a_user_namespace_acts_as_its_user(cluster: Cluster, home: Path, terms: str, options: str) -> None:
     probe = f"cd {home} && unshare -Urm {sys.executable} -c 'import keelfs'"
     os.chown(home, 33, 33)

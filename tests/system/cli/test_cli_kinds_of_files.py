@@ -61,6 +61,7 @@ def test_the_commands_work_on_a_tree_with_every_kind_of_file(kinds: Path, here: 
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", KINDS, ids=ascii)
+@pytest.mark.rotating(4)
 def test_every_command_works_or_says_why_not(cluster: Cluster, kinds: Path, here: Path, tmp_path: Path, kind: str) -> None:
     for command in COMMANDS:
         code, said = run(command, kinds / kind, here, tmp_path)

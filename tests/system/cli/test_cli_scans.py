@@ -115,9 +115,17 @@ def work_in(directory, chance):
                     os.fsync(file.fileno())
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in (1, 2, 3))])
-def test_usage_accounts_for_the_bucket_after_a_random_workload(cluster, seed):
-    """Odd seeds encrypt the volume."""
+@pytest.mark.budget(full_s=15)
+def test_usage_accounts_for_the_bucket_after_a_random_workload(cluster, budget):
+    """Only for seed 0 is it known that every part gets some bytes."""
+    for seed in budget.seeds(0) if budget.seed else budget.seeds():
+        total = check_random_workload(cluster, seed)
+        parts = ("live", "trash", "snapshots", "backups", "deleting", "dead", "trailers")
+        assert seed != 0 or all(total[f"{part}_bytes"] for part in parts)
+
+
+def check_random_workload(cluster, seed):
+    """Compare a new volume's usage with its store after random work, and return the usage. Odd seeds encrypt the volume."""
     chance, key = random.Random(seed), cluster.home / f"{seed}.key"
     cluster.keelfs("volume", "key", "create", key)
     top, url, store = new_volume(cluster, f"random{seed}", *(("--key-file", key) if seed % 2 else ()))
@@ -132,4 +140,4 @@ def test_usage_accounts_for_the_bucket_after_a_random_workload(cluster, seed):
     sizes = {path: path.stat().st_size for path in store.rglob("*") if path.is_file()}
     assert total["bytes"] == sum(size for path, size in sizes.items() if "chunks" in path.parts)
     assert total["bytes"] == pytest.approx(sum(sizes.values()), rel=0.01)
-    assert all(total[f"{part}_bytes"] for part in ("live", "trash", "snapshots", "backups", "deleting", "dead", "trailers"))
+    return total

@@ -48,7 +48,7 @@ class DirectReader:
     async def _read(self, peer: Peer) -> None:
         folder = ino_of(await peer.lookup(self._writer.folder.name.encode()))
         while not self._stop.is_set():
-            done = await until(lambda: len(self._writer.done), "the first file")
+            done = await until(lambda: self._writer.done, "the first file")
             answer = await peer.lookup(b"f%d" % (done - 1), folder)
             self.answers += 1
             if answer.errno:

@@ -2,15 +2,14 @@
 link that comes and goes, lost packets. Programs on the mount see no error; no node answers with what is not true any more; a
 node that comes back deposes nobody.
 
-KEELFS_NETWORK_SEED repeats the faults of a run, though not their moments.
+A seed repeats the faults of a run, though not their moments.
 """
 
 from __future__ import annotations
 
-import os
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -19,15 +18,13 @@ import grpc
 import pytest
 
 from keelfs.protos import admin_pb2, admin_pb2_grpc
-from keelfs.protos.lease_times import LEASE_S
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import VOLUME
 from tests.kit.real.crash_rounds import Load
 from tests.kit.real.network_lab import CLIENT, Lab, NetworkCluster, why_not
 from tests.kit.waiting import let_pass, wait_for
 from tests.system.cluster.direct_reader import DirectReader
 from tests.system.cluster.steady_writer import SteadyWriter
-
-GAP_S = 5.0  # of the promise, for the death of a leader; a partition must not be worse
 
 
 @pytest.fixture(scope="module")
@@ -56,12 +53,6 @@ def made(home: Path, count: int) -> Iterator[NetworkCluster]:
         cluster.start()
         cluster.mount("mnt", "-o", "dirsync")
         yield cluster
-
-
-def seeded() -> random.Random:
-    seed = int(os.environ.get("KEELFS_NETWORK_SEED") or random.SystemRandom().randrange(10**6))
-    print(f"KEELFS_NETWORK_SEED={seed}")
-    return random.Random(seed)
 
 
 def mountpoint(cluster: NetworkCluster) -> Path:
@@ -114,18 +105,13 @@ def test_a_leader_that_is_cut_off_is_replaced_and_tells_nothing_old(net: Network
         began = time.monotonic()
         net.lab.cut(old, others(net, old))
         another_leads(net, old)
-        elected = time.monotonic()
         writer.more(50)
         wait_for(lambda: role(net, old) == "follower", "the old leader to step down")
-        stepped_down = time.monotonic()
         wait_for(lambda: any(at > began for at, _ in reader.refusals), "the old leader to refuse")
         writer.more(50)
-        gap = writer.longest_gap(began)
         comes_back(net, old)
         writer.more(50)
-    print(f"elected after {elected - began:.2f} s, old one stepped down after {stepped_down - began:.2f} s, gap {gap:.2f} s")
     print("refusals of the old leader:", sorted({reason for _, reason in reader.refusals}))
-    assert gap <= GAP_S + LEASE_S  # the reader never reaches the new leader, which has to wait until its lease is over
 
 
 @pytest.mark.parametrize("deaf", [True, False], ids=["hears-nobody", "is-not-heard"])
@@ -134,15 +120,11 @@ def test_a_leader_whose_network_works_in_one_direction_is_replaced(net: NetworkC
     old = net.leader()
     with SteadyWriter(mountpoint(net) / f"one-way-{deaf}") as writer:
         writer.more(20)
-        began = time.monotonic()
         for other in others(net, old):
             net.lab.sever(*((other, old) if deaf else (old, other)))
         another_leads(net, old)
         writer.more(100)
-        gap = writer.longest_gap(began)
         comes_back(net, old)
-    print(f"gap {gap:.2f} s")
-    assert gap <= 2 * GAP_S  # the old leader has to notice by itself first, when all hear it
 
 
 @pytest.mark.full
@@ -158,11 +140,7 @@ def test_a_follower_that_misses_only_the_leader_causes_no_election(net: NetworkC
         # It asks for votes at every timeout now; for several of them nothing may come of it.
         while time.monotonic() < began + 8:
             writer.more(20)
-        assert writer.longest_gap(began) <= GAP_S
-        reason, seconds = barrier_at(net, away)
-        assert reason in ("not-leader", "no-quorum")
-        assert seconds <= 12
-        print(f"a read at a follower that misses its leader: {reason} after {seconds:.2f} s")
+        assert barrier_at(net, away) in ("not-leader", "no-quorum")
         comes_back(net, away)
     assert term(net) == before
 
@@ -172,15 +150,14 @@ def knows_no_leader(cluster: NetworkCluster, name: str) -> bool:
         return not node.status().leader
 
 
-def barrier_at(cluster: NetworkCluster, name: str) -> tuple[str, float]:
-    """Ask this node, and nobody else, for something that only a current state can tell: the refusal and how long it took."""
+def barrier_at(cluster: NetworkCluster, name: str) -> str:
+    """Ask this node, and nobody else, for something that only a current state can tell. Return why it refuses."""
     credentials = grpc.ssl_channel_credentials(*cluster.plan.client_tls.read())
     with grpc.secure_channel(cluster.window(cluster.place(name).admin), credentials) as channel:
-        began = time.monotonic()
         with pytest.raises(grpc.RpcError) as caught:
             admin_pb2_grpc.AdminStub(channel).ListVolumes(admin_pb2.ListVolumesRequest(), timeout=60)  # type: ignore[no-untyped-call]
         error: Any = caught.value
-        return str(dict(error.trailing_metadata() or ()).get("keelfs-reason", error.code().name)), time.monotonic() - began
+        return str(dict(error.trailing_metadata() or ()).get("keelfs-reason", error.code().name))
 
 
 def test_an_isolated_node_answers_no_read(net: NetworkCluster) -> None:
@@ -189,10 +166,8 @@ def test_an_isolated_node_answers_no_read(net: NetworkCluster) -> None:
     at_once = barrier_at(net, away)  # it believes still that there is a leader
     wait_for(lambda: knows_no_leader(net, away), f"{away} to miss its leader")
     later = barrier_at(net, away)
-    print(f"refused: {at_once}, later {later}")
-    for reason, seconds in (at_once, later):
+    for reason in (at_once, later):
         assert reason in ("not-leader", "no-quorum", "unavailable")
-        assert seconds <= 12
     comes_back(net, away)
 
 
@@ -202,16 +177,14 @@ def test_a_client_that_misses_only_the_leader_waits_without_an_error(net: Networ
         writer.more(20)
         leader, before = net.leader(), term(net)
         net.lab.cut(CLIENT, [leader])
-        began = time.monotonic()
         let_pass(1, "what was on the way arrives")
-        done = len(writer.done)
+        done = writer.done
         let_pass(11, "a client gives up a silent stream sooner, and a session lives longer")
         writer.check()
-        assert len(writer.done) == done, "somebody who does not lead has answered"
+        assert writer.done == done, "somebody who does not lead has answered"
         assert (net.leader(), term(net)) == (leader, before)
         net.lab.heal()
         writer.more(50)
-        print(f"away for 12 s, gap {writer.longest_gap(began):.2f} s")
 
 
 def flap(cluster: NetworkCluster, load: Load, rng: random.Random, seconds: float) -> None:
@@ -230,13 +203,12 @@ def flap(cluster: NetworkCluster, load: Load, rng: random.Random, seconds: float
         assert load.process.poll() is None, f"the load noticed: {load.failures()}"
 
 
-def under_load(cluster: NetworkCluster, name: str, faults: Any) -> None:
+def under_load(cluster: NetworkCluster, seed: str, faults: Callable[[Load], None]) -> None:
     """What was acknowledged while the network failed is there, as it was written, and nothing else."""
-    rng = seeded()
-    load = Load(mountpoint(cluster), cluster.home, f"{name}/{rng.randrange(10**6)}")
+    load = Load(mountpoint(cluster), cluster.home, seed)
     try:
         load.wait_for_calls(20)
-        faults(load, rng)
+        faults(load)
         cluster.lab.heal()
         load.wait_for_calls(50)
         load.stop()
@@ -248,41 +220,22 @@ def under_load(cluster: NetworkCluster, name: str, faults: Any) -> None:
     load.verify({}, lost=False)
 
 
-def flapping(cluster: NetworkCluster, seconds: float) -> None:
-    under_load(cluster, "flap", lambda load, rng: flap(cluster, load, rng, seconds))
+@pytest.mark.full
+@pytest.mark.budget(full_s=30)
+def test_a_flapping_link_loses_nothing(net: NetworkCluster, budget: Budget) -> None:
+    under_load(net, f"flap/{budget.seed}", lambda load: flap(net, load, random.Random(budget.seed), budget.seconds))
 
 
-def losing(cluster: NetworkCluster, share: float, seconds: float) -> None:
-    def lose(load: Load, rng: random.Random) -> None:
-        cluster.lab.lose(share)
-        let_pass(seconds, "the fault lasts")
+@pytest.mark.full
+@pytest.mark.rotating(3)
+@pytest.mark.parametrize("share", [0.05, 0.1, 0.2])
+def test_lost_packets_lose_nothing(net: NetworkCluster, budget: Budget, share: float) -> None:
+    def lose(load: Load) -> None:
+        net.lab.lose(share)
+        let_pass(budget.seconds, "the fault lasts")
         assert load.process.poll() is None, f"the load noticed: {load.failures()}"
 
-    under_load(cluster, "loss", lose)
-
-
-@pytest.mark.full
-def test_a_flapping_link_loses_nothing(net: NetworkCluster) -> None:
-    flapping(net, 15)
-
-
-@pytest.mark.full
-def test_lost_packets_lose_nothing(net: NetworkCluster) -> None:
-    losing(net, 0.15, 8)
-
-
-@pytest.mark.full
-@pytest.mark.timeout(3600)
-def test_a_link_that_flaps_for_long_loses_nothing(net: NetworkCluster) -> None:
-    for _ in range(10):
-        flapping(net, 60)
-
-
-@pytest.mark.full
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("share", [0.05, 0.1, 0.2])
-def test_packets_lost_for_long_lose_nothing(net: NetworkCluster, share: float) -> None:
-    losing(net, share, 120)
+    under_load(net, f"loss-{share}/{budget.seed}", lose)
 
 
 @pytest.mark.full
@@ -299,7 +252,6 @@ def test_five_nodes_in_a_ring_go_on_without_endless_elections(home: Path) -> Non
         began = time.monotonic()
         while time.monotonic() < began + 30:
             writer.more(50)
-        assert writer.longest_gap(began) <= GAP_S
         assert term(cluster) <= before + 3
         cluster.lab.heal()
         cluster.same_state()

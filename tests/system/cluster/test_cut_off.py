@@ -184,7 +184,7 @@ def test_a_client_whose_session_ended_works_on_without_an_error(home: Path) -> N
                 call.join(60)
             assert sorted(made) == [0, errno.ENOENT]
             assert reader.read(10) == b"ad"
-        wait_for(lambda: (kept / "new").exists() and not (kept / "old").exists(), "the new name", 20)
+        wait_for(lambda: (kept / "new").exists() and not (kept / "old").exists(), "the new name")
         assert (kept / "new").stat().st_mode != mode
         assert (here / "made").is_dir()
 

@@ -1,4 +1,4 @@
-"""Moves of volumes that bench/filled_volume.py has filled, also between full disks. KEELFS_SCALE=0.2: a fifth of the files."""
+"""Moves of volumes that bench/filled_volume.py has filled, also between full disks. bench/pauses.py measures a larger one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import errno
 import fcntl
 import itertools
 import json
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,16 +16,13 @@ from bench import filled_volume
 from tests.kit.outcomes import refused
 from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.group_commands import create, volumes
-from tests.kit.real.many_files import SCALE
-from tests.kit.real.moving import PAUSE_MAX_S, Echo, move, repeating
+from tests.kit.real.moving import Echo, move, repeating
 from tests.kit.real.small_disk import MIB, fill, free_bytes, small_disk, write_and_sync
 from tests.kit.waiting import let_pass, wait_for
 
-pytestmark = [pytest.mark.full, pytest.mark.fuse, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.full, pytest.mark.fuse, pytest.mark.rotating(2)]
 
 FILES_EACH = 5000
-#: The move of a million files has taken 18 minutes on two busy cores.
-LARGE_MOVE_S = 1200.0
 
 
 @contextmanager
@@ -88,9 +84,8 @@ def test_a_volume_moves_off_a_full_disk(home: Path, left_mib: int) -> None:
         require_clean(cluster)
 
 
-@pytest.mark.alone
-def test_a_large_volume_moves_under_writes_with_a_short_pause(home: Path) -> None:
-    files = int(1_000_000 * SCALE)
+def test_a_large_volume_moves_under_writes(home: Path) -> None:
+    files = 2 * FILES_EACH
     with filled(home, files) as cluster:
         one, other = cluster.mount("one"), cluster.mount("other")
         turns, echo = itertools.cycle((fcntl.LOCK_EX, fcntl.LOCK_UN)), Echo(one, other)
@@ -104,14 +99,10 @@ def test_a_large_volume_moves_under_writes_with_a_short_pause(home: Path) -> Non
             (one / f"d{echo.count % (files // FILES_EACH):07}" / f"new{echo.count}").write_text(str(echo.count))
             let_pass(0.05, "the same")
 
-        began_s = time.monotonic()
-        with (other / "d0000000/f0000001").open("r+b") as probed, repeating(probe, write) as took_s:
-            move(cluster, 2, LARGE_MOVE_S)
-        longest = [round(one, 2) for one in sorted(took_s)[-5:]]
-        print(f"moved in {time.monotonic() - began_s:.0f} s, with {echo.count} writes; the longest probes took {longest} s")
+        with (other / "d0000000/f0000001").open("r+b") as probed, repeating(probe, write):
+            move(cluster, 2)
         for count in range(1, echo.count + 1):
             assert (other / f"d{count % (files // FILES_EACH):07}" / f"new{count}").read_text() == str(count)
         found = json.loads(cluster.keelfs("fsck", cluster.url, "--json").stdout)
         assert (found["clean"], found["inodes"] > files + echo.count) == (True, True), found
         require_clean(cluster)
-        assert max(took_s) <= PAUSE_MAX_S

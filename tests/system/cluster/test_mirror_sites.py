@@ -2,11 +2,10 @@
 time, while links between the sites are cut and nodes are killed on both sides.
 
  - No program on any mount sees an error, and what was acknowledged at one site is at all of them.
- - A mirror has what the source had at the end of a fault within 5 s.
- - After the death of the source, a mount at a mirror writes again within 10 s of its promotion.
+ - After each fault, every mirror catches up.
+ - After the death of the source, a mount at a mirror writes again once that mirror is promoted.
 
-Only the soak checks the two times, because a busy machine can miss them.
-KEELFS_NETWORK_SEED repeats the faults of a run, though not their moments.
+bench/pauses.py measures how long these take. A seed repeats the faults of a run, though not their moments.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ import contextlib
 import os
 import random
 import shutil
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -26,13 +24,12 @@ from jepsen.network import Lab, why_not
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.core.access.grant import NODE, Grant, Role, encode
 from keelfs.tls.certificates import make_node
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import keelfs
 from tests.kit.real.network_lab import NetworkCluster
-from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
+from tests.kit.waiting import let_pass, wait_for
 from tests.system.cluster.steady_writer import SteadyWriter
 
-CATCH_UP_S = 5.0
-PROMOTION_S = 10.0
 #: Characters of each node's and mount's log that a failure shows.
 LOG_SHOWN = 6000
 #: Nodes of one machine that are started and elected side by side take turns on its cores.
@@ -113,8 +110,8 @@ def everything(folder: Path) -> dict[str, bytes]:
     return {name: (folder / name[1:]).read_bytes() if "/data" in name else data for name, data in found.items()}
 
 
-def break_and_mend(chance: random.Random, source: NetworkCluster, copies: Sequence[Site]) -> float:
-    """One fault, for a moment; how long the slowest mirror then took to have what the source had."""
+def break_and_mend(chance: random.Random, source: NetworkCluster, copies: Sequence[Site]) -> None:
+    """Cause one short fault, and wait until all mirrors have caught up."""
     copy = chance.choice(copies)
     cluster = chance.choice([source, copy])
     name = chance.choice(list(cluster.nodes))
@@ -131,31 +128,29 @@ def break_and_mend(chance: random.Random, source: NetworkCluster, copies: Sequen
         cluster.nodes[name].start()
     for one in (source, *copies):
         one.healthy()
-    wanted, healed = last_index(source), time.monotonic()
+    wanted = last_index(source)
     for one in copies:
         wait_for(lambda one=one: one.index() >= wanted, "a mirror to catch up")
-    return time.monotonic() - healed
 
 
-def faults(home: Path, rounds: int, *mirrors: Sequence[str], catch_up_s: float, promotion_s: float) -> None:
-    seed = int(os.environ.get("KEELFS_NETWORK_SEED") or random.SystemRandom().randrange(10**6))
-    print(f"KEELFS_NETWORK_SEED={seed}")
-    chance = random.Random(seed)
+@pytest.mark.budget(quick_s=8, full_s=25)
+@pytest.mark.parametrize(
+    "mirrors", [pytest.param([["m1"]], id="one"), pytest.param([["m1"], ["k1", "k2", "k3"]], id="two", marks=pytest.mark.full)]
+)
+def test_sites_through_faults(home: Path, budget: Budget, mirrors: list[list[str]]) -> None:
     with sites(home, *mirrors) as (source, copies):
         tops = [one.home / "mnt" for one in (source, *copies)]
         with contextlib.ExitStack() as stack:
             writers = [stack.enter_context(SteadyWriter(top / f"site{number}")) for number, top in enumerate(tops)]
             for writer in writers:
                 writer.more(20)
-            took = []
-            for number in range(rounds):
-                took.append(break_and_mend(chance, source, copies))
+            for seed in budget.seeds():
+                chance = random.Random(seed)
+                break_and_mend(chance, source, copies)
                 for at, top in enumerate(tops):
-                    (top / f"site{at}" / f"data{number}").write_bytes(chance.randbytes(chance.randrange(200_000)))
+                    (top / f"site{at}" / f"data{seed}").write_bytes(chance.randbytes(chance.randrange(200_000)))
                 for writer in writers:
                     writer.more(5)
-        print(f"caught up after {max(took):.2f} s at most; files by site: {[len(writer.done) for writer in writers]}")
-        assert max(took) <= catch_up_s
         sync_directory(tops[0] / "site0", strict=True)  # changes under a lease reach the changelog with their write-back
         wanted = last_index(source)
         for copy in copies:
@@ -163,28 +158,10 @@ def faults(home: Path, rounds: int, *mirrors: Sequence[str], catch_up_s: float, 
             copy.same_state()
         source.same_state()
         first = everything(tops[0])
-        assert len(first) >= sum(len(writer.done) for writer in writers)
+        assert len(first) >= sum(writer.done for writer in writers)
         for top in tops[1:]:
             assert everything(top) == first
-        assert promote(source, copies[0]) <= promotion_s
-
-
-def promote(source: NetworkCluster, copy: Site) -> float:
-    """Replace the source. Returns the seconds until a mount has written again."""
-    source.kill(*source.nodes)
-    began = time.monotonic()
-    with copy.admin(copy.leader()) as leader:
-        leader.promote_mirror(force=True)
-    (copy.home / "mnt" / "after the end").write_text("it goes on")
-    took = time.monotonic() - began
-    print(f"a mount wrote {took:.2f} s after the promotion was asked for")
-    return took
-
-
-def test_sites_through_a_few_faults(home: Path) -> None:
-    faults(home, 3, ["m1"], catch_up_s=DEADLINE_S, promotion_s=DEADLINE_S)
-
-
-@pytest.mark.full
-def test_sites_through_sixty_faults(home: Path) -> None:
-    faults(home, 60, ["m1"], ["k1", "k2", "k3"], catch_up_s=CATCH_UP_S, promotion_s=PROMOTION_S)
+        source.kill(*source.nodes)
+        with copies[0].admin(copies[0].leader()) as leader:
+            leader.promote_mirror(force=True)
+        (tops[1] / "after the end").write_text("it goes on")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.trees import sums
 from tests.kit.waiting import wait_for
@@ -102,17 +103,17 @@ def _load(home: Path, chance: random.Random, stop: threading.Event) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(3))
-def test_nothing_is_missing_after_many_kills(home: Path, seed: int) -> None:
-    chance, stop = random.Random(seed), threading.Event()
+def test_nothing_is_missing_after_many_kills(home: Path, budget: Budget) -> None:
+    stop = threading.Event()
     with Cluster(home) as cluster, ThreadPoolExecutor(1) as threads:
         cluster.start("--block-size", "1MiB")
         home = cluster.mount("mnt")
         away = cluster.mirror("m1", "--store", f"file://{cluster.home}/own")
         try:
             away.server.start()
-            loading = threads.submit(_load, home, random.Random(seed), stop)
-            for _ in range(25):
+            loading = threads.submit(_load, home, random.Random(budget.seed), stop)
+            for seed in budget.seeds():
+                chance = random.Random(seed)
                 assert not stop.wait(chance.uniform(0.5, 4))
                 if chance.random() < 0.3:
                     away.server.kill()

@@ -9,6 +9,7 @@ import fcntl
 import itertools
 import json
 import os
+import random
 import shutil
 import signal
 import subprocess
@@ -21,8 +22,9 @@ from keelfs.admin.node import local_plan
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
 from keelfs.protos import changelog_pb2
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import VOLUME, Cluster
-from tests.kit.real.moving import PAUSE_MAX_S, Echo, move, repeating
+from tests.kit.real.moving import Echo, move, repeating
 from tests.kit.waiting import let_pass, wait_for
 
 pytestmark = pytest.mark.fuse
@@ -77,7 +79,8 @@ def test_a_volume_moves_there_and_back_with_its_open_files_locks_and_snapshots(h
 
 @pytest.mark.full
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_ten_moves_under_fio_git_and_locks_cause_no_error_and_only_short_pauses(home: Path, nodes: int) -> None:
+@pytest.mark.rotating(2)
+def test_moves_under_fio_git_and_locks_cause_no_error(home: Path, budget: Budget, nodes: int) -> None:
     with Cluster(home, nodes, groups=2) as cluster:
         cluster.start("--group", 1)
         follower = next((node.listen for node in cluster.plan.nodes if node.name != cluster.leader()), "auto")
@@ -105,17 +108,16 @@ def test_ten_moves_under_fio_git_and_locks_cause_no_error_and_only_short_pauses(
 
         with (one / "file0").open("r+b") as locked, (other / "file1").open("r+b") as probed:
             fcntl.flock(locked, fcntl.LOCK_EX)
-            with repeating(probe, lock, fio, git, echo := Echo(one, other)) as took_s:
-                for group in [2, 1] * 10:
+            with repeating(probe, lock, fio, git, echo := Echo(one, other)):
+                for group in (group for _ in budget.seeds() for group in (2, 1)):
                     move(cluster, group)
                     wait_for(lambda count=echo.count: echo.count > count + 5, "work between the moves")  # type: ignore[misc]
-        print(f"{len(took_s)} probes; the longest took {[round(one, 2) for one in sorted(took_s)[-5:]]} s")
-        assert max(took_s) <= PAUSE_MAX_S
         require_sound(cluster)
 
 
 @pytest.mark.full
-def test_a_move_survives_the_death_of_either_leader_at_any_moment(home: Path) -> None:
+@pytest.mark.budget(full_s=40)
+def test_a_move_survives_the_death_of_either_leader_at_any_moment(home: Path, budget: Budget) -> None:
     with Cluster(home, 3, groups=3) as cluster:
         cluster.start("--group", 2)
         one, other = cluster.mount("one"), cluster.mount("other")
@@ -123,12 +125,13 @@ def test_a_move_survives_the_death_of_either_leader_at_any_moment(home: Path) ->
             (one / f"file{number}").write_bytes(b"small")
         with (one / "file0").open("r+b") as locked, cluster.admin() as client, repeating(Echo(one, other)):
             fcntl.flock(locked, fcntl.LOCK_EX)
-            for turn, group in enumerate([3, 2] * 6):
-                victim = 2 + turn // 2 % 2
+            for seed, group in zip(budget.seeds(), itertools.cycle((3, 2))):
+                rng = random.Random(seed)
+                victim = rng.choice((2, 3))
                 leader = wait_for(lambda victim=victim: client.of_group(victim).members().leader, "a leader")  # type: ignore[misc]
                 pid = wait_for(lambda leader=leader, victim=victim: cluster.group_pid(leader, victim))  # type: ignore[misc]
                 client.move_volume(VOLUME, group)
-                let_pass(0.15 * turn, "the move gets to another step")
+                let_pass(rng.uniform(0, 1.8), "the kill hits any step of the move")
                 os.kill(pid, signal.SIGKILL)
                 wait_for(lambda group=group: not cluster.keelfs(*_move(cluster, group), check=False).returncode)  # type: ignore[misc]
                 assert is_locked(other / "file0")

@@ -11,7 +11,6 @@ import random
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -37,17 +36,14 @@ class Writer(threading.Thread):
         super().__init__(daemon=True, name=mount.name)
         self.mount, self.other = mount, self
         self.published: list[str] = []
-        self.longest_s = 0.0
         self.error: Exception | None = None
         self.has_ended = threading.Event()
 
     def run(self) -> None:
         try:
             (self.mount / self.name).mkdir()
-            while not self.has_ended.wait(0.05):
-                began_s = time.monotonic()
+            while not self.has_ended.wait(0.2):
                 self._step(f"{self.name}-{len(self.published)}")
-                self.longest_s = max(self.longest_s, time.monotonic() - began_s)
         except Exception as error:
             self.error = error
 
@@ -119,13 +115,13 @@ def roll(cluster: Cluster, release: Path, writers: Sequence[Writer]) -> None:
     """Change the nodes one by one. In each mixed cluster, both releases lead."""
     for name in cluster.nodes:
         replace(cluster, name, release)
-        advance(writers, 5)
+        advance(writers, 2)
         cluster.nodes[name].start()
         for leader in dict.fromkeys((name, "n3")):
             cluster.healthy()
             if cluster.leader() != leader:
                 cluster.keelfs("cluster", "transfer", cluster.address, "--to", leader)
-            advance(writers, 15)
+            advance(writers, len(SIZES))
         cluster.same_state()
 
 
@@ -216,7 +212,6 @@ def test_two_consecutive_releases_work_together(home: Path) -> None:
             one.has_ended.set()
             one.join()
             assert one.error is None
-            print(f"\nthe {one.name} mount wrote {len(one.published)} files; its longest step took {one.longest_s:.1f} s")
         wanted = {name: contents(name) for one in writers for name in one.published[-KEPT:]}
         for one in writers:
             assert {path.name: path.read_bytes() for path in (one.mount / "shared").iterdir()} == wanted

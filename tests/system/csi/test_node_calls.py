@@ -16,6 +16,7 @@ from grpc import StatusCode
 
 from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
+from tests.kit.budget import Budget
 from tests.kit.csi.controller_scene import capability
 from tests.kit.csi.node_scene import Scene, refused, staging
 from tests.kit.real.cluster import Cluster
@@ -190,23 +191,23 @@ def test_a_link_in_a_shared_mount_cannot_bind_the_nodes_files(scene: Scene) -> N
     scene.call("UnstageVolume", "link")
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.full)])
-def test_calls_are_cancelled_and_the_driver_is_killed_in_them(scene: Scene, rounds: int) -> None:
+def test_calls_are_cancelled_and_the_driver_is_killed_in_them(scene: Scene, budget: Budget) -> None:
     """The moments vary. Whichever they hit, the repeated call must succeed."""
-    for number in range(rounds):
+    for seed in budget.seeds():
+        rng = random.Random(seed)
         for method in CYCLE:
             call = scene.begin(method)
             let_pass(
-                random.choice((0.01, 0.05, 0.5) if "tage" in method else (0.005, 0.02, 0.05)) * random.random(),
+                rng.choice((0.01, 0.05, 0.5) if "tage" in method else (0.005, 0.02, 0.05)) * rng.random(),
                 "the cancellation hits any step",
             )
             call.cancel()
-            if number % 3 != 2:
+            if seed % 3 != 2:
                 scene.kill_driver()
                 scene.start()
             scene.insist(method)
             if method == "PublishVolume":
-                (scene.target() / "round").write_text(str(number))
+                (scene.target() / "round").write_text(str(seed))
                 assert len(scene.mounts()) == 2
         wait_for(lambda: not scene.leftovers(), "the removal of everything", every_s=0.05)
-        assert (scene.shared / "a/round").read_text() == str(number)
+        assert (scene.shared / "a/round").read_text() == str(seed)

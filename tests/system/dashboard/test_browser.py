@@ -390,6 +390,7 @@ def test_mirrors_at_the_source_and_at_the_mirror(admin, scene):
 
 @pytest.mark.parametrize("part", range(5))
 @pytest.mark.sampled(5)
+@pytest.mark.rotating(4)
 def test_every_page_suits_phones_screen_readers_and_the_dark(admin, part):
     page, axe = admin.page, Axe()
     admin.open("/sessions")

@@ -7,7 +7,6 @@ import contextlib
 import os
 import re
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -92,38 +91,28 @@ async def _fill(url: str, count: int) -> None:
     await meta.close()
 
 
-def _figures(pid: int) -> tuple[float, int]:
-    """CPU time in seconds, and the peak of memory in MiB."""
-    ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
-    peak = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK"), int(peak[1]) >> 10
+def _peak_mib(pid: int) -> int:
+    return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) >> 10
 
 
 @pytest.mark.full
 @pytest.mark.fuse
-@pytest.mark.timeout(1800)
-def test_a_million_keys_in_one_directory_that_is_being_written_to(home: Path) -> None:
-    """With -s, prints what it costs. KEELFS_TEST_KEYS gives another number of keys."""
-    count = int(os.environ.get("KEELFS_TEST_KEYS", 1_000_000))
+def test_pages_of_keys_in_a_directory_that_is_being_written_to(home: Path) -> None:
+    """bench/listings.py measures a million keys."""
+    count = 10_000
     with Cluster(home) as cluster:
         cluster.start()
         keys = Keys(cluster)
         keys.add("team", bucket="all")
         asyncio.run(_fill(cluster.url, count))
         with Gateway(keys) as gateway:
-            found, token, pages, before_s = 0, [b""], [], _figures(gateway.process.pid)[0]
+            found, token = 0, [b""]
             while token:
-                began_s = time.monotonic()
                 page = gateway.raw("GET", f"/all?list-type=2&continuation-token={quote(token[0])}")[1]
-                pages.append(time.monotonic() - began_s)
                 names, token = re.findall(rb"<Key>(.*?)<", page), re.findall(rb"<NextContinuationToken>(.*?)<", page)
                 assert names == [b"%07d" % number for number in range(found, found + 1000)]
                 found += 1000
                 assert gateway.raw("PUT", f"/all/-{found}")[0] == 200
-            cpu_s, peak = _figures(gateway.process.pid)
-    print(
-        f"{count} keys in {sum(pages):.1f} s, first page {pages[0]:.1f} s; gateway: {cpu_s - before_s:.1f} s of CPU, {peak} MiB"
-    )
     assert found == count
 
 
@@ -134,8 +123,7 @@ def test_the_memory_of_an_upload_does_not_grow_with_its_size(keys: Keys, folder:
     with Gateway(keys) as gateway:
         s3 = gateway.client()
         s3.complete_multipart_upload(**upload_parts(s3, bucket, "k", *[part] * 16))
-        cpu_s, peak = _figures(gateway.process.pid)
-    print(f"1 GiB in 16 parts: {cpu_s:.1f} s of CPU, {peak} MiB")
+        peak = _peak_mib(gateway.process.pid)
     assert (folder / "k").stat().st_size == 1 << 30
     assert peak < 512
     (folder / "k").unlink()

@@ -62,6 +62,7 @@ def documented(section: str) -> set[str]:
 
 
 @pytest.mark.parametrize("file", FILES)
+@pytest.mark.rotating(6)
 def test_s3_tests_fails_in_the_documented_cases_only(file: str, keys: Keys, home: Path) -> None:
     place, own = installed("s3-tests", _S3_TESTS), Keys(keys.cluster, "suite.toml")
     for name in ("main", "alt"):
@@ -101,6 +102,7 @@ def test_litmus_fails_in_the_documented_cases_only(keys: Keys, folder: Path, hom
 
 
 @pytest.mark.parametrize("which", ["gateway", "secure"])
+@pytest.mark.rotating(2)
 def test_the_aws_command_line(which: str, request: pytest.FixtureRequest, folder: Path, home: Path) -> None:
     gateway, place = request.getfixturevalue(which), CACHE / "awscli"
     if not (place / "bin/aws").exists():

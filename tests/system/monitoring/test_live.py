@@ -245,6 +245,7 @@ def test_the_store_fails(site: Site) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.rotating(2)
 def test_a_majority_dies(site: Site, count: int) -> None:
     leader = site.cluster.leader()
     dead = sorted(site.cluster.nodes, key=lambda name: name != leader)[:count]

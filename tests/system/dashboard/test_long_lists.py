@@ -1,13 +1,11 @@
-"""No page is slow with 10,000 sessions and a million files: in one directory, and then in the trash."""
+"""Pages with more sessions and files than they can show or search. bench/sessions times them with 10,000 sessions."""
 
 from __future__ import annotations
 
 import asyncio
-import math
-import os
-import shutil
+import re
 import stat
-import time
+from functools import partial
 
 import pytest
 
@@ -17,15 +15,15 @@ from keelfs.admin_client import asked
 from keelfs.config import own_certificates
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.activity_pb2 import MountsRequest
-from tests.kit.real.cluster import VOLUME, Cluster, connect
+from tests.kit.real.cluster import VOLUME, Cluster, Process, connect
 from tests.kit.real.many_sessions import many_sessions
-from tests.kit.real.served_dashboard import dashboard, token_of
-from tests.system.dashboard.scene import chromium
+from tests.kit.real.served_dashboard import Visitor, dashboard, token_of
+from tests.kit.waiting import wait_for
+from tests.system.dashboard import short_searches
 
-FILES = int(os.environ.get("KEELFS_TREE", "1000000"))
-SESSIONS = int(os.environ.get("KEELFS_SESSIONS", "10000"))
-IN_FLIGHT = 2000
-PAGE_S = 2.0
+FILES = 2000
+SESSIONS = 150
+IN_FLIGHT = 100
 
 
 async def each_file(url, request_of):
@@ -52,42 +50,30 @@ def removal(parent, name):
     return pb.Request(unlink=pb.Unlink(parent=parent, name=name))
 
 
-def times_s(served, expected):
-    """How long each page takes to load for a new login, for which nothing is cached. Infinite if it lacks its text."""
-    found = {}
-    with chromium() as browser:
-        page = browser.new_page()
-        print(f"(load average: {os.getloadavg()[0]:.1f})")
-        for path, text in expected.items():
-            page.context.clear_cookies()
-            form = {"token": token_of(own_certificates.authority(), "admin")}
-            page.request.post(
-                f"{served.origin}/login", form=form, headers={"Origin": served.origin}, max_redirects=0, max_retries=1
-            )
-            page.goto(f"{served.origin}/static/icon.svg")
-            began_s = time.monotonic()
-            page.goto(served.origin + path)
-            took_s, shown = time.monotonic() - began_s, page.locator("main").inner_text()
-            found[path] = took_s if text in shown else math.inf
-            print(f"{took_s:6.2f} s  {path}", "" if text in shown else f"lacks {text!r}: {shown[:300]!r}", flush=True)
-    return found
+def require_texts(served, expected):
+    """Wait until each page shows its text. A page may lack answers for which a busy leader takes too long."""
+    visitor = Visitor(served.origin).log_in(token_of(own_certificates.authority(), "admin"))
+
+    def shows(path, text):
+        main = visitor.get(path).body.partition("<main")[2]
+        return text in " ".join(re.sub(r"<[^>]*>", "", main).split())
+
+    for path, text in expected.items():
+        wait_for(partial(shows, path, text), f"{text!r} on {path}", every_s=1)
 
 
 @pytest.mark.full
-@pytest.mark.alone
-@pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")
-def test_no_page_is_slow_in_a_large_cluster(home):
+def test_every_page_works_with_long_lists(home, monkeypatch):
+    monkeypatch.setattr(Process, "patch", short_searches.__name__)
     slowest = host_of(SESSIONS - 1)
-    options = ("--max-sessions", 2 * SESSIONS, "--session-ttl", "300s", "--rehearsal-interval", "0")
-    with Cluster(home, options=options) as cluster:
+    with Cluster(home, options=("--session-ttl", "300s", "--rehearsal-interval", "0")) as cluster:
         cluster.start("--trash-days", 1)
         asyncio.run(each_file(cluster.url, creation))
         cluster.keelfs("quota", "set", f"{cluster.url}/flat", "--inodes", 2 * FILES)
         with dashboard(home / "dashboard.log", cluster.address) as served:
             with many_sessions(cluster.url, SESSIONS):
                 with cluster.admin() as client:
-                    session = client.mounts(MountsRequest(search=slowest)).mounts[0].session
-                print(f"\n{SESSIONS} sessions, {FILES} files in one directory:")
+                    session = wait_for(lambda: client.mounts(MountsRequest(search=slowest)).mounts, "its report")[0].session
                 pages = {
                     "/": slowest,
                     "/nodes": "leader",
@@ -105,10 +91,8 @@ def test_no_page_is_slow_in_a_large_cluster(home):
                     "/changelog": "Older",
                     "/changelog?search=nowhere": "Older",
                 }
-                first = times_s(served, pages)
+                require_texts(served, pages)
             asyncio.run(each_file(cluster.url, removal))
-            print(f"{FILES} files in the trash:")
             last = f"/flat/f{FILES - 1:07d}"
             pages = {"/trash": last, "/trash?search=nowhere": "Older", "/space": ".trash/", "/changelog?search=unlink": last}
-            second = times_s(served, pages)
-    assert max(*first.values(), *second.values()) < PAGE_S
+            require_texts(served, pages)

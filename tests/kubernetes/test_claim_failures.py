@@ -77,7 +77,7 @@ def test_a_retained_directory_is_neither_deleted_nor_given_to_the_next_claim(rel
     namespace.claim("data", **chosen)
     wait_for_event(namespace, "data", "was not created for this claim")
     namespace.delete("pvc", "data")
-    assert quotas(release)[f"/soak/{namespace.name}/data"] == 1 << 30
+    assert quotas(release)[f"/named/{namespace.name}/data"] == 1 << 30
 
 
 def test_claims_end_without_a_controller_and_their_data_follows(release: Release, namespace: Namespace) -> None:
@@ -108,11 +108,11 @@ def test_many_claims_bind_while_the_leading_controller_is_killed(release: Releas
             release.cluster.nodes[pod["spec"]["nodeName"]].run("ctr", "-n", "k8s.io", "tasks", "kill", "-s", "KILL", container)
     volumes = [volume_of(namespace, name) for name in names]
     print(f"{len(names)} claims were bound after {time.monotonic() - began_s:.0f} s")
-    assert {path for path in quotas(release) if path.startswith(f"/soak/{namespace.name}/")} == set(map(path_of, volumes))
+    assert {path for path in quotas(release) if path.startswith(f"/named/{namespace.name}/")} == set(map(path_of, volumes))
     namespace.delete("namespace", namespace.name)
     for volume in volumes:
         wait_until_gone(namespace, volume)
-    assert not [path for path in quotas(release) if path.startswith(f"/soak/{namespace.name}/")]
+    assert not [path for path in quotas(release) if path.startswith(f"/named/{namespace.name}/")]
     release.wait()
 
 

@@ -1,0 +1,12 @@
+"""A patch for servers and the dashboard: searches reach their limits in a small volume."""
+
+from __future__ import annotations
+
+from jepsen import defects
+from keelfs.dashboard import change_search
+from keelfs.metaserver.admin import recent_trash
+
+
+def patch() -> None:
+    defects.patch(recent_trash, READ_MAX=1000)
+    defects.patch(change_search, SEARCH_S=0)
