@@ -21,7 +21,7 @@ from typing import Final
 from bench import filled_volume, load
 from bench.latencies import percentiles
 from bench.nodes import LEADER, ThreeNodes, make_volume, raft_groups
-from bench.programs import BenchError, wait_until
+from bench.programs import BenchError, run, wait_until
 from bench.questions import command_s
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.local_plan import LocalPlan
@@ -91,7 +91,7 @@ def _mirror(home: Path) -> None:
         listen = f"127.0.0.1:{port}"
         make_node(plan.certs, "mirror", ["127.0.0.1"])
         node = (data, "--name=mirror", f"--listen={listen}", f"--certs={plan.certs}")
-        command_s(plan, "mirror", "create", "--source", plan.authority, *node)
+        run([sys.executable, "-m", "keelfs", "mirror", "create", "--source", plan.authority, *node])
         stack.callback(stop_child, server := spawn(["server", data], log))
         mirror = stack.enter_context(closing(AdminClient([f"127.0.0.1:{port + 1}"], tls=plan.client_tls)))
         _report("at a mirror", plan, lambda: None, listen)
@@ -113,7 +113,7 @@ def _mirror(home: Path) -> None:
 def _move(home: Path, files: int) -> None:
     with raft_groups(home / "groups", 2) as servers:
         plan, url = servers.supervisor.plan, f"keel://{servers.listen(1)}/{_VOLUME}"
-        command_s(plan, "format", url, "--store", servers.store, "--group=1")
+        command_s(plan, "format", url, "--store", servers.store, "--group=1", "--trash-days=0")
         servers.supervisor.stop()
         objects = Path(servers.store.removeprefix("file://"))
         filled_volume.fill(plan.data(plan.nodes[0]), _VOLUME, files // _FILES_EACH, _FILES_EACH, objects=objects)

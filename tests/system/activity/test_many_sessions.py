@@ -21,23 +21,24 @@ SESSIONS = 200
 @pytest.mark.full
 def test_sessions_at_a_proxy_are_counted_and_listed(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     slowest = host_of(SESSIONS - 1)
-    with Cluster(home, 2, ("--session-ttl", "300s"), learners=1) as cluster:
-        metrics = f"127.0.0.1:{free_ports(1, 1)[0]}"
-        cluster.nodes["n1"].arguments += ["--metrics", metrics]
+    with Cluster(home, 4, ("--session-ttl", "300s"), learners=1) as cluster:
+        metrics = {name: f"127.0.0.1:{port}" for name, port in zip(cluster.nodes, free_ports(4, 1), strict=True)}
+        for name, node in cluster.nodes.items():
+            node.arguments += ["--metrics", metrics[name]]
         cluster.start()
         # Mounts would choose by round trips, which a busy machine distorts. This node is a learner, so it stays a proxy.
-        monkeypatch.setenv("KEELFS_PREFER_NODE", cluster.place("n2").listen)
+        monkeypatch.setenv("KEELFS_PREFER_NODE", cluster.place("n4").listen)
 
         def mounts(**query: object) -> Any:
-            with cluster.admin("n1") as leader:
+            with cluster.admin(cluster.leader()) as leader:
                 return leader.mounts(activity_pb2.MountsRequest(**query))
 
         def proxied() -> int:
-            with cluster.admin("n1") as leader:
+            with cluster.admin(cluster.leader()) as leader:
                 return sum(bool(session.proxy) for session in leader.status().sessions)
 
         def connected() -> float:
-            return scrape_at(metrics)("keelfs_sessions", state="connected")
+            return scrape_at(metrics[cluster.leader()])("keelfs_sessions", state="connected")
 
         with many_sessions(cluster.url, SESSIONS):
             wait_for(lambda: proxied() == SESSIONS, "all sessions to be at the proxy", every_s=0.5)

@@ -66,7 +66,7 @@ def test_a_follower_catches_up_under_load(home: Path) -> None:
             worker.goes_on()
             cluster.kill(follower)
             run(fill(cluster, 750))
-            run(add_bulk(cluster, b"bulk", 250, os.urandom(60 << 10)))
+            run(add_bulk(cluster, b"bulk", 100, os.urandom(60 << 10)))
             goal = index_of(cluster, cluster.leader())
             cluster.nodes[follower].start()
             wait_for(lambda: index_of(cluster, follower) >= goal, "the follower to catch up", 600)

@@ -94,5 +94,10 @@ def test_every_page_works_with_long_lists(home, monkeypatch):
                 require_texts(served, pages)
             asyncio.run(each_file(cluster.url, removal))
             last = f"/flat/f{FILES - 1:07d}"
-            pages = {"/trash": last, "/trash?search=nowhere": "Older", "/space": ".trash/", "/changelog?search=unlink": last}
+            pages = {
+                "/trash": last,
+                "/trash?search=nowhere": "Older",
+                "/space?path=flat": "There are no entries",
+                "/changelog?search=unlink": last,
+            }
             require_texts(served, pages)
