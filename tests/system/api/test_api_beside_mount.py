@@ -11,6 +11,7 @@ import os
 import random
 import stat
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ import pytest
 
 import keelfs
 from keelfs.api.xattrs import acl_name, acl_value
+from tests.kit.budget import Budget
 from tests.kit.real.file_calls import rename
 from tests.kit.real.users import USERS, User, as_user
 
@@ -133,8 +135,8 @@ def tree(top: Path) -> dict[str, object]:
     return found
 
 
-def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...], leases: bool) -> list[str]:
-    """Returns the differences, or else the errors that occurred."""
+def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...], leases: bool) -> tuple[list[str], set[str]]:
+    """Return the differences, and the errors that occurred."""
     rng, tops, errors = random.Random(seed), (here / "0", here / "1"), set()
     for top in tops:
         top.mkdir()
@@ -145,21 +147,27 @@ def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...]
             os.umask(rng.choice((0, 0, 0o022, 0o077)))
             got = outcome(call, (one, other)[which], user)
             if got != "EXDEV" and got != (wanted := outcome(call, Mounted(tops[1 - which]), user)):
-                return [f"step {step}, uid {user.uid}: {name}: {got!r}, not {wanted!r}", str(tree(tops[0]))]
+                return [f"step {step}, uid {user.uid}: {name}: {got!r}, not {wanted!r}", str(tree(tops[0]))], errors
             errors |= {got} if isinstance(got, str) and got.startswith("E") else set()
             if step % 50 == 49 and tree(tops[0]) != tree(tops[1]):
-                return [f"step {step}, uid {user.uid}: {name}: the trees differ", *(str(tree(top)) for top in tops)]
-    return sorted(errors)
+                return [f"step {step}, uid {user.uid}: {name}: the trees differ", *(str(tree(top)) for top in tops)], errors
+    return [], errors
 
 
 @pytest.mark.parametrize(
-    ("users", "seed", "leases"),
+    ("users", "leases"),
     [
-        pytest.param((ROOT,), 0, False, id="root"),
-        pytest.param((ROOT, *USERS), 1, False, id="users"),
-        *(pytest.param((ROOT, *USERS), seed, seed % 3 == 0, id=str(seed), marks=pytest.mark.full) for seed in range(2, 16)),
+        pytest.param((ROOT,), False, id="root"),
+        pytest.param((ROOT, *USERS), False, id="users"),
+        pytest.param((ROOT, *USERS), True, id="leases", marks=pytest.mark.full),
     ],
 )
-def test_random_calls(url: str, here: Path, users: tuple[User, ...], seed: int, leases: bool) -> None:
-    errors = as_user(ROOT, lambda: compare(url, here, seed, 500, users, leases))
-    assert {"ENOENT", "EEXIST", "EACCES" if len(users) > 1 else "ENOTDIR"} <= set(errors), "\n".join(errors)
+@pytest.mark.budget(full_s=6)
+def test_random_calls(url: str, here: Path, users: tuple[User, ...], leases: bool, budget: Budget) -> None:
+    missing = {"ENOENT", "EEXIST", "EACCES" if len(users) > 1 else "ENOTDIR"}
+    while missing:  # a single round may not meet each of these errors
+        for seed in budget.seeds():
+            (top := here / str(seed)).mkdir()
+            differences, errors = as_user(ROOT, partial(compare, f"{url}/{seed}", top, seed, 500, users, leases))
+            assert not differences, "\n".join(differences)
+            missing -= errors

@@ -28,6 +28,7 @@ import pytest
 import keelfs
 from keelfs.api import runner
 from keelfs.api.client import Client
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.users import User, as_user, refusal_to
 from tests.kit.stores.lake import Lake
@@ -83,8 +84,8 @@ def busy(volume: keelfs.Volume) -> Iterator[None]:
             thread.join()
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.full)])
-def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here: Path, rounds: int) -> None:
+@pytest.mark.budget(quick_s=0, full_s=5)
+def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here: Path, budget: Budget) -> None:
     volume.write_bytes("samples", DATA)
     parents_socket, session = volume.run(socket_of), volume.run(session_of)
 
@@ -97,7 +98,7 @@ def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here:
         samples.read(10)
         volume.remove("samples")
         log.write(b"not stored yet")
-        for _ in range(rounds):
+        for _ in budget.seeds():
             workers = [multiprocessing.get_context("fork").Process(target=work, args=(n,), daemon=True) for n in range(4)]
             for worker in workers:
                 worker.start()

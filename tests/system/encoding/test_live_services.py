@@ -1,4 +1,4 @@
-"""Encrypted volumes with three nodes, presigned URLs and a real key service. All are in the soak."""
+"""Encrypted volumes with three nodes, presigned URLs and a real key service."""
 
 from __future__ import annotations
 

@@ -218,14 +218,13 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
 
 @pytest.mark.full
 def test_a_group_serves_an_encrypted_volume_without_its_key(server: Cluster) -> None:
-    """In the soak, because a busy machine can make the mounts avoid the only member."""
     url, key, group = server.url_of("shared"), new_key(server, "shared"), ("--cache-group", "all", "--no-group-encryption")
     server.keelfs("format", url, "--store", server.store, "--compression", "zstd", *key)
     cache, data = server.home / "member.cache", marked(MIB) + bytes(MIB) + marked(MIB)
     member = Process(["client", "cache", url, *group, "--cache-dir", cache], server.home / "member.log")
     member.start()
     try:
-        options = (*key, *group, "--group-weight", 0, "--cache-size", 0)
+        options = (*key, *group, "--group-weight", 0, "--cache-size", 0, "--group-timeout", "60s")
         (server.mount("writer", *options, url=url) / "file").write_bytes(data)
         server.unmount("writer")
         wait_for(lambda: any(cache.rglob(f"*_{len(data)}.group")), "the member to have the block")

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
 from tests.system.fuse.shell import needs, sh
@@ -110,7 +111,10 @@ class Postgres:
             assert self.child.wait(250) == 0, self.said()
 
 
-def bench_and_crash(here: Path, home: Path, seconds: int) -> None:
+@needs_postgres
+@pytest.mark.full
+@pytest.mark.budget(full_s=10)
+def test_postgres_recovers_from_a_kill_with_everything_acknowledged(here: Path, home: Path, budget: Budget) -> None:
     """Transactions from four connections; the server is killed under them, recovers, and has every one that was acknowledged.
     Each is written down outside, by the client, after its COMMIT returned."""
     home.chmod(0o755)
@@ -118,7 +122,7 @@ def bench_and_crash(here: Path, home: Path, seconds: int) -> None:
     server.start()
     try:
         server.run("pgbench", "-i", "-q", "-s", "1")
-        server.run("pgbench", "-c", "4", "-j", "2", "-T", seconds)
+        server.run("pgbench", "-c", "4", "-j", "2", "-T", max(3, round(budget.seconds)))
         server.ask("create table acknowledged (n integer primary key)")
         acknowledged: list[int] = []
         killed = threading.Event()
@@ -170,19 +174,6 @@ def bench_and_crash(here: Path, home: Path, seconds: int) -> None:
     finally:
         server.stop()
     server.run("pg_checksums", "--check", "-D", server.data)
-
-
-@needs_postgres
-@pytest.mark.full
-def test_postgres_recovers_from_a_kill_with_everything_acknowledged(here: Path, home: Path) -> None:
-    bench_and_crash(here, home, 3)
-
-
-@needs_postgres
-@pytest.mark.full
-@pytest.mark.timeout(1200)
-def test_postgres_for_two_minutes(here: Path, home: Path) -> None:
-    bench_and_crash(here, home, 120)
 
 
 # sqlite

@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, Phase, Verbosity, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from keelfs.core.inode.permission import without_suid
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
 
@@ -445,7 +445,7 @@ class SideBySide(RuleBasedStateMachine):
         self.both(tree)
 
 
-def drive(cluster: Cluster, scratch: Path, runs: int, steps: int) -> None:
+def drive(cluster: Cluster, scratch: Path, budget: Budget) -> None:
     class Machine(SideBySide):
         mounts = (cluster.mountpoint / "side", cluster.home / "second" / "side")
         local = scratch / "side"
@@ -453,19 +453,7 @@ def drive(cluster: Cluster, scratch: Path, runs: int, steps: int) -> None:
     if "second" not in cluster.mounts:
         cluster.mount("second")
 
-    run_state_machine_as_test(
-        Machine,
-        settings=settings(
-            max_examples=runs,
-            stateful_step_count=steps,
-            deadline=None,
-            database=None,
-            print_blob=True,
-            verbosity=Verbosity.normal,
-            phases=[Phase.generate, Phase.shrink],
-            suppress_health_check=list(HealthCheck),
-        ),
-    )
+    budget.run_machine(Machine, steps=100, examples=10)
 
 
 def test_a_chown_without_ids_clears_set_id_bits_only_for_the_owner_and_root(cluster: Cluster, home: Path) -> None:
@@ -482,17 +470,12 @@ def test_a_chown_without_ids_clears_set_id_bits_only_for_the_owner_and_root(clus
 
 
 @pytest.mark.timeout(900)
-def test_a_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path) -> None:
-    drive(cluster, scratch, runs=20, steps=60)
+def test_random_calls_beside_a_local_directory(cluster: Cluster, scratch: Path, budget: Budget) -> None:
+    drive(cluster, scratch, budget)
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.full
-def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path) -> None:
-    drive(synchronous, scratch, runs=12, steps=60)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("fifth", range(5))
-def test_fifty_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path, fifth: int) -> None:
-    drive(cluster, scratch, runs=100, steps=120)
+@pytest.mark.budget(full_s=5)
+def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Cluster, scratch: Path, budget: Budget) -> None:
+    drive(synchronous, scratch, budget)

@@ -4,8 +4,6 @@ The calls are those that touch a file's contents: read, write, mmap, truncate, f
 copy_file_range, fsync, seek. With two mounts each call is made on either of them, between an open and a close: what one closed
 the other opens.
 COLLAPSE_RANGE and INSERT_RANGE never get past the kernel's FUSE; tests/unit/core/test_core_ranges.py has them.
-
-The seed is printed; `KEELFS_FSX_SEED` sets it.
 """
 
 from __future__ import annotations
@@ -18,9 +16,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.file_calls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, fallocate
 from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.budget(full_s=6)
 
 AREA = 300_000
 AWAY = 64 << 20  # added to every offset of half of the runs, less half the area: the calls lie around a chunk's end
@@ -58,6 +59,7 @@ class Fsx:
                 assert file.read() == self.model, self.story()
         for fd in self.fds.values():
             os.close(fd)
+        self.paths[0].unlink()
 
     def story(self) -> str:
         return "the last calls were " + "; ".join(self.did[-12:])
@@ -197,12 +199,6 @@ class Mapped:
         self.view.close()
 
 
-def seed() -> int:
-    chosen = int(os.environ.get("KEELFS_FSX_SEED") or random.randrange(1 << 32))
-    print(f"KEELFS_FSX_SEED={chosen}")
-    return chosen
-
-
 @pytest.fixture(scope="module")
 def second(cluster: Cluster) -> Iterator[Path]:
     path = cluster.mount("second")
@@ -211,31 +207,21 @@ def second(cluster: Cluster) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("base", [0, AWAY - AREA // 2])
-def test_one_mount(here: Path, base: int) -> None:
-    Fsx([here / "f"], seed(), base, reopen=False).run(750)
+def test_one_mount(here: Path, base: int, budget: Budget) -> None:
+    for seed in budget.seeds():
+        Fsx([here / "f"], seed, base, reopen=False).run(750)
 
 
 @pytest.mark.parametrize("base", [0, AWAY - AREA // 2])
-def test_two_mounts_alternating(cluster: Cluster, here: Path, second: Path, base: int) -> None:
+def test_two_mounts_alternating(cluster: Cluster, here: Path, second: Path, base: int, budget: Budget) -> None:
     there = second / here.relative_to(cluster.mountpoint)
-    Fsx([here / "f", there / "f"], seed(), base, reopen=True).run(250)
+    for seed in budget.seeds():
+        Fsx([here / "f", there / "f"], seed, base, reopen=True).run(250)
 
 
 @pytest.mark.full
-def test_in_a_volume_that_imposes_sync(synchronous: Cluster) -> None:
+def test_in_a_volume_that_imposes_sync(synchronous: Cluster, budget: Budget) -> None:
     one, other, base = synchronous.mountpoint, synchronous.mount("second"), AWAY - AREA // 2
-    Fsx([one / "alone"], seed(), base, reopen=False).run(750)
-    Fsx([one / "f", other / "f"], seed(), base, reopen=True).run(250)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("hundredth", range(100))
-def test_a_million_calls(cluster: Cluster, here: Path, second: Path, hundredth: int) -> None:
-    there = second / here.relative_to(cluster.mountpoint)
-    for number in range(5):
-        base = (0, AWAY - AREA // 2)[(hundredth + number) % 2]
-        name = f"f{number}"
-        Fsx([here / name], seed(), base, reopen=False).run(1600)
-        os.unlink(here / name)
-        Fsx([here / name, there / name], seed(), base, reopen=True).run(400)
-        os.unlink(here / name)
+    for seed in budget.seeds():
+        Fsx([one / "alone"], seed, base, reopen=False).run(750)
+        Fsx([one / "f", other / "f"], seed, base, reopen=True).run(250)

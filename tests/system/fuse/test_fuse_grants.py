@@ -97,6 +97,7 @@ def test_an_append_only_grant_adds_and_changes_nothing(cluster: Cluster) -> None
 
 @pytest.mark.full
 @pytest.mark.parametrize("terms", [("--mode", "append-only"), ("--as", "1000:100"), ()], ids=["mode", "flag", "root"])
+@pytest.mark.rotating(3)
 def test_a_log_takes_more_flushes_than_a_chunk_has_slices(cluster: Cluster, terms: tuple[str, ...]) -> None:
     team = Team(cluster, f"appender{''.join(terms[:1])}", *terms)
     shell("chmod 666 old" if "--mode" in terms else "chmod 666 old; chattr +a old", team.whole)
@@ -188,6 +189,7 @@ def test_a_renewed_file_keeps_a_mount_going(cluster: Cluster) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("terms", [(), ("--as", "1000:100")], ids=["any", "squashed"])
+@pytest.mark.rotating(2)
 def test_programs_and_removed_files_in_a_subdirectory(cluster: Cluster, terms: tuple[str, ...]) -> None:
     team = Team(cluster, f"programs{len(terms)}", *terms)
     top = team.mount()

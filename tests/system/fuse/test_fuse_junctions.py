@@ -26,8 +26,9 @@ from keelfs.client.files.namespace import Namespace
 from keelfs.client.junctions import volumes
 from keelfs.tls.certificates import make_client
 from tests.kit.outcomes import errno_of
+from tests.kit.real import low_limits
 from tests.kit.real.cluster import Cluster, authority_in, frozen
-from tests.kit.waiting import wait_for
+from tests.kit.waiting import let_pass, wait_for
 from tests.system.fuse import late_mount
 
 _numbers = itertools.count()
@@ -413,6 +414,7 @@ def test_work_in_an_attached_volume_goes_on_while_the_first_group_hangs(site: Si
         while time.monotonic() < until_s:
             os.close(os.open("f", os.O_CREAT | os.O_SYNC | os.O_WRONLY, dir_fd=inside))
             os.unlink("f", dir_fd=inside)
+            let_pass(0.05, "a light load")
     os.close(inside)
 
 
@@ -489,12 +491,14 @@ def test_junctions_and_open_files_outlast_moves(site: Site) -> None:
 
 
 @pytest.mark.full
-def test_many_volumes_leave_a_bounded_number_of_sessions(site: Site) -> None:
-    with ThreadPoolExecutor(2) as pool:
-        names = [*pool.map(site.attach, map(str, range(volumes.OPEN_MAX + 4)))]
+def test_many_volumes_leave_a_bounded_number_of_sessions(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(site.cluster, "mount_patch", low_limits.__name__)
+    site.here = site.cluster.mount("limited") / site.here.name
+    names = [site.attach(str(number)) for number in range(low_limits.OPEN_VOLUMES_MAX + 3)]
     site.sh("ls -l; for d in *; do head -c 5M /dev/urandom | tee $d/f > $d/g & done; wait; for d in *; do cmp $d/f $d/g; done")
     site.sh("ls -l */")
-    wait_for(lambda: site.sessions(*names) <= volumes.OPEN_MAX, "idle sessions to end", every_s=0.5)
+    wait_for(lambda: site.sessions(*names) <= low_limits.OPEN_VOLUMES_MAX, "idle sessions to end", every_s=0.5)
+    site.cluster.unmount("limited")
 
 
 @pytest.mark.full

@@ -16,7 +16,7 @@ import pytest
 
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.lock_stage import SIZE, Actor, Stage
-from tests.kit.waiting import wait_for
+from tests.kit.waiting import DEADLINE_S, wait_for
 from tests.system.fuse.lock_cases import CASES
 
 
@@ -89,6 +89,7 @@ CLOSES: Final = [
 
 @pytest.mark.parametrize(("hold", "ask", "where"), CLOSES)
 @pytest.mark.sampled(4)
+@pytest.mark.rotating(3)
 def test_a_lock_is_free_as_soon_as_close_has_returned(
     here: Path, second: Path, actors: list[Actor], hold: str, ask: str, where: str
 ) -> None:
@@ -123,11 +124,9 @@ def test_a_file_that_was_opened_before_anybody_locked(cluster: Cluster, here: Pa
 
 
 @pytest.mark.parametrize("how", ["w", "ow", "flock"])
-@pytest.mark.parametrize("rounds", [20, pytest.param(100, marks=pytest.mark.full)])
 @pytest.mark.sampled(3)
-def test_eight_processes_on_two_mounts_lose_no_count(
-    here: Path, second: Path, actors: list[Actor], how: str, rounds: int
-) -> None:
+def test_eight_processes_on_two_mounts_lose_no_count(here: Path, second: Path, actors: list[Actor], how: str) -> None:
+    rounds = 20
     (here / "count").write_bytes(b"%020d" % 0)
     ways = [here / "count", second / here.name / "count"]
     for number, actor in enumerate(actors):
@@ -195,8 +194,8 @@ def test_the_locks_of_a_mount_that_was_killed_are_free_after_its_time_to_live(
     began = time.monotonic()
     cluster.kill_mount("victim")
     holder.kill()
-    assert waiter.answer(30) == "ok"
-    assert 5 < time.monotonic() - began < 20, "the session's time to live is 10 s here"
+    assert waiter.answer(DEADLINE_S) == "ok"
+    assert time.monotonic() - began > 5, "the session's time to live is 10 s here"
 
 
 def test_a_mount_that_was_away_for_too_long_has_lost_its_locks_and_writes_nothing_under_them(

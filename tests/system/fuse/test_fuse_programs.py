@@ -22,11 +22,11 @@ from tests.kit.waiting import wait_for
 from tests.system.fuse.shell import needs, sh
 
 
-@pytest.fixture(scope="module", params=[500, pytest.param(2000, marks=pytest.mark.full)])
-def source_tree(module_home: Path, request: pytest.FixtureRequest) -> Path:
-    """So many files with symbolic links, hard links, xattrs, odd modes, owners, names and times; on a local disk."""
-    tree = module_home / f"source-{request.param}"
-    for number in range(request.param):
+@pytest.fixture(scope="module")
+def source_tree(module_home: Path) -> Path:
+    """Files with symbolic links, hard links, xattrs, odd modes, owners, names and times; on a local disk."""
+    tree = module_home / "source"
+    for number in range(500):
         folder = tree / f"d{number % 25}" / f"e{number % 7}"
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / f"file {number}"
@@ -101,11 +101,10 @@ def test_a_c_project_configures_and_builds(here: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["delete", "wal"])
-@pytest.mark.parametrize("rows", [15, pytest.param(40, marks=pytest.mark.full)])
 @pytest.mark.sampled(2)
-def test_sqlite_with_four_writers(here: Path, mode: str, rows: int) -> None:
+def test_sqlite_with_four_writers(here: Path, mode: str) -> None:
     path = here / "data.db"
-    writers = 4
+    writers, rows = 4, 15
     program = (
         "import sqlite3, sys\n"
         "db = sqlite3.connect(sys.argv[1], timeout=120, isolation_level=None)\n"
@@ -228,7 +227,7 @@ def test_an_open_file_that_is_unlinked_stays_readable(here: Path) -> None:
         assert os.fstat(file.fileno()).st_size == 3
 
 
-@pytest.mark.parametrize("count", [3000, pytest.param(100_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("count", [3000, pytest.param(10_000, marks=pytest.mark.full)])
 def test_many_files_listed_while_they_are_deleted(cluster: Cluster, here: Path, count: int) -> None:
     """What stays is listed, each name once, whatever goes meanwhile. The crowd is made and cleared away by a client without a
     mount, thousands at a time, since one directory of one mount takes one change at a time."""

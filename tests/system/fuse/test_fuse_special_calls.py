@@ -20,7 +20,7 @@ import pytest
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.kernel_caches import forget_inodes
 from tests.kit.real.users import User, as_user
-from tests.kit.waiting import wait_for
+from tests.kit.waiting import DEADLINE_S, wait_for
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 AT_FDCWD = -100
@@ -75,7 +75,7 @@ def test_a_fifo_joins_two_processes(here: Path) -> None:
     os.mkfifo(fifo)
     writer = subprocess.Popen(["sh", "-c", 'printf hello > "$0"', fifo])
     assert fifo.read_bytes() == b"hello"
-    assert writer.wait(10) == 0
+    assert writer.wait(DEADLINE_S) == 0
 
 
 def test_a_socket_joins_two_processes(here: Path) -> None:

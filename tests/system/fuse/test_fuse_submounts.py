@@ -18,8 +18,10 @@ from pathlib import Path
 import pytest
 
 from keelfs.core.inode import acl
+from keelfs.fuseclient.kernel.notify import ENTRIES_MAX
 from keelfs.protos.lease_times import CACHED_S, TRUSTED_S
 from tests.kit.outcomes import errno_of
+from tests.kit.real import low_limits
 from tests.kit.real.cluster import DURABILITY, Cluster, keelfs
 from tests.kit.real.held_mounts import Held, mounted
 from tests.kit.real.team import Team
@@ -89,17 +91,17 @@ def test_they_outlast_leases_deleted_snapshots_and_reconnects(cluster: Cluster, 
 
 
 @pytest.mark.full
-@pytest.mark.timeout(3600)  # on a busy machine, the flood alone has taken 1,000 s
-def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Path) -> None:
+def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "mount_patch", low_limits.__name__)
     top = cluster.mount("paused") / here.name
     with submounts(top) as check:
         cluster.mounts["paused"].tell(signal.SIGSTOP)
         let_pass(2 * TRUSTED_S, "the lease on the caches lapses")
         cluster.mounts["paused"].tell(signal.SIGCONT)
         check()
-        for number in range(70_000):
+        for number in range(2 * ENTRIES_MAX // low_limits.DIVISOR):
             (here / f"{number}").touch()
-            if not number % 5000:
+            if not number % 200:
                 check()
         check()
     cluster.unmount("paused")

@@ -7,7 +7,6 @@ import os
 import random
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -16,13 +15,14 @@ from pathlib import Path
 import pytest
 
 from keelfs.core.inode import acl
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.namespaces import NEW_USER, apart
 from tests.kit.real.users import User, as_user, refusal_to
 from tests.kit.waiting import wait_for
+from tests.system.fuse import logged_names
 
 ROUNDS = 30
-SEED = random.randrange(1 << 32)
 
 
 @pytest.fixture(scope="module")
@@ -108,10 +108,10 @@ def test_a_reader_beside_an_appender_meets_each_line_once(here: Path, there: Pat
     follow_two_appenders(here / "log", there / "log", ROUNDS)
 
 
-@pytest.mark.parametrize("files", [100, pytest.param(400, marks=pytest.mark.full)])
-def test_a_read_that_meets_an_append_on_its_own_mount_gets_no_zeros(here: Path, there: Path, files: int) -> None:
+@pytest.mark.budget(full_s=10)
+def test_a_read_that_meets_an_append_on_its_own_mount_gets_no_zeros(here: Path, there: Path, budget: Budget) -> None:
     """The race is most likely in a directory whose lease is being recalled: it hit one file in twenty."""
-    for name in map(str, range(files)):
+    for name in (f"{seed}-{number}" for seed in budget.seeds() for number in range(100)):
         (here / name).mkdir()
         follow_two_appenders(here / name / "log", there / name / "log", 2)
 
@@ -140,9 +140,9 @@ def test_a_removed_file_that_is_open_is_reached_through_proc(here: Path, there: 
         (here / "f").read_text()
 
 
-def test_a_call_returns_when_the_other_mount_shows_its_effect(here: Path, there: Path) -> None:
+def change_and_look(here: Path, there: Path, seed: int) -> None:
     """Names, modes, and bytes when the file is opened; both mounts change, and each time the other one looks at once."""
-    chance = random.Random(SEED)
+    chance = random.Random(seed)
     contents: dict[str, bytes] = {}
     for step in range(300):
         mine, other = chance.sample((here, there), 2)
@@ -169,24 +169,37 @@ def test_a_call_returns_when_the_other_mount_shows_its_effect(here: Path, there:
                 contents[name] = contents[name][:size]
             case "chmod":
                 (mine / name).chmod(mode := chance.choice((0o600, 0o640, 0o755)))
-                assert (other / name).stat().st_mode & 0o777 == mode, (SEED, step)
-        assert sorted(os.listdir(other)) == sorted(contents), (SEED, step, what)
+                assert (other / name).stat().st_mode & 0o777 == mode, step
+        assert sorted(os.listdir(other)) == sorted(contents), (step, what)
         if name in contents:
-            assert (other / name).read_bytes() == contents[name], (SEED, step, what)
-            assert (other / name).stat().st_size == len(contents[name]), (SEED, step, what)
+            assert (other / name).read_bytes() == contents[name], (step, what)
+            assert (other / name).stat().st_size == len(contents[name]), (step, what)
 
 
-def test_mounts_that_change_one_directory_do_not_block_each_other(here: Path, there: Path) -> None:
-    """Each create holds the directory's lock in its kernel until the other mount has acknowledged."""
+@pytest.mark.budget(full_s=5)
+def test_a_call_returns_when_the_other_mount_shows_its_effect(here: Path, there: Path, budget: Budget) -> None:
+    for seed in budget.seeds():
+        (here / str(seed)).mkdir()
+        change_and_look(here / str(seed), there / str(seed), seed)
+
+
+def test_mounts_that_change_one_directory_do_not_block_each_other(
+    cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each create holds the directory's lock in its kernel until the other mount has acknowledged. A notification about a name
+    needs that lock, so each one could block the mounts for half a second."""
+    monkeypatch.setattr(cluster, "mount_patch", logged_names.__name__)
+    left, right = (cluster.mount(name) / here.name for name in ("left", "right"))
 
     def create(directory: Path, who: str) -> None:
         for number in range(100):
             (directory / f"{who}{number}").touch()
 
-    started = time.monotonic()
-    together(lambda: create(here, "a"), lambda: create(there, "b"))
-    assert time.monotonic() - started < 30, "a blocked name would cost half a second each time"
-    assert len(os.listdir(here)) == len(os.listdir(there)) == 200
+    together(lambda: create(left, "a"), lambda: create(right, "b"))
+    assert len(os.listdir(left)) == len(os.listdir(right)) == 200
+    for name in ("left", "right"):
+        cluster.unmount(name)
+        assert cluster.log(name).count(logged_names.MESSAGE) < 30
 
 
 def test_links_attributes_and_directories_are_seen_at_once_too(here: Path, there: Path) -> None:

@@ -33,6 +33,7 @@ def run(cluster: Cluster, *words: object) -> Any:
 
 
 @pytest.mark.parametrize("name", EMULATED)
+@pytest.mark.rotating(len(EMULATED))
 def test_obstore_moves_the_bytes(emulators: Emulators, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The contract would pass without it."""
     option = {"minio": "REDUCED_REDUNDANCY", "azurite": "Cool", "gcs": "NEARLINE"}[name]
@@ -83,6 +84,7 @@ print(sign(key, {urlsplit(ours).path!r}, 300, method="PUT", headers={headers}, _
 
 
 @pytest.mark.parametrize("name", EMULATED)
+@pytest.mark.rotating(len(EMULATED))
 def test_a_volume_with_exports_and_imports(
     emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,6 +115,7 @@ def test_a_volume_with_exports_and_imports(
 
 
 @pytest.mark.parametrize("name", EMULATED)
+@pytest.mark.rotating(len(EMULATED))
 def test_presigned_urls(emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     option = "&storage_class=REDUCED_REDUNDANCY" if name == "minio" else ""
     with Cluster(home, store=emulators.new_bucket(name, monkeypatch) + option, env=emulators.env) as cluster:
@@ -128,6 +131,7 @@ def test_presigned_urls(emulators: Emulators, name: str, home: Path, monkeypatch
 
 
 @pytest.mark.parametrize("name", EMULATED)
+@pytest.mark.rotating(len(EMULATED))
 def test_the_bucket_alone_brings_a_cluster_back(
     emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

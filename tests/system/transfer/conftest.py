@@ -1,4 +1,4 @@
-"""An S3 server behind a gate: moto, and MinIO in the soak."""
+"""An S3 server behind a gate: moto, and MinIO in `make test-full`."""
 
 from __future__ import annotations
 

@@ -166,6 +166,7 @@ def test_nothing_is_replaced_unless_asked(site: Site, lake: Lake, top: Path) -> 
 
 
 @pytest.mark.full
+@pytest.mark.rotating(2)
 def test_mistakes_are_explained(site: Site, lake: Lake, top: Path) -> None:
     assert "order of the arguments" in site.run("import", top, lake.url(), code=2)
     assert "no such bucket" in site.run("import", lake.url().replace("lake-", "none-"), top, code=1)
@@ -330,6 +331,7 @@ def test_an_import_in_three_parts_gives_the_tree_of_one_also_after_a_kill(
 
 
 @pytest.mark.full
+@pytest.mark.rotating(2)
 def test_the_parts_of_an_export_write_each_object_once(site: Site, lake: Lake, top: Path) -> None:
     (top / "a/empty").mkdir(parents=True)
     wanted = {f"a/{number}": b"%d" % number for number in range(12)}
@@ -347,6 +349,7 @@ def test_the_parts_of_an_export_write_each_object_once(site: Site, lake: Lake, t
 
 
 @pytest.mark.full
+@pytest.mark.rotating(2)
 def test_parts_that_make_the_same_directories_at_once_do_not_fail(site: Site, lake: Lake, top: Path) -> None:
     wanted = {f"{number // 6}/sub/{number}": b"%d" % number for number in range(120)}
     for name, data in wanted.items():
@@ -356,6 +359,7 @@ def test_parts_that_make_the_same_directories_at_once_do_not_fail(site: Site, la
 
 
 @pytest.mark.full
+@pytest.mark.rotating(2)
 def test_an_object_that_is_replaced_during_its_import_gives_no_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
     lake.put("p/large", LARGE)
     words = ("import", lake.url("p"), top, "--jobs", 1)
@@ -372,6 +376,7 @@ def test_an_object_that_is_replaced_during_its_import_gives_no_file(site: Site, 
 
 @pytest.mark.full
 @pytest.mark.parametrize("end", ["SIGKILL", "SIGTERM", "write"])
+@pytest.mark.rotating(3)
 def test_an_interrupted_export_leaves_no_upload(site: Site, lake: Lake, gate: Gate, top: Path, end: str) -> None:
     top.mkdir()
     (top / "large").write_bytes(b"start")
@@ -475,6 +480,7 @@ def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.rotating(2)
 def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
     lake.put("p/file", MEDIUM)
     lake.put("p/packed", b"small")
@@ -487,6 +493,7 @@ def test_an_encrypted_volume_gets_copies(site: Site, lake: Lake) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.rotating(2)
 def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> None:
     lake.put("p/file", LARGE)
     own = site.cluster.home / "own"
@@ -533,6 +540,7 @@ def test_an_object_that_only_the_profile_can_read_is_copied(site: Site, lake: La
 
 
 @pytest.mark.full
+@pytest.mark.rotating(2)
 def test_the_volumes_own_objects_are_neither_imported_nor_written(site: Site, top: Path) -> None:
     assert set(reasons(site.run("import", site.store.url("store/test"), top))) == {"the volume's own object"}
     assert tree(top) == {}

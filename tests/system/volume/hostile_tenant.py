@@ -33,7 +33,7 @@ class Attack:
         """Call `step` with 0, 1, ... until it fails. Returns how many calls succeeded."""
         until_s, done = time.monotonic() + self.phase_s, 0
         try:
-            while done < most and time.monotonic() < until_s:
+            while done < most and (not done or time.monotonic() < until_s):
                 step(done)
                 done += 1
         except OSError as error:

@@ -21,6 +21,7 @@ DATA_MIB, HALF_MIB = 96, 48
 
 
 @pytest.mark.parametrize("takeover", [False, True], ids=["rsync", "takeover"])
+@pytest.mark.rotating(2)
 def test_a_copy_goes_on_after_the_mount_has_died(home: Path, takeover: bool) -> None:
     data = random.Random(0).randbytes(DATA_MIB * MIB)
     (home / "source").write_bytes(data)

@@ -123,10 +123,12 @@ def test_compaction_that_is_killed_leaves_the_files_and_garbage(home: Path) -> N
     with Cluster(home) as cluster:
         cluster.start_mounted()
         wanted = [scatter(cluster.mountpoint / f"f{number}", 40, number) for number in range(4)]
-        for moment_s in (0.9, 1.1, 1.3):
+        for _ in range(3):
+            known = cluster.objects("*_*_*")
             command = [sys.executable, "-m", "keelfs", "compact", str(cluster.mountpoint)]
             with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as child:
-                threading.Timer(moment_s, child.kill).start()
+                wait_for(lambda: cluster.objects("*_*_*") - known or child.poll() is not None, "an upload")  # noqa: B023
+                child.kill()
         wait_for(lambda: len(cluster.status()["sessions"]) == 1, "the sessions of the killed commands to end")
         answer(cluster, "gc", cluster.url, "--older-than", "0s", "--delete")
         assert [(cluster.mountpoint / f"f{number}").read_bytes() for number in range(4)] == wanted

@@ -119,7 +119,7 @@ def test_the_first_epoch_gets_the_files_of_a_directory_together(cluster: Cluster
     top = cluster.mount("cold", url=f"{cluster.url}/ahead@v1")
     assert [(top / name).read_bytes() for name in "123456"] == [contents[name] for name in "123456"]
     assert len(os.listdir(top)) == len(contents)
-    with stopped(cluster.server.pid), ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(1) as pool, stopped(cluster.server.pid):
         assert pool.submit(lambda: {name: (top / name).read_bytes() for name in contents}).result(20) == contents
 
 

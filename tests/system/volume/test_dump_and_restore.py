@@ -7,7 +7,6 @@ import json
 import os
 import shutil
 import subprocess
-import time
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
@@ -248,40 +247,18 @@ def test_giving_up_a_load_leaves_the_objects_that_it_was_to_adopt(home: Path) ->
 
 
 @pytest.mark.full
-def test_a_million_files(home: Path) -> None:
-    """In bounded memory, and in less time of the processor than a free core has in two minutes; the figures are printed."""
-    files, file = 1_000_000, home / "dump"
+def test_a_dump_of_many_batches_is_loaded_and_dumped_again(home: Path) -> None:
+    """bench/large_trees.py measures the time and the memory for a million files."""
+    files, file = 20_000, home / "dump"
     store = f"file://{home}/objects"
     made_dump.write(file, files, store)
     with Cluster(home, store=store) as cluster:
         cluster.server.start()
-        before, busy = highest_memory(cluster.server.pid), cpu_seconds(cluster.server.pid)
-        started = time.monotonic()
         load = keelfs("volume", "load", file, cluster.url, check=False)  # the objects of this dump do not exist
         assert (load.returncode, "the store lacks data" in load.stderr) == (ExitCode.PARTIAL, True), load.stderr[-2000:]
-        loaded = time.monotonic()
         keelfs("volume", "dump", cluster.url, home / "again")
-        dumped = time.monotonic()
-        grown = highest_memory(cluster.server.pid) - before
-        busy = cpu_seconds(cluster.server.pid) - busy
-        print(f"the server and what it started were busy for {busy:.0f} s in all")
-        print(f"loaded in {loaded - started:.1f} s, dumped in {dumped - loaded:.1f} s, the server took {grown >> 20} MiB more")
         again = json.loads(keelfs("volume", "dump", "--show", home / "again", "--json").stdout)
         assert again["files"] == files
-        assert grown < 512 << 20
-        assert busy < 240  # both together
-
-
-def cpu_seconds(pid: int) -> float:
-    """What a process and its ended children have used of the processor."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
-    return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-
-
-def highest_memory(pid: int) -> int:
-    """Bytes that a process had resident at most."""
-    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return int(next(line for line in lines if line.startswith("VmHWM:")).split()[1]) << 10
 
 
 @pytest.mark.full

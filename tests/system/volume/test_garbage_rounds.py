@@ -6,9 +6,9 @@ it.
 from __future__ import annotations
 
 import json
-import os
 import random
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
@@ -17,6 +17,7 @@ from typing import Any, Self
 
 import pytest
 
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.crash_rounds import Rounds
 from tests.kit.real.tcp_proxy import Proxy
@@ -87,19 +88,18 @@ def unsteady(proxy: Proxy, seed: int) -> Iterator[None]:
         thread.join()
 
 
-def crash(home: Path, kills: int, store: Store | None = None, trouble: AbstractContextManager[None] | None = None) -> None:
-    seed = int(os.environ.get("KEELFS_CRASH_SEED") or random.SystemRandom().randrange(10**6))
-    print(f"KEELFS_CRASH_SEED={seed}")
+def crash(home: Path, budget: Budget, store: Store | None = None, trouble: AbstractContextManager[None] | None = None) -> None:
     on = {"store": store.url, "env": store.env} if store is not None else {}
     with Cluster(home, **on) as cluster, Proxy(int(cluster.address.rpartition(":")[2])) as proxy:
         cluster.start("--block-size", "64KiB", "--inline", "100")
-        rounds = Rounds(cluster, proxy, seed)
+        rounds = Rounds(cluster, proxy, budget.seed)
         rounds.mount()
         with Janitor(cluster) as janitor, trouble or nullcontext():
-            while rounds.kills < kills or not all(janitor.done.values()):
+            end_s = time.monotonic() + budget.seconds
+            while rounds.kills < 2 or time.monotonic() < end_s or not (janitor.copied_bytes and janitor.done["gc"]):
                 rounds.life()
+                assert janitor.wrong == []
         assert janitor.wrong == []
-        assert janitor.copied_bytes
         _settle(cluster)
         rounds.finish()  # every file is read again, cold, and compared with what it was
 
@@ -118,18 +118,11 @@ def _gc(cluster: Cluster, *options: str) -> dict[str, Any]:
     return found
 
 
-def test_nothing_alive_is_deleted_and_nothing_is_left(home: Path) -> None:
-    crash(home, kills=2)
+def test_nothing_alive_is_deleted_and_nothing_is_left(home: Path, budget: Budget) -> None:
+    crash(home, budget)
 
 
 @pytest.mark.full
-@pytest.mark.timeout(3600)
-def test_nothing_alive_is_deleted_for_long(home: Path) -> None:
-    crash(home, kills=60)
-
-
-@pytest.mark.full
-@pytest.mark.timeout(3600)
-def test_nothing_alive_is_deleted_while_the_store_comes_and_goes(home: Path, moto: int) -> None:
+def test_nothing_alive_is_deleted_while_the_store_comes_and_goes(home: Path, moto: int, budget: Budget) -> None:
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store:
-        crash(home, 10, store, unsteady(proxy, 1))
+        crash(home, budget, store, unsteady(proxy, budget.seed))

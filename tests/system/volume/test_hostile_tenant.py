@@ -1,24 +1,22 @@
-"""A hostile tenant on an ordinary mount, beside an innocent one, on three nodes. Run it with -s to see the figures."""
+"""A hostile tenant on an ordinary mount, beside an innocent one, on three nodes. The attacks grow with the budget."""
 
 from __future__ import annotations
 
 import itertools
 import json
-import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import let_pass
 from tests.system.volume.hostile_tenant import ATTACKS
 
 pytestmark = [pytest.mark.fuse, pytest.mark.full]
 
-SECONDS = float(os.environ.get("KEELFS_SOAK_SECONDS", 20 * 60))
 #: The errors with which limits are documented. EIO would mean that the tenant's data was lost.
 REFUSALS = {"ENAMETOOLONG", "EMLINK", "ENOSPC", "EDQUOT", "E2BIG", "ENOLCK", "EFBIG"}
 
@@ -37,8 +35,9 @@ def term(cluster: Cluster) -> int:
         return leader.members().term
 
 
-@pytest.mark.timeout(2 * SECONDS + 900)
-def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home: Path) -> None:
+@pytest.mark.budget(full_s=45)
+@pytest.mark.timeout(900)  # removing what the attacks have built takes time too
+def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home: Path, budget: Budget) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start("--trash-days", 1, "--capacity", "100GiB")
         top = cluster.mount("all")
@@ -48,27 +47,18 @@ def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home
         cluster.keelfs("cluster", "certs", "client", "csi", "--dir", cluster.plan.certs)
         cluster.keelfs("grant", "add", "csi", f"{cluster.url}/claims")
         hostile, innocent = tenant(cluster, "hostile"), tenant(cluster, "innocent")
-        first_term, waits = term(cluster), []
-        words = [sys.executable, Path(__file__).with_name("hostile_tenant.py"), hostile, str(SECONDS)]
-        began = time.monotonic()
+        first_term = term(cluster)
+        words = [sys.executable, Path(__file__).with_name("hostile_tenant.py"), hostile, str(budget.seconds)]
         with (home / "attacks").open("w") as report, subprocess.Popen(words, stdout=report) as attacker:
             for number in itertools.count():
-                for call in (os.mkdir, os.rmdir):
-                    since = time.monotonic()
-                    call(innocent / str(number))
-                    waits.append((time.monotonic() - since, since - began))
+                (innocent / str(number)).mkdir()
+                (innocent / str(number)).rmdir()
                 if attacker.poll() is not None:
                     break
                 let_pass(0.05, "a light load")
         attacks = [json.loads(line) for line in (home / "attacks").read_text().splitlines()]
         elections = term(cluster) - first_term
-        waits.sort()
-        print("", *attacks, sep="\n")
-        print(
-            f"{time.monotonic() - began:.0f} s, {elections} elections. The innocent tenant made {len(waits)} calls: median "
-            f"{waits[len(waits) // 2][0] * 1e3:.1f} ms, 99% {waits[len(waits) * 99 // 100][0] * 1e3:.0f} ms, "
-            f"longest {waits[-1][0] * 1e3:.0f} ms (after {waits[-1][1]:.0f} s)"
-        )
+        print(*attacks, sep="\n")
         assert attacker.returncode == 0
         assert {one["attack"] for one in attacks if one["calls"]} == {one.__name__ for one in ATTACKS}
         assert {error for one in attacks for error in one["errors"]} <= REFUSALS

@@ -1,9 +1,11 @@
-"""Large clones on a real server: one that is killed in the middle, and what others notice."""
+"""Large clones on a real server: one that is killed in the middle, and what others notice.
+
+bench/large_trees.py measures the delays.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 
 import pytest
@@ -12,12 +14,10 @@ from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.real.cluster import Cluster, connect
-from tests.kit.waiting import let_pass_async
 
-FILES = 100_000
+FILES = 5000
 PER_DIRECTORY = 1000
 CRED = pb.Cred(enforce=True)
-WINDOW_S = 5.0
 
 
 async def make(client: MetaClient, kind: str, parent: int, name: bytes) -> int:
@@ -37,49 +37,28 @@ async def fill(client: MetaClient, files: int) -> int:
     return top
 
 
-async def creates(client: MetaClient, parent: int, until: asyncio.Event, name: bytes) -> list[float]:
-    """Seconds that single creates take, one after the other with a pause, until the event."""
-    taken = []
-    while not until.is_set():
-        before = time.perf_counter()
-        await make(client, "create", parent, b"%s-%d" % (name, len(taken)))
-        taken.append(time.perf_counter() - before)
-        await let_pass_async(0.002, "a light load")
-    return sorted(taken)
-
-
-async def measure(url: str) -> tuple[list[float], list[float], float, int]:
-    """Seconds of creates without and with a clone beside them, the clone's own, and its inodes."""
+async def clone_beside_creates(url: str) -> tuple[int, set[int]]:
+    """Return the number of cloned inodes, and the clone's progress after each create of another client."""
     client, other = await connect(url, "clones"), await connect(url, "creates")
     top = await fill(client, FILES)
     place = await make(other, "mkdir", other.root, b"beside")
-    await let_pass_async(3, "checkpoints of the filling")
-    until = asyncio.Event()
-    asyncio.get_running_loop().call_later(WINDOW_S, until.set)
-    alone = await creates(other, place, until, b"alone")
-    until = asyncio.Event()
-    beside = asyncio.create_task(creates(other, place, until, b"beside"))
-    started = time.perf_counter()
-    made = await client.change(pb.Request(clone=pb.Clone(ino=top, parent=client.root, name=b"copy", cred=CRED)))
-    seconds = time.perf_counter() - started
-    until.set()
-    busy = await beside
+    request = pb.Request(clone=pb.Clone(ino=top, parent=client.root, name=b"copy", cred=CRED))
+    answer, progress = client.change(request), []
+    while not answer.done():
+        await make(other, "create", place, b"%d" % len(progress))
+        progress.append((await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))).count)
     await client.close()
     await other.close()
-    return alone, busy, seconds, made.count
+    return answer.result().count, set(progress)
 
 
 @pytest.mark.full
-@pytest.mark.alone
-def test_a_clone_of_many_entries_delays_others_little(home: Path) -> None:
+def test_others_are_served_between_the_steps_of_a_clone(home: Path) -> None:
     with Cluster(home) as running:
         running.start()
-        alone, busy, seconds, inodes = asyncio.run(measure(running.url))
+        inodes, progress = asyncio.run(clone_beside_creates(running.url))
     assert inodes == FILES + FILES // PER_DIRECTORY + 1
-    p99 = [taken[len(taken) * 99 // 100] * 1000 for taken in (alone, busy)]
-    p50 = [taken[len(taken) // 2] * 1000 for taken in (alone, busy)]
-    print(f"{inodes} inodes in {seconds:.1f} s; creates alone and beside, ms: p50 {p50}, p99 {p99}")
-    assert p99[1] <= 3 * p99[0]
+    assert len(progress - {0, inodes}) > 2
 
 
 async def clone_through_a_crash(running: Cluster) -> tuple[int, int, int]:

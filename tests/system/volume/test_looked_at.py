@@ -10,6 +10,7 @@ import contextlib
 import os
 import random
 import sys
+import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -18,12 +19,13 @@ from typing import Final
 import pytest
 
 from keelfs.metaserver.session.endings import IGNORES_INVALIDATIONS
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
 from tests.system.volume import slow_steps
 
 SIZES: Final = (1, 100, 5000, 200_000)
-WORKERS: Final = 40  # each spends most of its time in the delays
+WORKERS: Final = 8  # each spends most of its time in the delays
 
 
 class Tree:
@@ -31,7 +33,7 @@ class Tree:
 
     def __init__(self, seed: int, mounts: list[Path]) -> None:
         self.random = random.Random(seed)
-        self.name = f"tree{seed}"
+        self.name = Path(tempfile.mkdtemp(prefix=f"tree{seed}-", dir=mounts[0])).name
         self.mounts = mounts
         self.mount = mounts[0]  # where changes are made for now
         self.known: dict[str, bytes | None] = {"": None}
@@ -39,7 +41,6 @@ class Tree:
         self.where = mounts[0]  # where the next change is looked at
         self.reader: int | None = None  # the file that is being changed, opened and read there before
         self.opened = contextlib.ExitStack()  # closed after the look
-        (self.mount / self.name).mkdir()
 
     def at(self, mount: Path, path: str) -> Path:
         return mount / self.name / path
@@ -239,19 +240,19 @@ def change_and_look(mounts: list[Path], seed: int, steps: int) -> None:
             tree.look(mount, path, "in the end")
 
 
-def in_parallel(mounts: list[Path], seeds: range, steps: int) -> None:
-    with ThreadPoolExecutor(len(seeds)) as workers:
-        list(workers.map(lambda seed: change_and_look(mounts, seed, steps), seeds))
-
-
-def test_every_change_shows_at_once_on_another_mount(mounts: list[Path]) -> None:
+@pytest.mark.budget(full_s=15)
+def test_every_change_shows_at_once_on_another_mount(mounts: list[Path], budget: Budget) -> None:
     """One worker, because the changes of others make the kernel look names up again, which could hide an old one."""
-    change_and_look(mounts, 0, 100)
+    for seed in budget.seeds():
+        change_and_look(mounts, seed, 100)
 
 
 @pytest.mark.full
-def test_changes_of_several_programs_show_at_once(mounts: list[Path]) -> None:
-    in_parallel(mounts, range(1, 9), 80)
+def test_changes_of_several_programs_show_at_once(mounts: list[Path], budget: Budget) -> None:
+    with ThreadPoolExecutor(WORKERS) as workers:
+        for seed in budget.seeds():
+            worker_seeds = range(seed * WORKERS, (seed + 1) * WORKERS)
+            list(workers.map(lambda worker_seed: change_and_look(mounts, worker_seed, 50), worker_seeds))
 
 
 def test_a_directory_that_is_found_while_it_is_made(mounts: list[Path]) -> None:
@@ -285,9 +286,3 @@ def test_mounts_that_change_one_page_at_the_same_time_do_not_wait_for_each_other
     for mount in mounts:
         assert (mount / "page").read_bytes() == (b"x" * 15).ljust(64, b"\0")
         assert IGNORES_INVALIDATIONS.detail not in mount.with_suffix(".log").read_text()
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("first", range(100, 1100, WORKERS))
-def test_a_hundred_thousand_changes_show_at_once(mounts: list[Path], first: int) -> None:
-    in_parallel(mounts, range(first, first + WORKERS), 100)

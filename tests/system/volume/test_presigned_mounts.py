@@ -106,6 +106,7 @@ def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictS3) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("has_store", [False, True])
+@pytest.mark.rotating(2)
 def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictS3, has_store: bool) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")

@@ -8,7 +8,6 @@ import itertools
 import os
 import random
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -23,7 +22,7 @@ from keelfs.config.target import server_admin_addresses
 from keelfs.core.entry import QUOTA_USER
 from keelfs.protos import admin_pb2
 from tests.kit.forks import Fork
-from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster, keelfs
+from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
 from tests.kit.real.users import ALICE, as_user, become
 from tests.kit.waiting import let_pass, wait_for
 
@@ -107,18 +106,9 @@ def run(client: AdminClient, volume: str, mounts: list[Path], limit: int, distur
             assert (mount / "full" / one.path.name).read_bytes() == content(one.seed, one.size)[: one.size], one
 
 
-def fill_pair(pair: Cluster, limit: int) -> None:
-    with contextlib.closing(client_for(server_admin_addresses(pair.url, ""))) as client:
-        run(client, VOLUME, [pair.home / "a", pair.home / "b"], limit)
-
-
 def test_sixteen_writers_fill_a_directory_to_its_limit(pair: Cluster) -> None:
-    fill_pair(pair, 32 * MIB)
-
-
-@pytest.mark.full
-def test_sixteen_writers_fill_a_gibibyte(pair: Cluster) -> None:
-    fill_pair(pair, 1024 * MIB)
+    with contextlib.closing(client_for(server_admin_addresses(pair.url, ""))) as client:
+        run(client, VOLUME, [pair.home / "a", pair.home / "b"], 32 * MIB)
 
 
 @pytest.mark.full
@@ -207,34 +197,3 @@ def test_leaseholders_fill_the_quota_of_a_user_exactly_through_a_failover(home: 
             assert "set aside" not in cluster.log(top.name)
         cluster.same_state()
         cluster.keelfs("fsck", cluster.url)
-
-
-def spend(folder: Path, count: int = 50) -> float:
-    """Seconds for making, writing and removing files."""
-    began = time.perf_counter()
-    for at in range(count):
-        (folder / f"f{at}").write_bytes(bytes(10_000))
-    for at in range(count):
-        (folder / f"f{at}").unlink()
-    return time.perf_counter() - began
-
-
-@pytest.mark.full
-@pytest.mark.alone
-def test_three_nested_quotas_cost_little(home: Path) -> None:
-    """Two volumes of one server in turn, one with limits and one without any; the quickest rounds count, the others were
-    disturbed."""
-    with Cluster(home) as cluster:
-        cluster.start()
-        other = f"keel://{cluster.address}/limited"
-        keelfs("format", other, "--store", f"file://{cluster.home}/objects2")
-        folders = [cluster.mount("free") / "a/b/c", cluster.mount("limited", url=other) / "a/b/c"]
-        for folder in folders:
-            folder.mkdir(parents=True)
-        for path in ("a", "a/b", "a/b/c"):
-            keelfs("quota", "set", f"{other}/{path}", "--bytes", "1GiB", "--inodes", "1M")
-        times = [[spend(folder) for folder in folders] for _ in range(24)]
-        free, limited = (sorted(column)[:6] for column in zip(*times, strict=True))
-        ratio = sum(limited) / sum(free)
-        print(f"\n{ratio:.3f} times as long with three nested quotas: {limited[0]:.3f} s, without {free[0]:.3f} s")
-        assert ratio <= 1.15

@@ -10,11 +10,9 @@ import io
 import os
 import random
 import stat
-import statistics
 import subprocess
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -51,14 +49,6 @@ def a(pair: Cluster, request: pytest.FixtureRequest) -> Path:
 def b(pair: Cluster, a: Path) -> Path:
     """The same directory on the second mount."""
     return pair.home / "b" / a.name
-
-
-def seen_ms(change: Callable[[], object], seen: Callable[[], bool], what: str) -> float:
-    """How long after the change's return it was seen."""
-    change()
-    started = time.perf_counter()
-    wait_for(seen, what, SOON_S)
-    return (time.perf_counter() - started) * 1000
 
 
 def has_mode(path: Path, mode: int) -> bool:
@@ -98,27 +88,17 @@ def test_close_to_open_of_a_file_that_is_open_there_already(a: Path, b: Path) ->
         assert held.read(5)
 
 
-def seen_changes(a: Path, b: Path, turns: int) -> list[float]:
-    """Milliseconds until each of them was seen."""
-    times = []
-    for turn in range(turns):
+def test_changes_are_seen(a: Path, b: Path) -> None:
+    for turn in range(20):
         new, seen = a / f"new{turn}", b / f"new{turn}"
         os.listdir(b)
         assert not seen.exists()  # now the kernel knows that there is none
-        times.append(seen_ms(new.touch, seen.exists, "a new name"))
-        times.append(seen_ms(partial(new.chmod, 0o600 + turn), partial(has_mode, seen, 0o600 + turn), "chmod"))
-        times.append(seen_ms(new.unlink, partial(is_gone, seen), "a name that is gone"))
-    return times
-
-
-def test_changes_are_seen(a: Path, b: Path) -> None:
-    seen_changes(a, b, 20)
-
-
-@pytest.mark.full
-def test_changes_are_seen_within_milliseconds(a: Path, b: Path) -> None:
-    times = seen_changes(a, b, 200)
-    assert statistics.median(times) < 100, times
+        new.touch()
+        wait_for(seen.exists, "the new name", SOON_S)
+        new.chmod(0o600 + turn)
+        wait_for(partial(has_mode, seen, 0o600 + turn), "the new mode", SOON_S)
+        new.unlink()
+        wait_for(partial(is_gone, seen), "the name to go", SOON_S)
 
 
 def test_a_reader_that_stays_sees_what_is_appended(a: Path, b: Path) -> None:

@@ -148,7 +148,7 @@ CASES: Final[tuple[Case, ...]] = (
 )
 
 
-_RUNS: Final = itertools.count()  # the short test and the soak may share a mount
+_RUNS: Final = itertools.count()  # several tests may share a mount
 
 
 def die_at_steps(mount: Mortal, case: Case, steps: Iterator[int], *, twice: bool, below: str = "") -> None:

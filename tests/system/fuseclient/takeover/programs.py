@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
+from tests.kit.budget import Budget
 from tests.kit.real import crash_model
 from tests.kit.real.held_mounts import Held
 from tests.kit.waiting import let_pass
@@ -40,15 +41,15 @@ def run(command: str, where: Path) -> None:
 class Programs:
     """Each method repeats its work, and checks it, until `stop` is set."""
 
-    def __init__(self, here: Path, there: Path, local: Path) -> None:
+    def __init__(self, here: Path, there: Path, local: Path, seed: int) -> None:
         self.here, self.there, self.local = here, there, local
         self.stop = threading.Event()
-        self.longest_s = 0.0
+        self.seed = seed
 
     def random_calls(self) -> None:
         """Checked against a model, during the run and on another mount afterwards."""
         (self.here / "calls").mkdir()
-        words = ["-m", "tests.kit.real.crash_load", self.here / "calls", self.local, str(random.random()), str(THREADS)]
+        words = ["-m", "tests.kit.real.crash_load", self.here / "calls", self.local, self.seed, str(THREADS)]
         with subprocess.Popen([sys.executable, *map(str, words)], cwd=ROOT) as load:
             while not (self.stop.wait(0.1) and (self.local / f"t{THREADS - 1}").exists()) and load.poll() is None:
                 pass
@@ -88,30 +89,35 @@ class Programs:
                 assert int((self.there / "counter").read_text()) == 40 * turn
                 return
 
-    def pauses(self) -> None:
+    def statfs(self) -> None:
         """The kernel never answers this call from its cache."""
         while not self.stop.wait(0.005):
-            began_s = time.monotonic()
             os.statvfs(self.here.parent)
-            self.longest_s = max(self.longest_s, time.monotonic() - began_s)
 
 
-def work_while_killed(mount: Held, kills: int, halfway: Callable[[], None] = lambda: None, below: str = "") -> None:
+def work_while_killed(mount: Held, budget: Budget, halfway: Callable[[], None] = lambda: None, below: str = "") -> None:
+    """Kill the worker at least twice in each half of the budget, and call `halfway` between the halves."""
+    chance = random.Random(budget.seed)
+
+    def kill_repeatedly() -> None:
+        end_s, kills = time.monotonic() + budget.seconds / 2, 0
+        while kills < 2 or time.monotonic() < end_s:
+            let_pass(chance.uniform(0, 0.5), "the kill falls anywhere")
+            mount.crash()
+            kills += 1
+
     cluster, name = mount.cluster, f"load-{mount.name}"
     for folder in (mount.path / below / name, cluster.home / name):
         folder.mkdir()
-    programs = Programs(mount.path / below / name, cluster.mountpoint / below / name, cluster.home / name)
-    work = (programs.random_calls, programs.fio, programs.git, programs.appends, programs.locks, programs.pauses)
+    programs = Programs(mount.path / below / name, cluster.mountpoint / below / name, cluster.home / name, budget.seed)
+    work = (programs.random_calls, programs.fio, programs.git, programs.appends, programs.locks, programs.statfs)
     with ThreadPoolExecutor(len(work)) as threads:
         running = [threads.submit(one) for one in work]
         with contextlib.ExitStack() as stack:
             stack.callback(programs.stop.set)
-            for kill in range(kills):
-                let_pass(random.uniform(0, 0.5), "the kill falls anywhere")
-                mount.crash()
-                if kill == kills // 2:
-                    halfway()
+            kill_repeatedly()
+            halfway()
+            kill_repeatedly()
         for one in running:
             one.result()
     assert "[error" not in cluster.log(mount.name)
-    print(f"\n{mount.name}: {kills} kills, the longest pause was {programs.longest_s:.2f} s")

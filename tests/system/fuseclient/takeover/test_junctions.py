@@ -16,12 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.client.junctions.volumes import OPEN_MAX
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.fuseclient.takeover.slots import DamagedRecords, SlotRecord, Slots
 from keelfs.protos.lease_times import CACHED_S
+from tests.kit.budget import Budget
 from tests.kit.outcomes import errno_of
+from tests.kit.real import low_limits
 from tests.kit.real.cluster import Cluster, frozen
 from tests.kit.real.held_mounts import Held, Mortal, attach, is_locked, mounted
 from tests.kit.waiting import let_pass, wait_for
@@ -201,10 +202,16 @@ def test_lost_records_are_reported_in_attached_volumes(two_groups: Cluster) -> N
         errno_of(os.close, fd)
 
 
+@pytest.fixture
+def open_max(two_groups: Cluster, monkeypatch: pytest.MonkeyPatch) -> int:
+    """Lower the limit on open volumes for the mounts that start after this fixture."""
+    monkeypatch.setattr(two_groups, "mount_patch", low_limits.__name__)
+    return low_limits.OPEN_VOLUMES_MAX
+
+
 @pytest.mark.full
-def test_idle_volumes_leave_the_records(held: Held) -> None:
-    with ThreadPoolExecutor(2) as threads:
-        names = [*threads.map(lambda _: attach(held.cluster), range(OPEN_MAX + 3))]
+def test_idle_volumes_leave_the_records(open_max: int, held: Held) -> None:
+    names = [attach(held.cluster) for _ in range(open_max + 3)]
     for turn in range(2):
         for name in names:
             (held.path / name / str(turn)).write_bytes(PACKED)
@@ -212,8 +219,8 @@ def test_idle_volumes_leave_the_records(held: Held) -> None:
     assert all((held.path / name / turn).read_bytes() == PACKED for name in names for turn in "01")
     with held.cluster.admin() as client:
         sessions = client.of_group(2).status
-        wait_for(lambda: sum(one.volume in names for one in sessions().sessions) <= OPEN_MAX, "idle sessions", every_s=0.5)
-    wait_for(lambda: 0 < len({record.section for record in recorded(held) or ()}) <= OPEN_MAX + 1, "their sections to end")
+        wait_for(lambda: sum(one.volume in names for one in sessions().sessions) <= open_max, "idle sessions", every_s=0.5)
+    wait_for(lambda: 0 < len({record.section for record in recorded(held) or ()}) <= open_max + 1, "their sections to end")
 
 
 @pytest.fixture(scope="module", params=["async", "sync"])
@@ -226,14 +233,17 @@ def mortal(two_groups: Cluster, request: pytest.FixtureRequest) -> Iterator[tupl
 
 @pytest.mark.full
 @pytest.mark.parametrize("case", [*CASES, batch, refused_batch], ids=lambda case: case.__name__)
+@pytest.mark.rotating(7)
 def test_two_deaths_at_every_step_below_a_junction(mortal: tuple[Mortal, str], case: Case) -> None:
     die_at_steps(mortal[0], case, itertools.count(1), twice=True, below=mortal[1])
 
 
 @pytest.mark.full
-def test_death_at_every_step_of_the_first_crossing(two_groups: Cluster) -> None:
+@pytest.mark.parametrize("first_step", range(1, 5))
+@pytest.mark.rotating(4)
+def test_death_at_every_step_of_the_first_crossing(two_groups: Cluster, first_step: int) -> None:
     name = attach(two_groups)
-    for step in itertools.count(1, 2):
+    for step in itertools.count(first_step, 4):
         with mounted(mount := Mortal(two_groups, f"first{step}")):
             mount.serves()
             mount.die_after(step)
@@ -246,12 +256,13 @@ def test_death_at_every_step_of_the_first_crossing(two_groups: Cluster) -> None:
 
 
 @pytest.mark.full
-def test_programs_run_below_a_junction_while_workers_are_killed_and_the_volume_moves(held: Held) -> None:
+@pytest.mark.budget(full_s=10)
+def test_programs_run_below_a_junction_while_workers_are_killed_and_the_volume_moves(held: Held, budget: Budget) -> None:
     cluster, name = held.cluster, attach(held.cluster)
 
     def move() -> None:
         with held.pause():
             cluster.keelfs("volume", "move", cluster.url_of(name), "--group", 1)
 
-    work_while_killed(held, 20, move, below=name)
+    work_while_killed(held, budget, move, below=name)
     require_clean(cluster, name)

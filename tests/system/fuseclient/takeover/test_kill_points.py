@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Mortal, mounted, require_clean
 from tests.kit.waiting import wait_for
@@ -51,20 +52,24 @@ def test_death_at_every_sixth_step(mortal: Mortal, case: Case) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("twice", [False, True], ids=["once", "twice"])
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
+@pytest.mark.rotating(11)
 def test_death_at_every_step(mortal: Mortal, case: Case, twice: bool) -> None:
     die_at_steps(mortal, case, itertools.count(1), twice=twice)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("case", [batch, refused_batch], ids=lambda case: case.__name__)
+@pytest.mark.rotating(4)
 def test_death_at_every_step_of_a_batch(mortal: Mortal, case: Case) -> None:
     die_at_steps(mortal, case, itertools.count(1), twice=False)
 
 
 @pytest.mark.full
-def test_death_in_a_stream_of_tiny_files(cluster: Cluster) -> None:
+@pytest.mark.budget(full_s=10)
+def test_death_in_a_stream_of_tiny_files(cluster: Cluster, budget: Budget) -> None:
     with mounted(mount := Mortal(cluster, "stream")):
-        die_at_steps(mount, stream, itertools.count(997, 1499), twice=True)
+        for seed in budget.seeds():
+            die_at_steps(mount, stream, itertools.count(random.Random(seed).randint(1, 5000), 5000), twice=True)
     require_clean(cluster)
 
 

@@ -6,22 +6,24 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Held, mounted, require_clean
 from tests.system.fuseclient.takeover.programs import work_while_killed
 
+pytestmark = pytest.mark.budget(full_s=10)
 
-@pytest.mark.parametrize("kills", [4, pytest.param(100, marks=pytest.mark.full)])
+
 @pytest.mark.parametrize("durability", ["async", "sync"])
 @pytest.mark.sampled(2)
-def test_programs_run_while_workers_are_killed(cluster: Cluster, durability: str, kills: int) -> None:
-    with mounted(mount := Held(cluster, f"{durability}-{kills}"), "-o", durability):
-        work_while_killed(mount, kills)
+def test_programs_run_while_workers_are_killed(cluster: Cluster, durability: str, budget: Budget) -> None:
+    with mounted(mount := Held(cluster, f"killed-{durability}"), "-o", durability):
+        work_while_killed(mount, budget)
     require_clean(cluster)
 
 
 @pytest.mark.full
-def test_programs_run_while_workers_and_the_leader_are_killed(home: Path) -> None:
+def test_programs_run_while_workers_and_the_leader_are_killed(home: Path, budget: Budget) -> None:
     with Cluster(home, 3, ("--session-ttl", "120s")) as cluster:
         cluster.start_mounted()
         with mounted(mount := Held(cluster, "failover")):
@@ -31,5 +33,5 @@ def test_programs_run_while_workers_and_the_leader_are_killed(home: Path) -> Non
                 with mount.pause():
                     cluster.kill(leader)
 
-            work_while_killed(mount, 30, kill_both)
+            work_while_killed(mount, budget, kill_both)
         require_clean(cluster)

@@ -28,7 +28,7 @@ from keelfs.objects.ownership import record_key
 from tests.kit.outcomes import errno_of
 from tests.kit.real.cluster import Cluster, frozen
 from tests.kit.real.held_mounts import Held, Mortal, attach, is_locked, mounted
-from tests.kit.waiting import wait_for
+from tests.kit.waiting import DEADLINE_S, wait_for
 
 
 @pytest.fixture
@@ -60,6 +60,7 @@ def without_inner_key(mount: Held) -> Iterator[None]:
 
 @pytest.mark.full
 @pytest.mark.parametrize("dies_again", [False, True])
+@pytest.mark.rotating(2)
 def test_closing_its_files_does_not_stop_reads_of_other_volumes(encrypted: tuple[Held, Path], dies_again: bool) -> None:
     """An unanswered RELEASE counts against the kernel's limit for background requests, as reads do."""
     mount, inner = encrypted
@@ -70,7 +71,7 @@ def test_closing_its_files_does_not_stop_reads_of_other_volumes(encrypted: tuple
     with without_inner_key(mount):
         for fd in fds:
             errno_of(os.close, fd)
-        subprocess.run(["cat", mount.path / "beside"], stdout=subprocess.DEVNULL, check=True, timeout=10)
+        subprocess.run(["cat", mount.path / "beside"], stdout=subprocess.DEVNULL, check=True, timeout=DEADLINE_S)
         if dies_again:
             mount.crash()
     wait_for(lambda: errno_of(is_locked, inner / "f") == 0 and not is_locked(inner / "f"), "the release", every_s=0.2)
@@ -87,7 +88,7 @@ def test_a_program_with_an_open_file_can_exit_while_the_volume_is_away(two_group
             program.stdout.readline()
             with frozen(two_groups.group_pid("n1", 2)):
                 mount.crash()
-                program.communicate(timeout=15)
+                program.communicate(timeout=DEADLINE_S)
         assert (mount.path / name / "f").exists()
 
 
@@ -122,13 +123,17 @@ async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_p
 
 
 @pytest.mark.full
-def test_a_death_in_the_first_crossing_does_not_skip_the_check_of_the_stores_owner(two_groups: Cluster) -> None:
+@pytest.mark.parametrize("first_step", range(1, 4))
+@pytest.mark.rotating(3)
+def test_a_death_in_the_first_crossing_does_not_skip_the_check_of_the_stores_owner(
+    two_groups: Cluster, first_step: int
+) -> None:
     name, other = attach(two_groups), attach(two_groups)
     ours, theirs = (
         next(Path(urlsplit(f"{two_groups.store}{one}").path).rglob(Path(record_key("v")).name)) for one in (name, other)
     )
     ours.write_bytes(theirs.read_bytes())
-    for step in itertools.count(1):
+    for step in itertools.count(first_step, 3):
         with mounted(mount := Mortal(two_groups, f"{name}-{step}")):
             mount.serves()
             mount.die_after(step)

@@ -1,10 +1,9 @@
-"""Mounts of volumes that bench/filled_volume.py has filled. KEELFS_SCALE=0.2 runs them with a fifth of the files."""
+"""Mounts of volumes that bench/filled_volume.py has filled. The limits are low, so each file stands for a hundred."""
 
 from __future__ import annotations
 
 import json
 import os
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,11 +14,11 @@ from bench import filled_volume, processes
 from bench.filled_volume import CONTENTS
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.fuseclient.kernel.negotiation import is_safe_without_opens
+from tests.kit.real import low_limits
 from tests.kit.real.cluster import VOLUME, Cluster
-from tests.kit.real.many_files import SCALE
 from tests.kit.servers.scraping import scrape_at
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(3600)]
+pytestmark = pytest.mark.full
 
 MIB = 1 << 20
 
@@ -29,9 +28,8 @@ def filled(home: Path, directories: int, files_each: int, *options: str, objects
     with Cluster(home, options=("--session-ttl", "60s", *options)) as cluster:
         cluster.start()
         assert cluster.server.stop() == 0
-        began_s = time.process_time()
         filled_volume.fill(cluster.data(), VOLUME, directories, files_each, objects=home / "objects" if objects else None)
-        print(f"filled in {(time.process_time() - began_s) * 1e6 / (directories * files_each):.1f} us of CPU a file")
+        cluster.server.patch = cluster.mount_patch = low_limits.__name__
         cluster.server.start()
         yield cluster
 
@@ -51,13 +49,14 @@ def test_a_filled_volume_is_sound_and_takes_new_files(home: Path) -> None:
 
 
 @pytest.mark.skipif(not is_safe_without_opens(os.uname().release), reason="the mount counts the inodes of this kernel")
-@pytest.mark.parametrize(("files", "reads"), [(10_000_000, False), (2_000_000, True)], ids=["stat", "read"])
+@pytest.mark.parametrize(("files", "reads"), [(100_000, False), (20_000, True)], ids=["stat", "read"])
+@pytest.mark.rotating(2)
 def test_the_memory_of_a_mount_of_a_snapshot_is_bounded(home: Path, files: int, reads: bool) -> None:
-    """The kernel keeps the inodes. The mount's caches are full after 200,000 files, so the second half must add nothing."""
-    files_each = 5000
-    with filled(home, int(files * SCALE) // files_each, files_each, objects=reads) as cluster:
+    """The kernel keeps the inodes. The mount's caches are full after 2,000 files, so the second half must add nothing."""
+    files_each = 500
+    with filled(home, files // files_each, files_each, objects=reads) as cluster:
         cluster.keelfs("snapshot", "create", cluster.url, "v1")
-        top = cluster.mount("mnt", "--buffer-size", "32MiB", url=f"{cluster.url}@v1")
+        top = cluster.mount("mnt", "--buffer-size", "4MiB", url=f"{cluster.url}@v1")
         used: dict[str, list[int]] = {"mount": [], "server": []}
         for directory in sorted(top.iterdir()):
             for number, entry in zip(range(files_each), os.scandir(directory), strict=True):
@@ -69,13 +68,13 @@ def test_the_memory_of_a_mount_of_a_snapshot_is_bounded(home: Path, files: int, 
             used["server"].append(own_bytes(cluster.server.pid))
         assert cluster.status()["directories_leased"] == 0
         for who, sizes in used.items():
-            print(f"{who}, MiB:", *[size // MIB for size in sizes[:: len(sizes) // 20]], f"at most {max(sizes) // MIB}")
+            print(f"{who}, KiB:", *[size >> 10 for size in sizes[:: len(sizes) // 20]], f"at most {max(sizes) >> 10}")
         for who, sizes in used.items():
-            assert max(sizes) < min(max(sizes[: len(sizes) // 2]) + 16 * MIB, 400 * MIB), who
+            assert max(sizes) < min(max(sizes[: len(sizes) // 2]) + 2 * MIB, 400 * MIB), who
 
 
-def test_a_mount_leases_a_directory_with_a_million_entries(home: Path) -> None:
-    entries = int(100_000 * SCALE) * 10
+def test_a_mount_leases_a_directory_that_is_too_large_to_load(home: Path) -> None:
+    entries = 100_000
     metrics = f"127.0.0.1:{free_ports(1, 1)[0]}"
     with filled(home, 1, entries, "--metrics", metrics) as cluster:
         mine, theirs = (cluster.mount(name) / "d0000000" for name in ("one", "two"))
@@ -104,7 +103,7 @@ def test_a_mount_leases_a_directory_with_a_million_entries(home: Path) -> None:
         grown = own_bytes(cluster.mounts["one"].pid) - before_bytes
         print(f"{listing} requests for the first {first} files, {later} for the next 2000; {grown // MIB} MiB more")
         assert later < 1000
-        assert grown < 150 * MIB
+        assert grown < 30 * MIB
         assert [(theirs / name).read_bytes() for name in ("b1999", "renamed")] == [b"new", CONTENTS[9]]
         assert not any((theirs / name).exists() for name in (last, "f0000999"))
         assert int(os.getxattr(theirs, "keel.rfiles")) == entries + first + 2000 - 1000

@@ -1,8 +1,7 @@
 """Programs read, map and write while the store's answers are disturbed, credentials rotate and a cache disk hangs. They must
 see no error and no wrong byte, and must keep working.
 
-The seed is in the output. KEELFS_SOAK_SEED repeats the files and the programs' steps, though not the moments of the faults.
-KEELFS_SOAK_SECONDS sets the length of the long run.
+A seed repeats the files and the programs' steps, though not the moments of the faults.
 """
 
 from __future__ import annotations
@@ -22,12 +21,13 @@ from typing import Final
 
 import pytest
 
+from keelfs.objects.cloud.http import STALL_S
+from tests.kit.budget import Budget
 from tests.kit.real.cluster import Cluster
 from tests.kit.stores.unreliable_s3 import FAULTS, UnreliableS3, mismatch
 from tests.kit.waiting import DEADLINE_S, wait_for, waits_for_fuse
 from tests.system.volume.data_load import PROGRAMS, some_size
 
-SOAK_S: Final = float(os.environ.get("KEELFS_SOAK_SECONDS", 10 * 60))
 #: One step of a program can meet several stalls, and each may cost a timeout.
 _STEP_S_MAX: Final = 3 * DEADLINE_S
 #: The files have about 32 MiB. The caches and the buffer are smaller, so the store stays in use.
@@ -75,10 +75,10 @@ def issue_key(file: Path, key: str) -> None:
     file.with_suffix(".new").rename(file)
 
 
-def rotate(programs: Programs, s3: UnreliableS3, file: Path, number: int) -> None:
-    """Every other key comes late: only after the store has refused the old one."""
+def rotate(programs: Programs, s3: UnreliableS3, file: Path, number: int, *, is_late: bool) -> None:
+    """Replace the key. A late one comes only after the store has refused the old one."""
     old, new = f"key{number}", f"key{number + 1}"
-    if number % 2 == 0:
+    if is_late:
         s3.expired.add(old)
         programs.work_until(lambda: s3.refused[old], "a request with the expired key")
     issue_key(file, new)
@@ -99,10 +99,12 @@ def blocks_in(directory: Path) -> set[str]:
     return {name for folder, _, names in os.walk(directory) if "/chunks" in folder for name in names}
 
 
-def soak(home: Path, *, duration_s: float, phase_s: float, stall_s: float) -> None:
-    """Each round has one rotation and one hang, and a phase of work after each."""
-    seed = int(os.environ.get("KEELFS_SOAK_SEED") or random.SystemRandom().randrange(10**6))
-    print(f"KEELFS_SOAK_SEED={seed}")
+@pytest.mark.budget(quick_s=0, full_s=15)
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("stall_s", [1, pytest.param(STALL_S + 5, marks=pytest.mark.full)], ids=["short", "long"])
+def test_programs_see_none_of_the_faults(home: Path, budget: Budget, stall_s: float) -> None:
+    """Each round has one rotation and one hang, and a phase of work after each. Long stalls outlast the client's timeout."""
+    seed, phase_s = budget.seed, min(30, budget.seconds / 2)
     chance, originals, keys = random.Random(seed), home / "originals", home / "credentials"
     for folder in (originals, home / "disk", home / "volume"):
         folder.mkdir()
@@ -123,10 +125,10 @@ def soak(home: Path, *, duration_s: float, phase_s: float, stall_s: float) -> No
         (other / "written").mkdir()
 
         s3.disturb()
-        programs, end_s = Programs(stack, home, seed, originals, mount, other), time.monotonic() + duration_s
+        programs, end_s = Programs(stack, home, seed, originals, mount, other), time.monotonic() + budget.seconds
         programs.work_for(0)
         for number in itertools.count():
-            rotate(programs, s3, keys, number)
+            rotate(programs, s3, keys, number, is_late=(seed + number) % 2 == 0)
             programs.work_for(phase_s)
             known = blocks_in(bad_disk)
             programs.work_until(lambda: blocks_in(bad_disk) - known, "a new block on the disk that will hang")  # noqa: B023
@@ -163,15 +165,3 @@ def _no_other_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_store_computes_the_checksum_of_an_upload(header: str, value: str) -> None:
     assert not mismatch({header: value}, b"123456789")
     assert mismatch({header: value}, b"123456788")
-
-
-def test_programs_see_none_of_the_faults_of_one_round(home: Path) -> None:
-    soak(home, duration_s=0, phase_s=0, stall_s=1)
-
-
-@pytest.mark.full
-@pytest.mark.timeout(SOAK_S + 1200)
-@pytest.mark.parametrize("half", range(2))
-def test_programs_see_none_of_the_faults_of_a_long_run(home: Path, half: int) -> None:
-    """Stalls outlast the client's timeout for a silent connection."""
-    soak(home, duration_s=SOAK_S, phase_s=min(30, SOAK_S / 6), stall_s=45)
