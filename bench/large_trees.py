@@ -16,14 +16,16 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from bench import processes
+from bench import join, processes
 from bench.goals import Row, report
 from bench.latencies import percentiles
 from bench.programs import answers, run, spawn, stop, wait_until
 from bench.worst.client import Session, ino_of
+from keelfs.admin.node import node_directory
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import asked
@@ -52,19 +54,21 @@ class Site:
         self._stack, self._port = stack, free_port_pair()
         self._address = f"127.0.0.1:{self._port}"
         self.url = f"keel://{self._address}/{_VOLUME}"
+        (self.home / "meta").mkdir()
+        node_directory.found(
+            self.home / "meta", replace(join.new_node("n1"), listen=self._address, admin=f"127.0.0.1:{self._port + 1}")
+        )
         self.start()
         with asked(self.url, "") as client:
             create_volume(client, _VOLUME, {"store": f"file://{self.home}/objects", "backup_interval_s": 0})
 
     def start(self) -> None:
         log = self.home / "server.log"
-        self.server = spawn(
-            [*_KEELFS, "server", f"--data={self.home}/meta", f"--listen={self._address}", "--session-ttl=1h"], log
-        )
+        self.server = spawn([*_KEELFS, "server", f"--data={self.home}/meta", "--session-ttl=1h"], log)
         self._stack.callback(stop, [self.server])
         wait_until(lambda: answers(self._port + 1), "the server does not start", log)
         with asked(self.url, "") as client:
-            client.status(brief=True)
+            client.finalize()  # waits until the server leads
 
     def session(self) -> closing[Session]:
         return closing(Session(self._address, None, volume=_VOLUME))
@@ -96,7 +100,9 @@ def cloning(site: Site, files: int) -> Iterator[Row]:
     top = site.fill(b"original", files)
     _, idle_s = site.beside(lambda: time.sleep(_IDLE_S))
     with site.session() as session:
-        clone_s, busy_s = site.beside(lambda: session.do("clone", ino=top, parent=session.attached.root, name=b"copy"))
+        clone_s, busy_s = site.beside(
+            lambda: session.do("clone", ino=top, parent=session.attached.root, name=b"copy", cred={"enforce": True})
+        )
     idle_ms, busy_ms = (percentiles(waits_s)["p99_us"] / 1000 for waits_s in (idle_s, busy_s))
     yield Row(f"a clone of {files:,} files, s", clone_s)
     yield Row(f"another client's p99 meanwhile, as a multiple of its idle {idle_ms:.1f} ms", busy_ms / idle_ms, at_most=3)

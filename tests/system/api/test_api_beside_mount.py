@@ -135,7 +135,7 @@ def tree(top: Path) -> dict[str, object]:
     return found
 
 
-def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...], leases: bool) -> tuple[list[str], set[str]]:
+def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...], leases: bool) -> tuple[list[str], list[str]]:
     """Return the differences, and the errors that occurred."""
     rng, tops, errors = random.Random(seed), (here / "0", here / "1"), set()
     for top in tops:
@@ -147,11 +147,11 @@ def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...]
             os.umask(rng.choice((0, 0, 0o022, 0o077)))
             got = outcome(call, (one, other)[which], user)
             if got != "EXDEV" and got != (wanted := outcome(call, Mounted(tops[1 - which]), user)):
-                return [f"step {step}, uid {user.uid}: {name}: {got!r}, not {wanted!r}", str(tree(tops[0]))], errors
+                return [f"step {step}, uid {user.uid}: {name}: {got!r}, not {wanted!r}", str(tree(tops[0]))], []
             errors |= {got} if isinstance(got, str) and got.startswith("E") else set()
             if step % 50 == 49 and tree(tops[0]) != tree(tops[1]):
-                return [f"step {step}, uid {user.uid}: {name}: the trees differ", *(str(tree(top)) for top in tops)], errors
-    return [], errors
+                return [f"step {step}, uid {user.uid}: {name}: the trees differ", *(str(tree(top)) for top in tops)], []
+    return [], sorted(errors)
 
 
 @pytest.mark.parametrize(
@@ -170,4 +170,4 @@ def test_random_calls(url: str, here: Path, users: tuple[User, ...], leases: boo
             (top := here / str(seed)).mkdir()
             differences, errors = as_user(ROOT, partial(compare, f"{url}/{seed}", top, seed, 500, users, leases))
             assert not differences, "\n".join(differences)
-            missing -= errors
+            missing -= set(errors)

@@ -26,7 +26,7 @@ MIB = 1 << 20
 @contextmanager
 def filled(home: Path, directories: int, files_each: int, *options: str, objects: bool = False) -> Iterator[Cluster]:
     with Cluster(home, options=("--session-ttl", "60s", *options)) as cluster:
-        cluster.start()
+        cluster.start("--block-size", "256KiB")  # allows a small buffer
         assert cluster.server.stop() == 0
         filled_volume.fill(cluster.data(), VOLUME, directories, files_each, objects=home / "objects" if objects else None)
         cluster.server.patch = cluster.mount_patch = low_limits.__name__
@@ -103,7 +103,7 @@ def test_a_mount_leases_a_directory_that_is_too_large_to_load(home: Path) -> Non
         grown = own_bytes(cluster.mounts["one"].pid) - before_bytes
         print(f"{listing} requests for the first {first} files, {later} for the next 2000; {grown // MIB} MiB more")
         assert later < 1000
-        assert grown < 30 * MIB
+        assert grown < 20 * MIB
         assert [(theirs / name).read_bytes() for name in ("b1999", "renamed")] == [b"new", CONTENTS[9]]
         assert not any((theirs / name).exists() for name in (last, "f0000999"))
         assert int(os.getxattr(theirs, "keel.rfiles")) == entries + first + 2000 - 1000
