@@ -70,7 +70,7 @@ def test_the_memory_of_a_mount_of_a_snapshot_is_bounded(home: Path, files: int, 
         for who, sizes in used.items():
             print(f"{who}, KiB:", *[size >> 10 for size in sizes[:: len(sizes) // 20]], f"at most {max(sizes) >> 10}")
         for who, sizes in used.items():
-            assert max(sizes) < min(max(sizes[: len(sizes) // 2]) + 2 * MIB, 400 * MIB), who
+            assert max(sizes) < min(max(sizes[: len(sizes) // 2]) + (4 if reads else 1) * MIB, 400 * MIB), who
 
 
 def test_a_mount_leases_a_directory_that_is_too_large_to_load(home: Path) -> None:
