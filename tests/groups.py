@@ -25,11 +25,16 @@ SLOW: Final = (
 SHARED: Final = ("kubernetes/", "system/gateway/")
 
 #: Each test of these files is a group: the tests are long and share nothing.
-SPLIT: Final = ("system/test_docs_examples.py",)
+SPLIT: Final = (
+    "system/test_docs_examples.py",
+    "system/whole/test_system.py",
+    "system/jepsen/test_jepsen_defects.py",
+    "sim/test_sim_coherence.py",
+)
 
 #: The tests that mostly wait, for processes and their timers. The longest groups come first, so that none is left for the end.
 WAITING: Final = (
-    *("kubernetes/", "pairs/", "system/whole/", "system/dashboard/", "system/cluster/", "system/gateway/"),
+    *("kubernetes/", "pairs/", "system/whole/", "system/jepsen/", "system/dashboard/", "system/cluster/", "system/gateway/"),
     *("system/test_docs_examples.py", "system/fuse/", "unit/metaserver/mirror/", "unit/csi/", "system/"),
 )
 #: The run ends with files that compute, because these are short.

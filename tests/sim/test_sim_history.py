@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from tests.kit.budget import Budget
 from tests.sim.history import NEVER, Call, NotLinearizable, check
 from tests.sim.kv import Command, Machine, Op, Value, decode, encode, initial, step
 
@@ -75,15 +76,17 @@ def concurrent_history(rng: random.Random, spoil: bool) -> list[Call]:
     return history
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_histories_that_were_made_by_an_order_have_one(seed: int) -> None:
-    check(concurrent_history(random.Random(seed), spoil=False))
+@pytest.mark.budget(quick_s=0.1, full_s=2)
+def test_histories_that_were_made_by_an_order_have_one(budget: Budget) -> None:
+    for seed in budget.seeds():
+        check(concurrent_history(random.Random(seed), spoil=False))
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_a_spoilt_answer_is_found(seed: int) -> None:
-    with pytest.raises(NotLinearizable):
-        check(concurrent_history(random.Random(seed), spoil=True))
+@pytest.mark.budget(quick_s=0.1, full_s=2)
+def test_a_spoilt_answer_is_found(budget: Budget) -> None:
+    for seed in budget.seeds():
+        with pytest.raises(NotLinearizable):
+            check(concurrent_history(random.Random(seed), spoil=True))
 
 
 def test_a_machine_does_a_command_once() -> None:

@@ -1,4 +1,4 @@
-"""Random clusters, random faults: 100 runs in make test, any number (KEELFS_SIM_SEEDS) in make soak.
+"""Random clusters under random faults.
 
 A failure prints its seed, its faults, and the command that runs it again with every message.
 """
@@ -6,52 +6,26 @@ A failure prints its seed, its faults, and the command that runs it again with e
 from __future__ import annotations
 
 import logging
-import multiprocessing
 import os
-import random
 import subprocess
 import sys
-from concurrent.futures import ProcessPoolExecutor
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
+from tests.kit.budget import Budget
 from tests.sim.run import run_seed
 
 ROOT = Path(__file__).resolve().parents[2]
-SOAK_SEEDS = int(os.environ.get("KEELFS_SIM_SEEDS", "20000"))
-SEEDS_EACH = 200  # in one case, so that shards can share them
-WORKERS = 2
-BLOCK = 50
-TRACED = 60  # the first seeds, which test_runs_are_not_idle runs and judges
 
 
-def failures(seeds: range) -> list[str]:
-    """What failed in these, as text. Runs in a process of its own."""
-    logging.disable()  # nodes warn of disks that are full, as they should
-    outcomes = (run_seed(seed) for seed in seeds)
-    return [outcome.report() for outcome in outcomes if outcome.failure]
-
-
-def run_all(first: int, count: int) -> None:
-    blocks = [range(start, min(start + BLOCK, first + count)) for start in range(first, first + count, BLOCK)]
-    with ProcessPoolExecutor(WORKERS, multiprocessing.get_context("spawn")) as pool:
-        failed = [report for reports in pool.map(failures, blocks) for report in reports]
-    assert not failed, f"{len(failed)} of {count} seeds failed:\n\n" + "\n\n".join(failed[:5])
-
-
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize(("first", "count"), [(TRACED, 100 - TRACED), pytest.param(100, 200, marks=pytest.mark.full)])
-def test_no_promise_is_broken(first: int, count: int) -> None:
-    run_all(first, count)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("done", range(0, SOAK_SEEDS, SEEDS_EACH))
-def test_no_promise_is_broken_in_any_other_run(done: int) -> None:
-    first = random.SystemRandom().randrange(1 << 40)
-    print(f"seeds from {first}")
-    run_all(first, min(SEEDS_EACH, SOAK_SEEDS - done))
+@pytest.mark.budget(quick_s=2, full_s=90)
+def test_no_promise_is_broken(budget: Budget, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.CRITICAL)  # nodes warn of disks that are full, as they should
+    for seed in budget.seeds():
+        outcome = run_seed(seed)
+        assert not outcome.failure, outcome.report()
 
 
 def test_a_seed_is_a_run() -> None:
@@ -72,21 +46,15 @@ def test_a_seed_is_a_run() -> None:
 
 def test_runs_are_not_idle() -> None:
     """Chance brings about what the simulator is for: elections, state images, refused disks, answers in between."""
-    lines: list[str] = []
-    for seed in range(TRACED):
+    events = ("leader in term", "installs a state image", "other-disk", "admin: changed", "(learner)", "power", "cannot start")
+    missing = Counter(dict.fromkeys(events, 3))
+    for seed in range(60):
         outcome = run_seed(seed, verbose=True)
         assert not outcome.failure, outcome.report()
-        lines += outcome.trace
-    for what in (
-        "leader in term",
-        "installs a state image",
-        "other-disk",
-        "admin: changed",
-        "(learner)",
-        "power",
-        "cannot start",
-    ):
-        assert sum(what in line for line in lines) >= 3, f"{what!r} hardly ever happens"
+        missing -= Counter(event for event in missing for line in outcome.trace if event in line)
+        if not missing:
+            return
+    pytest.fail(f"these hardly ever happen: {list(missing)}")
 
 
 @pytest.mark.parametrize(

@@ -53,6 +53,7 @@ def keep_one(step: Step) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.rotating(3)
 @pytest.mark.parametrize(
     "prepare",
     [a_restore_brings_back_the_older_one, an_earlier_entry_of_the_directory_becomes_one, both_have_shards_with_two_names],

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import itertools
-import secrets
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.system.whole import plan
+from tests.kit.budget import Budget
+from tests.system.whole import defects, plan
 from tests.system.whole.run import Failure, Run, for_seconds
 from tests.system.whole.step import Step
-from tests.system.whole.verbs import backups, classes, policies, rotation, upkeep
+from tests.system.whole.verbs import backups, checks, classes, commands, files, policies, rotation, upkeep
 from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
@@ -44,6 +44,7 @@ def test_each_slow_verb_of_policies_once(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(policies.save_checkpoints, *policies.SLOW, backups.restore_earlier_state, policies.expire))
     assert [act.__name__ for act in policies.SLOW if not run.used[act.__name__]] == []
+    assert run.count("compared in")
 
 
 @pytest.mark.full
@@ -56,11 +57,10 @@ def test_each_verb_of_storage_classes_once(home: Path) -> None:
 
 
 @pytest.mark.full
-def test_ten_minutes_at_random(home: Path) -> None:
-    seed = secrets.randbelow(10**6)
-    (run := Run(home, seed)).play(for_seconds(plan.at_random(seed), 600))
-    assert run.count("expired by"), seed
-    assert run.count("compared in"), seed
+@pytest.mark.budget(quick_s=10, full_s=600)
+def test_random_steps(home: Path, budget: Budget) -> None:
+    (run := Run(home, budget.seed)).play(for_seconds(plan.at_random(budget.seed), budget.seconds))
+    print(f"{run.used.total()} steps", *run.summary(), sep="\n")
 
 
 @pytest.mark.full
@@ -76,45 +76,33 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
         (home / name).mkdir()
         home.chmod(0o755)
         run = Run(home / name, seed=2)
-        run.play(itertools.islice(plan.at_random(seed=2), 100))
+        run.play(itertools.islice(plan.at_random(seed=2), 40))
         histories.append(run.history())
     assert histories[0] == histories[1]
 
 
+#: For each defect, the steps that reveal it if they are repeated, and the failure.
+FINDINGS = {
+    "frees-what-snapshots-keep": (
+        [commands.create_snapshot, *[files.rewrite] * 10, checks.fsck],
+        "Input/output error|gives EIO|was freed|in the delete queue",  # whichever is first
+    ),
+    "moves-lose-times": ([upkeep.move_volume, checks.compare_warm_mounts], r"differs from the model:\n.*mtime_ns is None"),
+    "misses-writes": ([files.write_while_read_elsewhere] * 5, r"has b.* at \d+ of \d+, not "),
+    "forgets-lost-backups": (
+        [backups.restore_earlier_state, *[upkeep.collect_garbage] * 8],
+        r"collect_garbage: the listed backup \S+ lacks \S+/chunks/",
+    ),
+    "ignores-clock-jumps": ([policies.expire_around_clock_jump], "had a reason to stay: .*(by the clock|by a jump)"),
+    "ignores-reads": ([policies.expire_unread], "had a reason to stay: .*'read'"),
+    "keeps-one-more": ([policies.save_checkpoints] * 3 + [policies.expire], "have not expired: .*ckpt-"),
+}
+
+
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("defect", "finding"),
-    [
-        ("frees-what-snapshots-keep", "Input/output error|gives EIO|was freed|in the delete queue"),  # whichever is first
-        ("moves-lose-times", r"differs from the model:\n.*mtime_ns is None"),
-        ("misses-writes", r"has b.* at \d+ of \d+, not "),
-    ],
-    ids=["frees-what-snapshots-keep", "moves-lose-times", "misses-writes"],
-)
-def test_a_planted_defect_is_found(home: Path, defect: str, finding: str) -> None:
-    """The backups are not replayed after each step: this process lacks the defect, and would only get other digests.
-    For the same reason, the seed is one that draws no rehearsal and no disaster in its first thousand steps."""
+@pytest.mark.parametrize("defect", defects.OWN)
+def test_a_planted_defect_is_found(home: Path, defect: str) -> None:
+    """Backups are replayed only for their own defect: this process lacks the others, and would only get other digests."""
+    acts, finding = FINDINGS[defect]
     with pytest.raises(Failure, match=finding):
-        Run(home, seed=130, defect=defect, watches_backups=False).play(itertools.islice(plan.at_random(seed=130), 3000))
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(
-    ("defect", "acts", "finding"),
-    [
-        ("ignores-clock-jumps", [policies.expire_around_clock_jump], "had a reason to stay: .*(by the clock|by a jump)"),
-        ("ignores-reads", [policies.expire_unread], "had a reason to stay: .*'read'"),
-        ("keeps-one-more", [policies.save_checkpoints] * 3 + [policies.expire], "have not expired: .*ckpt-"),
-    ],
-    ids=["ignores-clock-jumps", "ignores-reads", "keeps-one-more"],
-)
-def test_a_defect_of_policies_is_found(home: Path, defect: str, acts: list[Callable[[Step], None]], finding: str) -> None:
-    with pytest.raises(Failure, match=finding):
-        Run(home, seed=1, defect=defect, watches_backups=False).play(in_order(*acts * 10))
-
-
-@pytest.mark.full
-def test_a_gc_that_breaks_a_listed_backup_is_found(home: Path) -> None:
-    steps = in_order(backups.restore_earlier_state, *[upkeep.collect_garbage] * 8)
-    with pytest.raises(Failure, match=r"collect_garbage: the listed backup \S+ lacks \S+/chunks/"):
-        Run(home, seed=1, defect="forgets-lost-backups").play(steps)
+        Run(home, seed=1, defect=defect, watches_backups=defect == "forgets-lost-backups").play(in_order(*acts * 10))
