@@ -85,7 +85,7 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
 FINDINGS = {
     "frees-what-snapshots-keep": (
         [commands.create_snapshot, *[files.rewrite] * 10, checks.fsck],
-        "Input/output error|gives EIO|was freed|in the delete queue",  # whichever is first
+        "Input/output error|gives EIO|was freed|in the delete queue|I12: slice",  # whichever is first
     ),
     "moves-lose-times": ([upkeep.move_volume, checks.compare_warm_mounts], r"differs from the model:\n.*mtime_ns is None"),
     "misses-writes": ([files.write_while_read_elsewhere] * 5, r"has b.* at \d+ of \d+, not "),
