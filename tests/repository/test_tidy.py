@@ -136,7 +136,7 @@ def test_no_test_empties_the_caches_of_the_machine() -> None:
 #: All but the first run in a container, where they cannot import the first.
 MAY_SLEEP = {"tests/kit/waiting.py", "tests/kubernetes/harness/node_init.py", "tests/kubernetes/training_loop.py"}
 MAY_SLEEP |= {f"tests/kubernetes/stand_ins/{name}.py" for name in ("sidecar", "provisioner")}  # the real programs' timers
-MAY_SLEEP |= {f"tests/sim/coherence/{name}.py" for name in ("cluster", "hosts", "workload")}  # their clock is simulated
+MAY_SLEEP |= {"tests/sim/coherence/hosts.py"}  # its clock is simulated
 
 
 def test_no_test_sleeps() -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
+import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -12,36 +13,87 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from jepsen.checkers import trees
+from tests.kit.budget import Budget
+from tests.sim.coherence import defects
 from tests.sim.coherence.workload import Programs
 
 
 def simulate(*options: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "tests.sim.coherence", *options]
+    command = [sys.executable, "-m", "tests.sim.coherence", "--count=1", *options]
     return subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=900, check=False)
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(1, 2.1), pytest.param(4, 30, marks=pytest.mark.full)])
-def test_mounts_on_all_nodes_stay_coherent(count: int, seconds: float) -> None:
-    ran = simulate(f"--count={count}", f"--seconds={seconds}")
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+def require_pass(*options: str) -> str:
+    """Run one seed, and return its report."""
+    run = simulate(*options)
+    assert run.returncode == 0, f"{shlex.join(run.args)}\n{run.stdout}{run.stderr}"
+    return run.stdout
+
+
+def test_acls_quotas_and_files_survive_a_killed_mount_and_long_outages() -> None:
+    report = require_pass("--seconds=0", "--fault=kill_mount", "--fault=mount_outage", "--fault=quorum_outage")
+    for event in ("access ACLs", "default ACLs", "quota refusals", "abandoned reservations", "interrupted writers"):
+        assert event in report
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("defect", ["answers-from-old-state", "reads-without-lease"])
-def test_the_checker_finds_a_planted_defect(defect: str) -> None:
-    ran = simulate("--count=3", "--seconds=10", f"--defect={defect}")
-    assert "no mount shows an old state" in ran.stdout, ran.stdout + ran.stderr
+@pytest.mark.budget(full_s=600)
+def test_no_promise_is_broken(budget: Budget) -> None:
+    for seed in budget.seeds():
+        require_pass(f"--seed={seed}")
+
+
+@pytest.mark.full
+def test_a_seed_repeats_its_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    reports = set()
+    for hash_seed in ("1", "2"):
+        monkeypatch.setenv("PYTHONHASHSEED", hash_seed)
+        reports.add(require_pass("--seconds=15", "--fault=kill_mount", "--mounts=4"))
+    assert len(reports) == 1
+
+
+#: For each defect, the faults that it needs, and the failure.
+FINDINGS = {
+    "answers-from-old-state": (["delay"], "no mount shows an old state"),
+    "reads-without-lease": ([], "no mount shows an old state"),
+    "keeps-permissions": (["drift_clocks"], "every mount enforces the current ACL"),
+    "misses-new-acls": ([], "every mount shows the current ACL"),
+    "inherits-only-modes": ([], "a new file inherits the current default ACL"),
+    "ignores-limits": ([], "no quota is exceeded"),
+    "charges-half": ([], "usage is exact"),
+    "recalls-no-reservations": ([], "no refusal without cause"),
+    "keeps-dead-reservations": ([], "no refusal without cause"),
+    "syncs-nothing": (["kill_mount"] * 2, "with all that was synced"),
+    "closes-dormant-sessions": (["mount_outage"], "with all that was synced|Input/output error"),
+    "gives-up-waiting": (["quorum_outage"], "timed out|Input/output error"),
+    "leaks-acls": ([], "fsck finds nothing"),
+    "diverges": ([], "replicas are equal"),
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("defect", sorted({*FINDINGS, *defects.OWN}))
+def test_a_planted_defect_is_found(defect: str) -> None:
+    """Any change of the protocol changes what a seed does, so this tries several."""
+    faults, finding = FINDINGS[defect]
+    for seed in range(20):
+        run = simulate(f"--seed={seed}", "--seconds=0", f"--defect={defect}", *(f"--fault={fault}" for fault in faults))
+        print(run.stdout, run.stderr)
+        if re.search(finding, run.stdout):
+            return
+    pytest.fail(f"no run has failed with {finding!r}; see their output")
 
 
 @pytest.mark.full
 def test_a_mistyped_defect_does_not_count_as_found() -> None:
-    assert simulate("--count=1", "--defect=reads-without-leash").returncode == 2
+    assert simulate("--defect=reads-without-leash").returncode == 2
 
 
 @pytest.mark.asyncio(loop_scope="session")
 async def test_a_look_that_misses_its_directory_is_a_violation() -> None:
-    programs, ask = MagicMock(history=[]), Programs._ask
-    programs._cluster.hosts, programs._world.now = [asyncio, asyncio], 0.0
-    await ask(programs, 0, 0, "mkdir", "d", [""], AsyncMock(return_value=None))
-    await ask(programs, 1, 0, trees.LOOK, "d", [""], AsyncMock(side_effect=OSError(errno.ENOENT, "")))
+    programs = Programs(MagicMock(world=MagicMock(now=0.0)))
+    author = MagicMock(number=0, call=AsyncMock(return_value=None))
+    reader = MagicMock(number=1, call=AsyncMock(side_effect=OSError(errno.ENOENT, "")))
+    await programs._ask(author, 0, "mkdir", "d", [""], None)
+    await programs._ask(reader, 0, trees.LOOK, "d", [""], None)
     assert trees.check(programs.history, coherent=True)

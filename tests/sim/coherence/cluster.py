@@ -8,14 +8,17 @@ import os
 import random
 import sys
 import uuid
+from collections import Counter
+from collections.abc import Coroutine
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 from keelfs.api import async_file, client, lent, runner
-from keelfs.api.async_volume import AsyncVolume
 from keelfs.base.chance import CHANCE
 from keelfs.base.workers import Workers
+from keelfs.client.operations import Caller
+from keelfs.core import invariants
 from keelfs.core.cluster import formats
 from keelfs.metaserver import server
 from keelfs.metaserver.config import ServerConfig
@@ -32,9 +35,11 @@ from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.offline.founding import found_cluster, join_cluster
 from tests.kit.servers.faulty_disk import FaultyDisk, InlineHousekeeper
 from tests.kit.servers.fixed_policy import FixedPolicy
-from tests.sim.coherence.hosts import Host, Network, stable_hash
+from tests.sim.coherence.hosts import Host, Network, pause, stable_hash
+from tests.sim.coherence.mounts import CALLER, Mount
 from tests.sim.world import Violation, World
 
+SESSION_TTL_S = 10.0
 _CLIENT, _ADMIN, _PEER = 7420, 7421, 7422
 _WAL = wal.WalOptions(segment_bytes=1 << 20, first_segment_bytes=1 << 16)
 
@@ -52,7 +57,7 @@ class _Ports:
 
 
 def replace_surroundings(world: World) -> None:
-    """Of this whole process, for good: threads, ports, chance, and the order of sets."""
+    """Of this whole process, for good: threads, ports, users, chance, and the order of sets."""
 
     def in_thread(_, call, *arguments):
         return asyncio.get_running_loop().run_in_executor(None, call, *arguments)
@@ -69,6 +74,7 @@ def replace_surroundings(world: World) -> None:
         run_delaying_forks=asyncio.ensure_future,
     )
     runner.runner = client.runner = async_file.runner = lent.runner = lambda: on_host
+    client.Client.caller = lambda _: Caller(CALLER.get(), CALLER.get(), 1, True, ())
 
     rng, seed = world.rng("system"), random.Random.seed
     os.urandom = random._urandom = rng.randbytes
@@ -114,7 +120,15 @@ class Node:
     async def _serve(self) -> None:
         me = self.member
         config = ServerConfig(
-            Path(self.directory), me.client, me.admin, True, me.name, peer_listen=me.peer, statistics=False, changelog_bytes=0
+            Path(self.directory),
+            me.client,
+            me.admin,
+            True,
+            me.name,
+            peer_listen=me.peer,
+            statistics=False,
+            changelog_bytes=0,
+            session_ttl_s=SESSION_TTL_S,
         )
         self.server = server.Server(config, make_replication=self._replication)
         await self.server.start()
@@ -129,10 +143,15 @@ class Node:
 
 
 class Cluster:
-    """Nodes with a volume, and mounts that prefer them in turn. A mount is the Python API with exclusive leases."""
+    """Nodes with a volume, and mounts that prefer them in turn. Programs run on a host that no fault touches."""
 
     def __init__(self, world: World, home: Path, nodes: int, mounts: int) -> None:
         self.world, self.network = world, Network(world)
+        self.programs = Host(self.network, "programs")
+        self.is_working = True  # programs end when it is cleared
+        self.last_writer: Mount | None = None  # it probably has unsent changes
+        self.settled_s = 0.0  # from then on, all live mounts are connected and all dead ones have expired
+        self.counts = Counter[str]()  # for the report
         self.nodes = [Node(self.network, home, f"n{number}") for number in range(1, nodes + 1)]
         first, *others = self.nodes
         first.disk.make_directory(first.directory)
@@ -143,23 +162,64 @@ class Cluster:
             node.start()
         world.run_while(lambda: not first.leads, 10)
         self.complete(first.host.create_task(self._grow(f"file://{home}/objects")), "founding the cluster")
-        url = f"keel://{','.join(node.member.client for node in self.nodes)}/vol"
-        self.hosts = [Host(self.network, f"client{number}") for number in range(mounts)]
-        self.volumes = [
-            AsyncVolume(url, prefer_node=self.nodes[number % nodes].member.client, leases=True, cache_size=0, insecure=True)
-            for number in range(mounts)
-        ]
+        self._all_mounts: list[Mount] = []  # keeps the dead ones, whose destructors must not run
+        self.mounts = [self._start_mount(slot) for slot in range(mounts)]
+        for mount in self.mounts:
+            self.complete(mount.attaching, "an attach")
+
+    @property
+    def hosts(self) -> list[Host]:
+        return [mount.host for mount in self.mounts]
+
+    def _start_mount(self, slot: int) -> Mount:
+        addresses = [f"{node.name}:{_CLIENT}" for node in self.nodes]
+        host, url = Host(self.network, f"client{slot}"), f"keel://{','.join(addresses)}/vol"
+        self._all_mounts.append(Mount(host, len(self._all_mounts), url, addresses[slot % len(addresses)]))
+        return self._all_mounts[-1]
+
+    def replace_mount(self, mount: Mount) -> None:
+        """Kill a mount, and start a new one on its machine."""
+        mount.kill()
+        slot = self.mounts.index(mount)
+        self.mounts[slot] = self._start_mount(slot)
+
+    def other_mount(self, mount: Mount, rng: random.Random) -> Mount:
+        return rng.choice([other for other in self.mounts if other is not mount])
+
+    def set_quota(self, directory: str, **limits: int) -> None:
+        leader = next(node for node in self.nodes if node.leads)
+        request = admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume="vol", path=f"/{directory}".encode()), **limits)
+        call = SimpleNamespace(identity="", tenant=None, is_polling=False, entries_max=sys.maxsize, tops=lambda _: [])
+        self.complete(leader.host.create_task(leader.server.admin.SetQuota(request, call)), "setting a quota")
+
+    def check_replicas(self) -> None:
+        """Require that all nodes reach the same state, and that it passes fsck's invariants."""
+        stores = {node.name: node.server.store for node in self.nodes}
+        if not self.world.run_while(lambda: len({store.index_applied for store in stores.values()}) > 1, 60):
+            raise Violation(
+                f"replicas are equal: they stay at the indexes {[store.index_applied for store in stores.values()]}"
+            )
+        first_state = set(stores["n1"].full_scan())
+        for name, store in stores.items():
+            if violations := invariants.check(store):
+                raise Violation(f"fsck finds nothing: {name}: {violations[0]}")
+            if differences := first_state.symmetric_difference(store.full_scan()):
+                raise Violation(f"replicas are equal: n1 and {name} differ at the key {min(differences)[0]!r}")
 
     async def _grow(self, store: str) -> None:
         first, *others = self.nodes
         for node in others:
             await first.raft.change(partial(membership.add, member=node.member), force=True)
-            await asyncio.sleep(1)
+            await pause(1)
             await first.raft.change(partial(membership.promote, name=node.name))
         request = admin_pb2.CreateVolumeRequest(name="vol", settings_json=json.dumps({"store": store}), mode=0o777)
         made = await first.server.admin.CreateVolume(request, SimpleNamespace(identity=""))
         owner = ownership.Owner(first.server.cluster_id, json.loads(made.settings_json)["uuid"])
         ownership.write(open_store(store), "vol", owner)
+
+    def run(self, program: Coroutine, what: str):
+        """Run the world until a new program has ended."""
+        return self.complete(self.programs.create_task(program), what)
 
     def complete(self, task: asyncio.Future, what: str, limit_s: float = 60.0):
         """Run the world until the task has its result."""

@@ -9,6 +9,7 @@ from random import Random
 from keelfs.protos.lease_times import CLOCK_RATE_MAX
 from keelfs.raft.errors import ReplicationError
 from tests.sim.coherence.cluster import Cluster, Node
+from tests.sim.coherence.mounts import Mount
 
 
 def _everybody(cluster: Cluster) -> list[str]:
@@ -83,7 +84,45 @@ def hand_over(cluster: Cluster, node: Node, rng: Random) -> str:
     return node.name
 
 
+def _next_writer(cluster: Cluster, rng: Random) -> Mount:
+    """Run the world until a mount has just written, so that a fault hits unsent changes. If none does, return any mount."""
+    cluster.last_writer = None
+    has_written = cluster.world.run_while(lambda: cluster.last_writer not in cluster.mounts, 1, rng.choice((0.0002, 0.01)))
+    return cluster.last_writer if has_written else rng.choice(cluster.mounts)
+
+
+def kill_mount(cluster: Cluster, node: Node, rng: Random) -> str:
+    cluster.replace_mount(mount := _next_writer(cluster, rng))
+    return mount.host.address
+
+
+def mount_outage(cluster: Cluster, node: Node, rng: Random) -> str:
+    host = _next_writer(cluster, rng).host
+    if rng.random() < 0.5:
+        return _cut(cluster, host.address, [other.name for other in cluster.nodes], rng)
+    host.freeze(True)
+    return f"{host.address} is frozen"
+
+
+def quorum_outage(cluster: Cluster, node: Node, rng: Random) -> str:
+    nodes, actions = cluster.nodes, []
+    for victim in rng.sample(nodes, rng.randint(len(nodes) // 2 + 1, len(nodes))):
+        action = rng.choice(("killed", "frozen", "cut off"))
+        if action == "killed":
+            victim.kill(power_loss=rng)
+        elif action == "frozen":
+            victim.host.freeze(True)
+        else:
+            _cut(cluster, victim.name, [other.name for other in nodes if other is not victim], rng)
+        actions.append(f"{victim.name} is {action}")
+    return ", ".join(actions)
+
+
+#: These last longer than a session, and so do the faults that begin with them.
+OUTAGES = (mount_outage, quorum_outage)
 FAULTS = (kill, lose_power, freeze, cut_node, cut_node, cut_mount, reset_connections, delay, drift_clocks, hand_over)
+FAULTS += (kill_mount, *OUTAGES)
+BY_NAME = {fault.__name__: fault for fault in FAULTS}
 
 
 def mend(cluster: Cluster) -> None:

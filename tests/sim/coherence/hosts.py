@@ -27,6 +27,11 @@ def stable_hash(one: object) -> int:
 _hashed: dict[int, tuple[int, object]] = {}  # keeps the object, or another one could get its id
 
 
+async def pause(seconds: float) -> None:
+    """Let simulated time pass."""
+    await asyncio.sleep(seconds)
+
+
 class _Task(asyncio.Task):
     __hash__ = stable_hash
 
@@ -119,6 +124,9 @@ class Host(asyncio.BaseEventLoop):
         return self.create_task(later())
 
     def call_exception_handler(self, context) -> None:
+        if isinstance(context.get("exception"), Violation):
+            self._error = context["exception"]
+            return
         self._error = Violation(f"{self.address}: {context['message']}")
         self._error.__cause__ = context.get("exception")
 

@@ -2,23 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import math
 import os
 import tempfile
 import traceback
-from operator import attrgetter
+from collections.abc import Sequence
 from pathlib import Path
+from random import Random
+from typing import NamedTuple
 
-from jepsen.checkers import trees
-from jepsen.defects import DEFECTS, patch
-from jepsen.history import FAIL
+from jepsen.defects import patch
 from keelfs.client.session import placement
 from tests.sim.coherence import faults
-from tests.sim.coherence.cluster import Cluster, replace_surroundings
-from tests.sim.coherence.workload import REFUSALS, Programs
+from tests.sim.coherence.acls import Acls
+from tests.sim.coherence.cluster import SESSION_TTL_S, Cluster, replace_surroundings
+from tests.sim.coherence.defects import DEFECTS
+from tests.sim.coherence.durability import Durability
+from tests.sim.coherence.quotas import Quotas
+from tests.sim.coherence.workload import Programs
 from tests.sim.world import Violation, World
 
-_PROGRAMS = 6
+#: A new leader gives each session a full time to live. The rest is for its election, and for a slow sweep of the sessions.
+_SETTLING_S = SESSION_TTL_S + 5
+
+
+class Plan(NamedTuple):
+    """The options of a run; __main__.py explains them."""
+
+    seconds: float
+    mounts: int | None
+    first_faults: Sequence[str]
+    defect: str | None
 
 
 class _Trace(logging.Handler):
@@ -32,7 +48,7 @@ class _Trace(logging.Handler):
         self._world.lines.append(f"{self._world.now:10.6f} log: {self.format(record)}")
 
 
-def run_seed(seed: int, seconds: float, defect: str, verbose: bool) -> tuple[bool, str]:
+def run_seed(seed: int, plan: Plan, verbose: bool) -> tuple[bool, str]:
     """Whether it passed, and the report."""
     world = World(seed, verbose)
     logging.root.handlers = [_Trace(world) if verbose else logging.NullHandler()]
@@ -41,45 +57,67 @@ def run_seed(seed: int, seconds: float, defect: str, verbose: bool) -> tuple[boo
     replace_surroundings(world)
     if seed % 3 == 2:  # the mounts keep standby connections
         patch(placement, CROWD=-1)
-    if defect:
-        DEFECTS[defect].patch()
+    if plan.defect:
+        DEFECTS[plan.defect]()
     with tempfile.TemporaryDirectory(prefix="keelfs-sim-", dir="/dev/shm") as home:  # LMDB's syncs cost nothing there
+        os.environ["XDG_STATE_HOME"] = home  # for files that are set aside
         try:
-            passed, told = True, _run(world, Path(home), seconds)
+            passed, told = True, _run(world, Path(home), plan)
         except Exception as error:
             is_plain = isinstance(error, Violation) and error.__cause__ is None
             passed, told = False, f"FAILED at {world.now:.3f} s: {error if is_plain else traceback.format_exc()}"
     return passed, "\n".join([*world.lines, f"seed {seed}: {told}"])
 
 
-def _run(world: World, home: Path, seconds: float) -> str:
+def _run(world: World, home: Path, plan: Plan) -> str:
     rng = world.rng("faults")
     nodes = rng.choice((3, 3, 3, 5))
-    cluster = Cluster(world, home, nodes, mounts=nodes + rng.randint(0, 3))
-    for host, volume in zip(cluster.hosts, cluster.volumes, strict=True):
-        cluster.complete(host.create_task(volume.connect()), "an attach")
-    programs, count = Programs(cluster, _PROGRAMS), 0
-    programs.ends_s = world.now + seconds
-    world.run_until(world.now + 1)
-    while world.now + 1 < programs.ends_s:
-        for fault in rng.sample(faults.FAULTS, rng.randint(1, 3)):
-            leaders = [node for node in cluster.nodes if node.leads and rng.random() < 0.5]
-            world.trace(f"fault: {fault.__name__} {fault(cluster, rng.choice(leaders or cluster.nodes), rng)}")
-            world.run_until(world.now + rng.choice((0, 0.01, 0.5)))
-            count += 1
-        world.run_until(world.now + rng.uniform(0.1, 7))
-        world.trace("fault: all mended")
-        faults.mend(cluster)
-        world.run_until(world.now + rng.uniform(0.5, 8))
-    for task in programs.tasks:
+    cluster = Cluster(world, home, nodes, mounts=plan.mounts or nodes + rng.randint(0, 3))
+    programs, durability, quotas = Programs(cluster), Durability(cluster), Quotas(cluster)
+    tasks = [cluster.programs.create_task(workload.work()) for workload in (programs, durability, quotas, Acls(cluster))]
+    for task in tasks:
+        task.add_done_callback(asyncio.Task.result)  # a violation ends the run at once
+    _inject_faults(cluster, plan, rng)
+    cluster.is_working = False
+    for task in tasks:
         cluster.complete(task, "an operation")
+    programs.check()
 
-    history = sorted(programs.history, key=attrgetter("called"))
-    if violations := trees.check(history, coherent=True):
-        raise Violation(str(violations[0]))
-    if errors := [one for one in history if one.kind == FAIL and one.result not in REFUSALS]:
-        raise Violation(f"no error reaches a program: {errors[0]} {errors[0].result}")
-    if not programs.through_proxies:
+    cluster.run(quotas.reserve_and_die(), "a write")
+    cluster.settled_s = world.now + _SETTLING_S
+    world.run_until(cluster.settled_s)
+    for mount in cluster.mounts:
+        cluster.run(mount.sync(), f"the last sync of client {mount.number}")
+    cluster.run(durability.check(), "reading what was written")
+    cluster.run(quotas.check(), "filling the quota")
+    cluster.check_replicas()
+    if not cluster.counts["through proxies"]:
         raise Violation("no proxy has served a mount, so the run proves nothing")
-    proxied = programs.through_proxies.total()
-    return f"{len(history)} operations, {proxied} through proxies, {count} faults, trace {world.trace_hash}"
+    counts = ", ".join(f"{count} {what}" for what, count in sorted(cluster.counts.items()))
+    return f"{counts}; {world.now:.0f} s, trace {world.trace_hash}"
+
+
+def _inject_faults(cluster: Cluster, plan: Plan, rng: Random) -> None:
+    world = cluster.world
+    ends_s = world.now + plan.seconds
+    world.run_until(world.now + 2)
+    for name in plan.first_faults:
+        _break_and_mend(cluster, [faults.BY_NAME[name]], rng)
+        world.run_until(world.now + 2)
+    while world.now + 1 < ends_s:
+        _break_and_mend(cluster, rng.sample(faults.FAULTS, rng.randint(1, 3)), rng)
+        world.run_until(world.now + rng.uniform(0.5, 8))
+
+
+def _break_and_mend(cluster: Cluster, chosen_faults: list, rng: Random) -> None:
+    world = cluster.world
+    cluster.settled_s = math.inf
+    for fault in chosen_faults:
+        leaders = [node for node in cluster.nodes if node.leads and rng.random() < 0.5]
+        world.trace(f"fault: {fault.__name__} {fault(cluster, rng.choice(leaders or cluster.nodes), rng)}")
+        world.run_until(world.now + rng.choice((0, 0.01, 0.5)))
+        cluster.counts[fault.__name__] += 1
+    is_outage = any(fault in faults.OUTAGES for fault in chosen_faults)
+    world.run_until(world.now + rng.uniform(0.1, 7) + (SESSION_TTL_S + 2 if is_outage else 0))
+    world.trace("fault: all mended")
+    faults.mend(cluster)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import itertools
-import math
 import random
 import stat
-from collections import Counter
+from operator import attrgetter
 from typing import Any
 
 from jepsen.checkers import trees
@@ -16,12 +16,15 @@ from jepsen.history import FAIL, OK, Operation
 from jepsen.workloads.trees import Program
 from keelfs.api.async_volume import AsyncVolume
 from tests.sim.coherence.cluster import Cluster
-from tests.sim.coherence.hosts import Host
+from tests.sim.coherence.hosts import pause
+from tests.sim.coherence.mounts import Killed, Mount
+from tests.sim.world import Violation
 
 REFUSALS = ("ENOENT", "ENOTDIR", "EEXIST", "ENOTEMPTY", "EISDIR")  # the checker judges these
 _MARK = "user.mark"
 _LONGEST = 30  # changes in one place
 _LOOKS = (0.05, 0.3, 0.9)  # after so many of the changes; a new directory stays leased until somebody looks
+_PROGRAMS = 6
 _PAUSE_S = 0.2
 
 
@@ -84,51 +87,59 @@ async def _entry(volume: AsyncVolume, path: str) -> list[Any] | None:
 
 
 class Programs:
-    """They run on a host of their own, which no fault touches, and each call runs on its mount's host."""
+    """Each changes its own place, mostly through one mount, and looks at it through the others."""
 
-    def __init__(self, cluster: Cluster, count: int) -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self.history: list[Operation] = []
-        self.through_proxies = Counter[str]()  # successful operations, by node
-        self.ends_s = math.inf
         self._cluster, self._world = cluster, cluster.world
-        host = Host(cluster.network, "programs")
-        self.tasks = [host.create_task(self._work(number)) for number in range(count)]
+        self._authors: dict[str, set[Mount]] = {}  # by place
+
+    async def work(self) -> None:
+        await asyncio.gather(*(self._work(process) for process in range(_PROGRAMS)))
+
+    def check(self) -> None:
+        history = sorted(self.history, key=attrgetter("called"))
+        if violations := trees.check(history, coherent=True):
+            raise Violation(str(violations[0]))
+        if errors := [operation for operation in history if operation.kind == FAIL and operation.result not in REFUSALS]:
+            raise Violation(f"no error reaches a program: {errors[0]} {errors[0].result}")
 
     async def _work(self, process: int) -> None:
-        rng = self._world.rng(f"program {process}")
-        for number in itertools.count():
-            if self._world.now >= self.ends_s:
-                return
-            await self._work_in(f"p{process}-{number}", process, rng)
+        rng, numbers = self._world.rng(f"program {process}"), itertools.count()
+        while self._cluster.is_working:
+            with contextlib.suppress(Killed):
+                await self._work_in(f"p{process}-{next(numbers)}", process, rng)
 
     async def _work_in(self, key: str, process: int, rng: random.Random) -> None:
-        clients = range(len(self._cluster.volumes))
-        program, home, looks, is_shared = Program(key, rng), rng.choice(clients), rng.choice(_LOOKS), rng.random() < 0.3
+        mounts = self._cluster.mounts
+        program, home, looks, is_shared = Program(key, rng), rng.choice(mounts), rng.choice(_LOOKS), rng.random() < 0.3
         place = Place(key, is_shared=is_shared)
-        while program.count < _LONGEST and self._world.now < self.ends_s:
-            await asyncio.sleep(rng.choice((0, rng.uniform(0, 2 * _PAUSE_S))))
-            client = home if rng.random() < 0.95 else rng.choice(clients)
+        while program.count < _LONGEST and self._cluster.is_working:
+            await pause(rng.choice((0, rng.uniform(0, 2 * _PAUSE_S))))
+            mount = home if rng.random() < 0.95 else rng.choice(mounts)
             op, value = program.next() if is_shared or program.tree else ("mkdir", [""])
             program.count, program.tree = program.count + 1, trees.after(program.tree, op, value)[-1]
-            if not await self._ask(client, process, op, key, value, place.change, op, *value):
+            (authors := self._authors.setdefault(key, set())).add(mount)
+            for author in authors:
+                author.may_conflict |= len(authors) > 1
+            if not await self._ask(mount, process, op, key, value, place.change, op, *value):
                 return
             if rng.random() < looks:
                 touched = value[: 2 if op == "rename" else 1]
                 names = [*reversed(touched), *rng.sample(sorted(program.tree), min(1, len(program.tree)))]
-                other = rng.choice([one for one in clients if one != client])
-                await self._ask(other, process, trees.LOOK, key, touched, place.look, names)
+                await self._ask(self._cluster.other_mount(mount, rng), process, trees.LOOK, key, touched, place.look, names)
 
-    async def _ask(self, client: int, process: int, op: str, key: str, value: list[Any], call: Any, *arguments: Any) -> bool:
-        volume, called_s, done = self._cluster.volumes[client], self._world.now, asyncio.get_running_loop().create_future()
-        self._cluster.hosts[client].create_task(call(volume, *arguments)).add_done_callback(done.set_result)
+    async def _ask(self, mount: Mount, process: int, op: str, key: str, value: list[Any], call: Any, *arguments: Any) -> bool:
+        called_s = self._world.now
         try:
-            kind, result = OK, (await done).result()
+            kind, result = OK, await mount.call(call, *arguments)
         except OSError as error:
             kind, result = FAIL, errno.errorcode[error.errno]
             if op == trees.LOOK and result in REFUSALS:  # the checker skips a look that fails, so it shows an impossible name
                 kind, result = OK, [[result], {}]
-        self.history.append(Operation(client, process, op, key, value, result, kind, called_s, self._world.now))
+        if (kind == OK or result in REFUSALS) and any(author.host.is_dead for author in self._authors.get(key, ())):
+            raise Killed  # its unsynced changes may be lost; durability.py checks what is left
+        self.history.append(Operation(mount.number, process, op, key, value, result, kind, called_s, self._world.now))
         self._world.trace(f"{self.history[-1]} {result if kind == FAIL else ''}")
-        if kind == OK and (dialer := volume._connection.current.meta.dialer).is_proxied:
-            self.through_proxies[dialer.current.host] += 1
+        self._cluster.counts.update({"operations": 1, "through proxies": int(kind == OK and mount.is_proxied)})
         return kind == OK

@@ -1,0 +1,112 @@
+"""Planted defects, at least one for each check of this simulation. Those of jepsen can be planted too."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from jepsen import defects
+from jepsen.defects import patch
+from keelfs.api import client
+from keelfs.client.cache.xattr_cache import AbsentXattrs
+from keelfs.client.lease.journal import Journal
+from keelfs.client.session import meta_client
+from keelfs.core import codec
+from keelfs.core.inode import acl, acl_store
+from keelfs.core.space import quotas
+from keelfs.core.space.accounting import UsageAccounting
+from keelfs.metaserver.session.dormant import DormantSessions
+from keelfs.metaserver.session.quota_reservations import Reservations
+from keelfs.metaserver.store import layered
+from tests.sim.coherence.cluster import SESSION_TTL_S
+
+
+def keeps_permissions() -> None:
+    """A client remembers what an ACL has allowed by the caller alone, and not by the file's attributes."""
+
+    class Permitted(set):
+        def get(self, key):
+            return key[1:] in self
+
+        def put(self, key, _):
+            self.add(key[1:])
+
+    patch(client, Recent=lambda _: Permitted())
+
+
+def misses_new_acls() -> None:
+    """A client never forgets that an inode had no ACL."""
+    patch(AbsentXattrs, drop=lambda *_: None)
+
+
+def inherits_only_modes() -> None:
+    """A new file gets its mode from the default ACL, but not the named entries."""
+    original = acl.inherit
+    patch(acl, inherit=lambda default, mode: acl.Inherited(original(default, mode)[0], None))
+
+
+def ignores_limits() -> None:
+    """Neither reservations nor commits check a limit."""
+    defects.no_quotas()
+    patch(quotas, byte_limits=lambda *_: {})
+
+
+def charges_half() -> None:
+    """A directory is charged for only half of its bytes."""
+    original = UsageAccounting.add_to_directory
+
+    def add(accounting, directory, cost, sign=1):
+        original(accounting, directory, cost._replace(bytes=cost.bytes // 2), sign)
+
+    patch(UsageAccounting, add_to_directory=add)
+
+
+def recalls_no_reservations() -> None:
+    """The leader refuses a write without asking other mounts for their unused reservations."""
+    patch(Reservations, _others_may_return=lambda *_: False)
+
+
+def keeps_dead_reservations() -> None:
+    """A session's reservations outlive it."""
+    patch(Reservations, drop_session=lambda *_: None)
+
+
+def syncs_nothing() -> None:
+    """A sync does not wait for the changes in leased directories."""
+    patch(Journal, settled=lambda *_: None)
+
+
+def closes_dormant_sessions() -> None:
+    """An expired session is closed for good, so its mount cannot deliver its late changes."""
+    patch(DormantSessions, surplus=lambda dormant, now: next(iter(dormant), 0))
+
+
+def gives_up_waiting() -> None:
+    """A call fails when it has waited for as long as a session lasts."""
+    patch(meta_client, Timeouts=partial(meta_client.Timeouts, read_s=SESSION_TTL_S, change_s=SESSION_TTL_S))
+
+
+def leaks_acls() -> None:
+    """A stored ACL is never released. No client can notice that."""
+    patch(acl_store, disuse=lambda *_: None)
+
+
+def diverges() -> None:
+    """One node stores other access times, and the digests of the states cover nothing."""
+    original = codec.encode_inode
+
+    def encode(inode):
+        is_affected = getattr(asyncio._get_running_loop(), "address", "") == "n3"
+        return original(inode._replace(atime_ns=inode.atime_ns | 1) if is_affected else inode)
+
+    patch(codec, encode_inode=encode)
+    patch(layered, fold=lambda digest, *_: digest)
+
+
+_OWN = (
+    *(keeps_permissions, misses_new_acls, inherits_only_modes),
+    *(ignores_limits, charges_half, recalls_no_reservations, keeps_dead_reservations),
+    *(syncs_nothing, closes_dormant_sessions, gives_up_waiting, leaks_acls, diverges),
+)
+OWN = {defect.__name__.replace("_", "-"): defect for defect in _OWN}
+DEFECTS = OWN | {name: defect.patch for name, defect in defects.DEFECTS.items()}
