@@ -52,20 +52,20 @@ def test_a_seed_repeats_its_run(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(reports) == 1
 
 
-#: For each defect, the faults that it needs, and the failure.
+#: For each defect, the faults that it needs, and the failure. Drifting clocks only make the run longer.
 FINDINGS = {
     "answers-from-old-state": (["delay"], "no mount shows an old state"),
     "reads-without-lease": ([], "no mount shows an old state"),
     "keeps-permissions": (["drift_clocks"], "every mount enforces the current ACL"),
-    "misses-new-acls": ([], "every mount shows the current ACL"),
+    "misses-new-acls": (["drift_clocks"], "every mount shows the current ACL"),
     "inherits-only-modes": ([], "a new file inherits the current default ACL"),
     "ignores-limits": ([], "no quota is exceeded"),
     "charges-half": ([], "usage is exact"),
     "recalls-no-reservations": ([], "no refusal without cause"),
     "keeps-dead-reservations": ([], "no refusal without cause"),
-    "syncs-nothing": (["kill_mount"] * 2, "with all that was synced"),
-    "closes-dormant-sessions": (["mount_outage"], "with all that was synced|Input/output error"),
-    "gives-up-waiting": (["quorum_outage"], "timed out|Input/output error"),
+    "syncs-nothing": (["kill_mount"] * 3, "with all that was synced"),
+    "closes-dormant-sessions": (["mount_outage"], "with all that was synced|changes were set aside or lost"),
+    "gives-up-waiting": (["quorum_outage"], "timed out"),
     "leaks-acls": ([], "fsck finds nothing"),
     "diverges": ([], "replicas are equal"),
 }
