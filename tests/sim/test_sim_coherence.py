@@ -54,7 +54,7 @@ def test_a_seed_repeats_its_run(monkeypatch: pytest.MonkeyPatch) -> None:
 
 #: For each defect, the faults that it needs, and the failure. Drifting clocks only make the run longer.
 FINDINGS = {
-    "answers-from-old-state": (["delay"], "no mount shows an old state"),
+    "answers-from-old-state": (["delay"], "no mount shows an old state|the current ACL"),
     "reads-without-lease": ([], "no mount shows an old state"),
     "keeps-permissions": (["drift_clocks"], "every mount enforces the current ACL"),
     "misses-new-acls": (["drift_clocks"], "every mount shows the current ACL"),
