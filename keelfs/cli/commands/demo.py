@@ -1,12 +1,13 @@
 """`keelfs demo`: a cluster, an ACL, a quota and a mirror, and a tree that is compared with its original after a restart.
 
 The tree is KeelFS's own sources when it runs from a checkout, else Python's standard library. Any difference ends the
-demonstration with an error.
+demonstration with an error. It reaches files through mounts, or through the Python API where it cannot mount.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import importlib.util
 import os
@@ -16,12 +17,14 @@ import subprocess
 import sysconfig
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Protocol
 
 import typer
 
+import keelfs
 from keelfs.admin.node import local_plan
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.processes import stop_child
@@ -29,11 +32,13 @@ from keelfs.admin.node.supervisor import Supervisor
 from keelfs.base import link_guard
 from keelfs.base.background import PYTHON, spawn
 from keelfs.base.console import command, say
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.terminal import out
 from keelfs.config import settings
+from keelfs.fuseclient.kernel.mount import MountError, MountOptions, mount
 from keelfs.protos.referral import PORTS
 
+_GREETING: Final = "hello from the mirror"
 _SKIP: Final = {
     ".git",
     ".venv",
@@ -57,8 +62,6 @@ def demo(
     ] = None,
 ) -> None:
     """Show KeelFS at work on this machine. Runs a cluster with an ACL, a quota and a mirror, and restarts it."""
-    if os.geteuid() != 0 and not Path("/dev/fuse").exists():
-        raise ClientError("/dev/fuse is missing; load the kernel module (modprobe fuse), or run the demonstration as root")
     home = (directory or Path(tempfile.mkdtemp(prefix="keelfs-demo-"))).absolute()
     link_guard.require_unexposed(home)
     try:
@@ -72,74 +75,214 @@ def demo(
 
 
 def _demonstrate(directory: Path) -> None:
-    mountpoint = directory / "mnt"
     source = directory / "original"
     if source.exists():
         raise ClientError(f"{directory} holds an earlier demonstration; remove it, or choose another directory")
     with step("copy a source tree, to compare with later"):
         unpack(source_tree(), source)  # somebody may be working on the tree itself
+    access = _choose_access(directory / "mnt")
     plan = local_plan.plan(directory / "cluster", 3)
     os.environ.update(plan.client_env)  # this machine's settings may name the certificates of a real cluster
     settings.override({"recovery_dir": str(directory / "recovery")})  # not among the keys of real clusters
-    with contextlib.chdir(directory), Supervisor(plan, mountpoint, say) as running:
+    with contextlib.chdir(directory), Supervisor(plan, None, say) as cluster:
         _heading("1. Run a cluster")
-        running.start()
-        _run("keelfs status --check mnt")
-        _work(source, mountpoint)
-        _show_acl()
-        _heading("3. Set a quota")
-        _run("keelfs quota set mnt/team --bytes 8MiB")
-        _run("dd if=/dev/zero of=mnt/team/big bs=1M count=9 status=none", refusal="quota exceeded")
-        _show_mirror(running.plan.url)
-        _show_restart(running, source, mountpoint)
+        cluster.start()
+        _run(f"keelfs status --check {plan.url}")
+        with access.connect(plan.url, "mnt") as files:
+            files.store_tree(source)
+            with step("compare all files with the original"):
+                files.check_tree(source)
+            _heading("2. Share a directory with an ACL")
+            files.show_acl("team")
+            _heading("3. Set a quota")
+            _run(f"keelfs quota set {plan.url}/team --bytes 8MiB")
+            files.exceed_quota("team/big", 9)
+            _heading("4. Follow with a mirror")
+            with _mirror_of(plan.url) as mirror_url, access.connect(mirror_url, "away") as remote_files:
+                remote_files.write("greeting", _GREETING)
+                files.expect("greeting", _GREETING)
+        _heading("Restart everything")
+        with step("stop the servers, and start them again"):
+            cluster.stop()
+            cluster.start_servers()
+        with access.connect(plan.url, "mnt", prefer_pyfuse3=True) as files, step("compare all files again"):
+            files.check_tree(source)
 
 
-def _work(source: Path, mountpoint: Path) -> None:
-    tree = mountpoint / "tree"
-    with step("unpack the tree onto the mount"):
-        count = unpack(source, tree)
-    with step(f"compare the checksums of {count} files with the original"):
-        compare(source, tree)
-    with step("build on the mount: byte-compile every module"):
-        call([*PYTHON, "-m", "compileall", "-q", str(tree)])
-    with step("sqlite on the mount: 1,000 rows in WAL mode"):
-        sqlite_rows(mountpoint / "demo.db")
+def _choose_access(mountpoint: Path) -> type[_Files]:
+    """Try to mount. If that fails, say why, and fall back on the Python API."""
+    mountpoint.mkdir(exist_ok=True)
+    try:
+        probe = mount(mountpoint, MountOptions(allow_other=False))
+    except MountError as error:
+        _heading("Mounting is not possible here, so this demonstration uses the Python API")
+        say(str(error))
+        say("To allow mounts in Docker: docker run --device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined")
+        return _ApiFiles
+    probe.close()
+    probe.unmount()
+    return _MountedFiles
 
 
-def _show_acl() -> None:
-    _heading("2. Mount with ACLs")
-    _run("mkdir -m 700 mnt/team")
-    if not shutil.which("setfacl"):
-        say("skipped: setfacl is missing; install the package acl")
-        return
-    _run("setfacl -m user:1001:rwx mnt/team")
-    _run("getfacl -cn mnt/team")
-    if os.geteuid() == 0 and shutil.which("setpriv"):  # only root can act as other users
-        _run("env -C mnt setpriv --reuid 1001 touch team/allowed")
-        _run("env -C mnt setpriv --reuid 1002 touch team/refused", refusal="Permission denied")
-
-
-def _show_mirror(url: str) -> None:
-    _heading("4. Follow with a mirror")
+@contextlib.contextmanager
+def _mirror_of(url: str) -> Iterator[str]:
+    """Run a mirror until the context ends, and yield the volume's URL there."""
     address = f"127.0.0.1:{free_ports(1, PORTS)[0]}"
     _run(f"keelfs mirror create --source {url} --data far --name m1 --listen {address}")
-    _run("mkdir away")
-    with _running("server", "--data", "far"), _running("mount", f"keel://{address}/{local_plan.VOLUME}", "away"):
-        _run("sh -c 'echo hello from the mirror > away/greeting'")
-        _run("grep hello mnt/greeting")
+    with _running("server", "--data", "far"):
+        yield f"keel://{address}/{local_plan.VOLUME}"
 
 
-def _show_restart(running: Supervisor, source: Path, mountpoint: Path) -> None:
-    _heading("Restart everything, and mount with pyfuse3")
-    with step("unmount, stop the servers, and start them again"):
-        running.stop()
-        running.start_servers()
-    driver = ["--driver", "pyfuse3"] if importlib.util.find_spec("pyfuse3") else []
-    if not driver:
-        say("the extra pyfuse3 is not installed, so this mount uses the default driver")
-    with _running("mount", running.plan.url, "mnt", *driver), step("compare the tree and the database again"):
-        compare(source, mountpoint / "tree")
-        sqlite_check(mountpoint / "demo.db")
+class _Files(Protocol):
+    """A way to reach a volume's files. The methods show what they do, and raise ClientError at an unexpected result."""
+
+    @staticmethod
+    def connect(url: str, name: str, *, prefer_pyfuse3: bool = False) -> contextlib.AbstractContextManager[_Files]:
+        """Open the volume. `name` is that of the mountpoint, or of the variable."""
+
+    def store_tree(self, source: Path) -> None:
+        """Copy a local tree into the volume."""
+
+    def check_tree(self, source: Path) -> None:
+        """Verify what `store_tree` has written."""
+
+    def show_acl(self, directory: str) -> None:
+        """Create a directory that admits only its owner and one other user."""
+
+    def exceed_quota(self, path: str, size_mib: int) -> None:
+        """Write a file that the quota must refuse."""
+
+    def write(self, path: str, text: str) -> None:
+        """Create a file with this text."""
+
+    def expect(self, path: str, text: str) -> None:
+        """Read a file, which must have this text."""
+
+
+@dataclass(frozen=True, slots=True)
+class _MountedFiles:
+    """Ordinary programs on a mount."""
+
+    mountpoint: Path
+
+    @staticmethod
+    @contextlib.contextmanager
+    def connect(url: str, name: str, *, prefer_pyfuse3: bool = False) -> Iterator[_Files]:
+        driver = ["--driver", "pyfuse3"] if prefer_pyfuse3 and importlib.util.find_spec("pyfuse3") else []
+        if prefer_pyfuse3 and not driver:
+            say("the extra pyfuse3 is not installed, so this mount uses the default driver")
+        Path(name).mkdir(exist_ok=True)
+        with _running("mount", url, name, *driver):
+            yield _MountedFiles(Path(name))
+
+    def store_tree(self, source: Path) -> None:
+        with step("unpack the tree onto the mount"):
+            unpack(source, self.mountpoint / "tree")
+        with step("build on the mount: byte-compile every module"):
+            call([*PYTHON, "-m", "compileall", "-q", str(self.mountpoint / "tree")])
+        with step("sqlite on the mount: 1,000 rows in WAL mode"):
+            sqlite_rows(self.mountpoint / "demo.db")
+
+    def check_tree(self, source: Path) -> None:
+        compare(source, checksums(self.mountpoint / "tree"))
+        sqlite_check(self.mountpoint / "demo.db")
+
+    def show_acl(self, directory: str) -> None:
+        _run(f"mkdir -m 700 {self.mountpoint}/{directory}")
+        if not shutil.which("setfacl"):
+            say("skipped: setfacl is missing; install the package acl")
+            return
+        _run(f"setfacl -m user:1001:rwx {self.mountpoint}/{directory}")
+        _run(f"getfacl -cn {self.mountpoint}/{directory}")
+        if os.geteuid() == 0 and shutil.which("setpriv"):  # only root can act as other users
+            _run(f"env -C {self.mountpoint} setpriv --reuid 1001 touch {directory}/allowed")
+            _run(f"env -C {self.mountpoint} setpriv --reuid 1002 touch {directory}/refused", refusal="Permission denied")
+
+    def exceed_quota(self, path: str, size_mib: int) -> None:
+        _run(f"dd if=/dev/zero of={self.mountpoint}/{path} bs=1M count={size_mib} status=none", refusal="quota exceeded")
+
+    def write(self, path: str, text: str) -> None:
+        _run(f"sh -c 'echo {text} > {self.mountpoint}/{path}'")
+
+    def expect(self, path: str, text: str) -> None:
+        _run(f"grep -x '{text}' {self.mountpoint}/{path}")
+
+
+@dataclass(frozen=True, slots=True)
+class _ApiFiles:
+    """Calls of `keelfs.Volume`, which needs no privileges."""
+
+    volume: keelfs.Volume
+    name: str
+
+    @staticmethod
+    @contextlib.contextmanager
+    def connect(url: str, name: str, *, prefer_pyfuse3: bool = False) -> Iterator[_Files]:
+        say(f">>> {name} = keelfs.Volume({url!r}, leases=True)")
+        with failing_as(f"cannot use {url}"), keelfs.Volume(url, leases=True) as volume:
+            yield _ApiFiles(volume, name)
+
+    def store_tree(self, source: Path) -> None:
+        with step("copy the tree into the volume"):
+            for name in checksums(source):
+                target = Path("tree", name)
+                self.volume.makedirs(target.parent, exist_ok=True)
+                self.volume.write_bytes(target, _content(source / name))
+
+    def check_tree(self, source: Path) -> None:
+        paths = [Path(folder, name) for folder, _, names in self.volume.walk("tree") for name in names]
+        compare(source, {str(path.relative_to("tree")): _digest(self.volume.read_bytes(path)) for path in paths})
+
+    def show_acl(self, directory: str) -> None:
+        allowed, refused, *_ = (uid for uid in (1001, 1002, 1003) if uid != os.geteuid())  # the owner would prove nothing
+        self._call(self.volume.mkdir, directory)
+        self._call(self.volume.setacl, directory, f"user::rwx,user:{allowed}:rwx,group::---,other::---")
+        self._call(self.volume.getacl, directory)
+        with self._as_user(allowed) as user:
+            user.write(f"{directory}/allowed", "hello")
+        with self._as_user(refused) as user, _refused(errno.EACCES):
+            user.write(f"{directory}/refused", "hello")
+
+    def exceed_quota(self, path: str, size_mib: int) -> None:
+        say(f">>> {self.name}.write_bytes({path!r}, bytes({size_mib} * 2**20))")
+        with _refused(errno.EDQUOT):
+            self.volume.write_bytes(path, bytes(size_mib * 2**20))
+
+    def write(self, path: str, text: str) -> None:
+        self._call(self.volume.write_text, path, text)
+
+    def expect(self, path: str, text: str) -> None:
+        if self._call(self.volume.read_text, path) != text:
+            raise ClientError(f"{path} should contain {text!r}")
+
+    @contextlib.contextmanager
+    def _as_user(self, uid: int) -> Iterator[_Files]:
+        """Connect as another user. Unlike setuid, a token needs no root."""
+        name, token = f"user{uid}", f"{uid}.token"
+        _run(f"keelfs token create {self.volume.url} --as {uid}:{uid} --out {token}")
+        say(f">>> {name} = keelfs.Volume({self.name}.url, token_file={token!r})")
+        with keelfs.Volume(self.volume.url, token_file=token) as volume:
+            yield _ApiFiles(volume, name)
+
+    def _call(self, method: Callable[..., object], *arguments: str) -> object:
+        """Call a method of the volume, and show the call with its result."""
+        say(f">>> {self.name}.{method.__name__}({', '.join(map(repr, arguments))})")
+        if (result := method(*arguments)) is not None:
+            say(f"  {result}")
+        return result
+
+
+@contextlib.contextmanager
+def _refused(code: int) -> Iterator[None]:
+    """Show the error with which the body must fail. Raises ClientError if it succeeds."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno != code:
+            raise
+        say(f"  refused, as it must be: {error}")
+    else:
+        raise ClientError(f"the last call should have failed with '{os.strerror(code)}', but it succeeded")
 
 
 def _heading(text: str) -> None:
@@ -186,8 +329,8 @@ def source_tree() -> Path:
     return checkout if (checkout / "pyproject.toml").is_file() else Path(sysconfig.get_paths()["stdlib"])
 
 
-def unpack(source: Path, target: Path) -> int:
-    """Copy the tree with tar, as anybody would; the number of files."""
+def unpack(source: Path, target: Path) -> None:
+    """Copy the tree with tar, as anybody would."""
     target.mkdir(parents=True)
     excludes = [f"--exclude={name}" for name in sorted(_SKIP)]
     packing = subprocess.Popen(["tar", "-C", str(source), *excludes, "-cf", "-", "."], stdout=subprocess.PIPE)
@@ -197,7 +340,6 @@ def unpack(source: Path, target: Path) -> int:
         assert packing.stdout is not None
         packing.stdout.close()
         packing.wait()
-    return len(checksums(target))
 
 
 def checksums(tree: Path) -> dict[str, str]:
@@ -207,15 +349,22 @@ def checksums(tree: Path) -> dict[str, str]:
         folders[:] = sorted(name for name in folders if name not in _SKIP)
         for name in files:
             path = Path(folder) / name
-            content = os.fsencode(os.readlink(path)) if path.is_symlink() else path.read_bytes()
-            found[str(path.relative_to(tree))] = hashlib.blake2b(content).hexdigest()
+            found[str(path.relative_to(tree))] = _digest(_content(path))
     return found
 
 
-def compare(source: Path, copy: Path) -> None:
-    """Compare a tree with its copy, and raise ClientError at a difference."""
-    original, found = checksums(source), checksums(copy)
-    wrong = sorted(name for name in original.keys() | found.keys() if original.get(name) != found.get(name))
+def _content(path: Path) -> bytes:
+    return os.fsencode(os.readlink(path)) if path.is_symlink() else path.read_bytes()
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.blake2b(content).hexdigest()
+
+
+def compare(source: Path, copy: dict[str, str]) -> None:
+    """Compare a tree with the checksums of its copy, and raise ClientError at a difference."""
+    original = checksums(source)
+    wrong = sorted(name for name in original.keys() | copy.keys() if original.get(name) != copy.get(name))
     if wrong:
         raise ClientError(f"{len(wrong)} files differ from the original: {', '.join(wrong[:5])}")
 

@@ -1,0 +1,33 @@
+"""`keelfs demo` where it cannot mount. test_cli_life.py runs it with mounts."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from keelfs.fuseclient.kernel import mount
+from tests.kit.real.zygote import zygote
+from tests.system.cli import short_demo
+
+
+def patch() -> None:
+    """Take the device away from the forked command."""
+    short_demo.patch()
+    vars(mount)["DEVICE"] = "/dev/no-fuse"
+
+
+def test_the_demonstration_says_why_it_cannot_mount_and_uses_the_python_api(home: Path) -> None:
+    done = zygote().run(["demo", "--dir", str(home / "demo")], os.environ, "", "", __name__)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0, output
+    for advice in ("/dev/no-fuse does not exist", "modprobe fuse", "--cap-add SYS_ADMIN"):
+        assert advice in output
+    for result in (
+        "3 of 3 voters",
+        "Permission denied",
+        "quota exceeded",
+        "  hello from the mirror",
+        "All files are unchanged.",
+    ):
+        assert result in output
+    assert "keelfs mount" not in output
