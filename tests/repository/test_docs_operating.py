@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from dataclasses import asdict, fields
 from pathlib import Path
 
@@ -38,6 +37,7 @@ from keelfs.protos.attr_layout import ATTR_BYTES
 from keelfs.tls.certificates import make_ca
 from tests.command_reference import COMMANDS, PAGE, options, page
 from tests.kit.operating_docs import DOCS, codes, documented, section, tables
+from tests.kit.repository import lines_with
 from tests.kit.servers.fake_admin import FakeCluster, FakeNode, admin_of
 
 
@@ -64,8 +64,8 @@ def test_documents_and_messages_name_only_commands_that_exist() -> None:
     """In code spans, quotes, advice and shell examples."""
     pattern = r"(^|^\$ |[`']|with: )keelfs [a-z][a-z0-9 -]*"
     places = ("docs", "README.md", "keelfs", "fuseclient", "metaserver", "packaging", ":!docs/PLAN.md")
-    found = subprocess.run(["git", "grep", "-ohIE", pattern, "--", *places], cwd=DOCS.parent, capture_output=True, text=True)
-    lines = {line.partition("keelfs ")[2] for line in found.stdout.splitlines()}
+    texts = [line.split(":", 2)[2] for line in lines_with(pattern, *places)]
+    lines = {match[0].partition("keelfs ")[2] for text in texts for match in re.finditer(pattern, text)}
     assert len(lines) > 100
     assert sorted(line for line in lines if not _starts_with_a_command(line.split())) == []
 
