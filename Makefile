@@ -1,4 +1,5 @@
-# Everything a developer or CI runs. `make demo` and `make test` work on a fresh Debian-like machine with Python 3.11 and root.
+# Everything a developer or CI runs. `make demo` and `make test` work on a fresh Debian-like machine with Python 3.11.
+# Root is needed only to install missing system packages. Both leave out what the machine does not allow, and say so.
 PYTHON ?=
 VENV   := .venv
 BIN    := $(VENV)/bin
@@ -24,7 +25,7 @@ setup-images:
 	PYTHON="$(PYTHON)" .ci/setup images
 
 needs-root:
-	@[ "$$(id -u)" = 0 ] || { echo "make $(MAKECMDGOALS) needs root, because the tests mount volumes. Use sudo, or run 'make check', which needs no root." >&2; exit 1; }
+	@[ "$$(id -u)" = 0 ] || { echo "make $(MAKECMDGOALS) needs root, because its tests boot containers. Use sudo." >&2; exit 1; }
 
 setup-packages:
 	PYTHON="$(PYTHON)" .ci/setup packages
@@ -53,7 +54,7 @@ $(DLIO)/.ready: bench/dlio/requirements.txt | $(VENV)/.dev
 	$(DLIO)/bin/python -m pip install -q --disable-pip-version-check --no-deps -r $<
 	touch $@
 
-demo: setup      ## a cluster, an ACL, a quota, a mirror and a mount with pyfuse3, on this machine
+demo: setup      ## a cluster, an ACL, a quota, a mirror and a restart; uses the Python API where it cannot mount
 	PYTHON="$(PYTHON)" .ci/setup demo
 	$(BIN)/keelfs demo
 
@@ -77,15 +78,15 @@ check: setup-dev ## before each commit: lint and the fast tests, in two minutes;
 	$(MAKE) -j2 -O lint test-fast
 
 test-fast: setup-dev
-	.ci/test -q --durations=5 -m "not (full or fuse or hypothesis)" $(shell $(BIN)/python -m tests.groups) \
+	.ci/test -q --durations=5 -m "not (full or needs or hypothesis)" $(shell $(BIN)/python -m tests.groups) \
 	tests/unit $(addprefix tests/repository/test_,tidy.py docs_architecture.py example_runner.py)
 
 # Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests, unless only tests fail.
-test: needs-root setup-dev ## everything that must pass; about 25 minutes on 2 cores; needs root
-	@mkdir -p build
+test: setup-dev ## everything that must pass; it skips, and counts, the tests that this machine does not allow
+	@mkdir -p build && : >build/skips.log
 	nice -n 19 $(MAKE) -k lint docs >build/lint.log 2>&1 & \
-	$(MAKE) compile-tests && .ci/test; tests=$$?; wait $$!; lint=$$?; \
-	if [ $$tests = 0 ] || [ $$lint != 0 ]; then cat build/lint.log; fi; exit $$((tests ? tests : lint))
+	$(MAKE) compile-tests && .ci/test --skips-to=build/skips.log; tests=$$?; wait $$!; lint=$$?; \
+	if [ $$tests = 0 ] || [ $$lint != 0 ]; then cat build/lint.log; fi; cat build/skips.log; exit $$((tests ? tests : lint))
 
 test-full: setup-dev setup-full $(LIBRARIES)/.ready compile-tests ## every test function that needs no Kubernetes, Slurm or package; PART=1/4 runs a quarter, RERUN=1 only what has not passed
 	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python .ci/test --full --part=$(or $(PART),1/1) \
@@ -131,7 +132,7 @@ clouds: setup-dev ## the stores against MinIO, Azurite and an emulator of Google
 	$(BIN)/python -m pytest -m clouds tests/unit/objects tests/system/objects
 
 kubernetes: setup-dev setup-images ## all tests on a real Kubernetes, which they start; needs root and micromamba
-	KEELFS_TEST_KUBERNETES=required $(BIN)/python -m pytest tests/kubernetes
+	KEELFS_TEST_NO_SKIPS=1 $(BIN)/python -m pytest tests/kubernetes
 
 slurm: setup-dev setup-slurm ## the Slurm guide and the users' page on a real Slurm, which they start; needs root and micromamba
 	KEELFS_TEST_SLURM=1 $(BIN)/python -m pytest tests/slurm

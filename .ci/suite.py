@@ -72,7 +72,7 @@ def stacks_of(pid: int, dump: Path) -> list[str]:
     threads = list(Path(f"/proc/{pid}/task").iterdir())
     kernel = []
     for thread in threads:
-        with contextlib.suppress(OSError):  # only root may read it
+        with contextlib.suppress(OSError):  # reading it needs CAP_SYS_ADMIN
             kernel.append(re.findall(r"\] ([\w.]+)", (thread / "stack").read_text()))
     for thread in threads:  # one that waits for a mount handles no signal
         with contextlib.suppress(ProcessLookupError):

@@ -21,11 +21,10 @@ from hypothesis import HealthCheck, settings
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server or a command
-from tests import groups, random_tests, selection, time_limits
+from tests import groups, random_tests, selection, skips, time_limits
+from tests.kit.needs import require
 from tests.kit.real.cluster import DURABILITY, SUITE_SETTINGS, Cluster
 from tests.kit.real.zygote import REAL, zygote
-
-WHY_NOT: Final = "needs root" if os.geteuid() != 0 else "" if os.path.exists("/dev/fuse") else "needs /dev/fuse"
 
 #: The time limit of a test that is marked `full` and names none. The others have the one of pyproject.toml.
 FULL_TIMEOUT_S: Final = 20 * 60
@@ -86,7 +85,7 @@ def _own_logging() -> Iterator[None]:
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
-    for plugin in (selection, random_tests):
+    for plugin in (selection, random_tests, skips):
         pluginmanager.register(plugin)
 
 
@@ -112,10 +111,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.timeout(FULL_TIMEOUT_S))
         if item.get_closest_marker("leases") and DURABILITY != "async":
             item.add_marker(pytest.mark.skip(reason="needs exclusive leases"))
-        if selection.path_of(item).startswith(groups.REAL):
-            item.add_marker(pytest.mark.fuse)
-        if WHY_NOT and item.get_closest_marker("fuse"):
-            item.add_marker(pytest.mark.skip(reason=f"a real mount {WHY_NOT}"))
 
 
 def pytest_collection_finish() -> None:
@@ -180,6 +175,7 @@ def cluster(scratch: Path) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def synchronous(scratch: Path) -> Iterator[Cluster]:
     """Like `cluster`, with a volume that imposes `sync`."""
+    require("fuse")
     with Cluster(Path(tempfile.mkdtemp(dir=scratch))) as running:
         running.start("--durability", "sync")
         running.mount("mnt")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-#: The tests in these folders mount for real.
+#: The tests in these folders start real servers, and may mount.
 REAL: Final = ("system/", "pairs/")
 
 #: What `make check` leaves out of tests/unit.

@@ -18,6 +18,7 @@ import pytest
 from pytest_timeout import Settings
 
 from keelfs.base.mount_table import mounts
+from tests import groups, selection
 
 #: The time that a test gets to clean up after each signal, unless its limit is shorter.
 _GRACE_S: Final = 90.0
@@ -53,7 +54,8 @@ _ENFORCER: Final = pytest.StashKey[Enforcer]()
 
 
 def pytest_timeout_set_timer(item: pytest.Function, settings: Settings) -> None:
-    if item.get_closest_marker("fuse") and settings.method == "signal" and not item.config.getoption("usepdb"):
+    may_mount = selection.path_of(item).startswith(groups.REAL) or item.get_closest_marker("needs")
+    if may_mount and settings.method == "signal" and not item.config.getoption("usepdb"):
         item.stash[_ENFORCER] = Enforcer(item, settings)
         item.stash[_ENFORCER].start()
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kit.needs import require
 from tests.kit.real import programs
 from tests.kubernetes.harness.cluster import Kubernetes, running
 from tests.kubernetes.harness.namespace import Namespace
@@ -34,22 +35,16 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     return report
 
 
-def _require(*more: str) -> None:
-    """Skips the test if this machine lacks something. Under `make kubernetes` it fails instead."""
-    if lacking := programs.why_not(*more):
-        (pytest.fail if os.environ.get("KEELFS_TEST_KUBERNETES") == "required" else pytest.skip)(f"Kubernetes needs {lacking}")
-
-
 @pytest.fixture(scope="session")
 def tools() -> None:
     """This machine can run the programs of a cluster."""
-    _require()
+    require(*programs.NEEDS)
 
 
 @pytest.fixture(scope="session")
 def machine() -> None:
     """It can also build the images."""
-    _require("buildah", "mmdebstrap")
+    require(*programs.NEEDS, "buildah", "mmdebstrap")
 
 
 @pytest.fixture(scope="package")

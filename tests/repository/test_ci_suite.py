@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests import groups
+from tests.kit.needs import has
 from tests.kit.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -44,7 +44,7 @@ def mount(tmp_path):
     yield tmp_path
     threading.Event().wait()
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 @pytest.mark.timeout(1.5)
 def test_unanswered(mount):
     try:
@@ -83,7 +83,7 @@ def test_a_failure_fails_the_run(suite: Callable[..., subprocess.Popen[str]]) ->
     assert "as it should be" in said
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.needs("namespaces")
 def test_mounts_are_seen_by_no_other_program(suite: Callable[..., subprocess.Popen[str]], tmp_path: Path) -> None:
     place = tmp_path / "place"
     place.mkdir()
@@ -103,7 +103,7 @@ def test_mount():
     assert "no mount namespace" not in said
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or shutil.which("setpriv") is None, reason="needs root and setpriv")
+@pytest.mark.needs("namespaces")
 def test_without_the_right_to_a_namespace_it_says_so_and_goes_on(tmp_path: Path) -> None:
     path = tmp_path / "test_good.py"
     path.write_text(GOOD)
@@ -141,11 +141,11 @@ def test_a_stuck_run_is_ended_and_its_test_is_named(suite: Callable[..., subproc
     assert "::test_endless" in said
     end = "\n".join(said.splitlines()[-20:])
     assert " test_endless < " in end
-    assert "kernel, 1x: " in end or not os.access("/proc/self/stack", os.R_OK) or os.geteuid() != 0
+    assert "kernel, 1x: " in end or not os.access("/proc/self/stack", os.R_OK) or not has("namespaces")
     wait_for(lambda: has_ended(told.read_text()), "the end of what was started")
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_the_time_limit_ends_a_wait_for_a_mount_and_every_wait_after_it(
     suite: Callable[..., subprocess.Popen[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import shutil
 
 import pytest
 
@@ -17,7 +16,7 @@ from tests.kit.real.shipped import ALERTS, BOARD, CONFIG, QUERIES, ROOT, RULES, 
 INDEX = (RUNBOOK / "README.md").read_text()
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool")
+@pytest.mark.needs("promtool")
 def test_promtool_accepts_configuration_and_rules() -> None:
     promtool("check", "config", CONFIG)
     promtool("check", "rules", "--lint-fatal", RULES)

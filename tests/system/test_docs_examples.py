@@ -74,7 +74,7 @@ def marks_of(page: str) -> list[pytest.MarkDecorator]:
     return [pytest.mark.examples(page=page), *(mark for start, mark in marks.items() if page.startswith(start))]
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 @pytest.mark.timeout(_TIMEOUT_S + 30)
 @pytest.mark.parametrize(
     "page", [pytest.param(page, marks=marks_of(page)) for page in pages_with("```console") if page != _POLICIES]
@@ -83,7 +83,7 @@ def test_a_reader_can_follow(page: str, tmp_path: Path) -> None:
     follow_page(page, tmp_path, zygote().run_script)
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 @pytest.mark.timeout(_TIMEOUT_S + 30)
 @pytest.mark.examples(page=_POLICIES)
 def test_the_guides_policies_clean_up_as_a_month_passes(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_the_guides_policies_clean_up_as_a_month_passes(tmp_path: Path) -> None:
     assert cold == dict.fromkeys(re.findall(r"main/chunks/\S+", seen["finished"]), "GLACIER_IR")
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 @pytest.mark.timeout(_TIMEOUT_S + 30)
 def test_a_reader_can_run_three_nodes_and_mount_from_fstab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One machine plays all hosts. Only tests/packages, which has real ssh and systemd, may rewrite these pages."""

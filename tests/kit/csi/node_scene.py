@@ -24,6 +24,7 @@ from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 from keelfs.tls.certificates import make_missing
 from tests.kit.csi.node_process import IMAGE, runs
+from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
 
@@ -177,6 +178,7 @@ class Scene:
 @contextlib.contextmanager
 def staging(cluster: Cluster, directory: Path, **times: float) -> Iterator[Scene]:
     """The directory is a shared mount, like the kubelet's. The test must leave nothing behind, and cause no traceback."""
+    require("fuse")
     subprocess.run(["mount", "--bind", "--make-private", "--make-shared", directory, directory], check=True)
     scene = Scene(cluster, directory)
     try:

@@ -12,6 +12,7 @@ import pytest
 from keelfs.admin.mounting.live_statistics import report_of
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel import protocol as p
+from tests.kit.needs import require
 from tests.kit.waiting import wait_for
 
 MIB: Final = 1 << 20
@@ -20,6 +21,7 @@ SIZE: Final = 5 * MIB + 123
 
 def require_kernel() -> None:
     """Skip the test unless the kernel offers passthrough."""
+    require("fuse")
     with tempfile.TemporaryDirectory() as folder:
         mounted = kernel_mount.mount(Path(folder), kernel_mount.MountOptions(fsname="probe"))
         init = os.read(mounted.fd, 2 << 20)

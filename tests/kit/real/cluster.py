@@ -49,6 +49,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
 from keelfs.config.settings import settings
+from tests.kit.needs import require
 from tests.kit.real.zygote import COMMAND_S, zygote
 from tests.kit.waiting import DEADLINE_S, wait_for
 
@@ -62,6 +63,15 @@ SUITE_SETTINGS: Final = {
 }
 
 
+def _require_fuse_for(arguments: Sequence[object]) -> None:
+    """Skip the test if this command mounts, and the machine does not allow that."""
+    match [str(word) for word in arguments]:
+        case ["mount", *words] if "--help" not in words:
+            require("fuse")
+        case ["up", *words] if sum(map(os.path.isabs, words)) > 1:  # the second path is a mountpoint
+            require("fuse")
+
+
 def keelfs(
     *arguments: object,
     check: bool = True,
@@ -71,6 +81,7 @@ def keelfs(
     within_s: float = COMMAND_S,
 ) -> subprocess.CompletedProcess[str]:
     """Run the command as a user would. `network`: the file of a network namespace. `said`: on standard input."""
+    _require_fuse_for(arguments)
     done = zygote().run([str(word) for word in arguments], os.environ if env is None else env, network, said, within_s=within_s)
     assert not check or done.returncode == 0, f"{arguments}: exit {done.returncode}\n{done.stdout}{done.stderr}"
     return done
@@ -81,6 +92,10 @@ class Process(Program):
 
     network = ""  # the file of the network namespace that it runs in, if not in the test's
     patch = ""  # a module whose patch() changes the forked program before it runs
+
+    def start(self) -> None:
+        _require_fuse_for(self.arguments)
+        super().start()
 
     def _launch(self, arguments: Sequence[str], log: int, ready: int) -> Any:
         if self.prefix:
@@ -186,6 +201,7 @@ class Cluster:
 
     def start_mounted(self, *mount_options: object) -> Path:
         """And one mount, at `mountpoint`."""
+        require("fuse")  # before the servers start in vain
         self.start()
         return self.mount("mnt", *mount_options)
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from keelfs.fuseclient.kernel.negotiation import linux_version
 from tests.kit.forks import Fork
+from tests.kit.needs import require
 from tests.kit.real.users import User, become, outcome
 
 NEW_USER: Final = 0x10000000
@@ -56,6 +57,7 @@ def enter(namespaces: int) -> None:
 @contextlib.contextmanager
 def running_pod() -> Iterator[int]:
     """A process whose user namespace has the IDs from 300000 on."""
+    require("namespaces")
     with subprocess.Popen(["unshare", "-U", "sh", "-c", "echo; cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()

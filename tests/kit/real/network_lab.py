@@ -12,14 +12,14 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
 
-from jepsen.network import CLIENT, Lab, why_not
+from jepsen.network import CLIENT, Lab
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.admin_client import AdminClient
 from keelfs.client.volume_url import parse_address
 from tests.kit.real.cluster import Cluster, Process
 from tests.kit.real.tcp_proxy import Proxy
 
-__all__ = ["CLIENT", "Lab", "NetworkCluster", "why_not"]
+__all__ = ["CLIENT", "Lab", "NetworkCluster"]
 
 
 class NetworkCluster(Cluster):

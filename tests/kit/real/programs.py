@@ -9,9 +9,11 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from tests.kit.needs import require
 from tests.kit.real import debian
 
-CACHE: Final = Path(os.environ.get("KEELFS_TEST_CACHE", "/var/tmp/keelfs-test-cache"))
+_DEFAULT_CACHE: Final = "/var/tmp/keelfs-test-cache" if os.geteuid() == 0 else "~/.cache/keelfs-tests"
+CACHE: Final = Path(os.environ.get("KEELFS_TEST_CACHE", _DEFAULT_CACHE)).expanduser()
 _HELM: Final = "kubernetes-helm=4.2.0"
 _MINIO: Final = "minio-server=2025.01.20.14.49.07"
 _APPTAINER: Final = "apptainer=1.4.5"
@@ -23,16 +25,8 @@ _CONDA: Final = (
 _DEBIAN: Final = ("containerd",)
 PREFIX: Final = CACHE / f"programs-{hashlib.sha256(repr((_CONDA, _DEBIAN)).encode()).hexdigest()[:8]}"
 PATH: Final = f"{PREFIX}/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-
-
-def why_not(*more: str) -> str:
-    """What this machine lacks of a cluster's needs and of these programs; empty if it has everything."""
-    if os.geteuid() != 0:
-        return "root"
-    if not os.path.exists("/dev/fuse"):
-        return "/dev/fuse"
-    needed = ("micromamba", "apt-get", "ip", "iptables", "nsenter", "fio", "git", "setfacl", *more)
-    return ", ".join(name for name in needed if not shutil.which(name))
+#: What a cluster needs from the machine (tests/kit/needs.py).
+NEEDS: Final = ("fuse", "network", "micromamba", "apt-get", "fio", "git", "setfacl")
 
 
 def install() -> None:
@@ -58,6 +52,7 @@ def _install(prefix: Path, conda: tuple[str, ...], packages: tuple[str, ...]) ->
         fcntl.flock(lock, fcntl.LOCK_EX)
         if (prefix / "complete").exists():
             return
+        require("micromamba")
         shutil.rmtree(prefix, ignore_errors=True)
         debian.run("micromamba", "create", "-y", "-q", "-p", prefix, "--override-channels", "-c", "conda-forge", *conda)
         if packages:

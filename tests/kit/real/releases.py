@@ -18,6 +18,7 @@ import pytest
 
 from keelfs import __version__
 from keelfs.core.cluster import formats
+from tests.kit.needs import require
 
 ROOT: Final = Path(__file__).parents[3]
 CHART: Final = "packaging/helm/keelfs"
@@ -60,6 +61,7 @@ def _printed(release: Path, code: str) -> str:
 
 
 def _unpack(commit: str, directory: Path) -> None:
+    require("history")
     archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
     if archive.returncode:
         why = archive.stderr.decode().strip()

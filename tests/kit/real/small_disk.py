@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import pytest
+from tests.kit.needs import require
 
 MIB = 1 << 20
 
@@ -17,11 +16,10 @@ MIB = 1 << 20
 @contextmanager
 def small_disk(path: Path, size_mib: int, kind: str = "tmpfs") -> Iterator[Path]:
     """A file system of its own, of this size: in memory, or an ext4 in a file beside it."""
+    require("namespaces" if kind == "tmpfs" else "disks")
     path.mkdir()
     if kind == "tmpfs":
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size_mib}m,mode=0700", "keelfs-test", path], check=True)
-    elif shutil.which("mkfs.ext4") is None or not os.path.exists("/dev/loop-control"):
-        pytest.skip("needs mkfs.ext4 and loop devices")
     else:
         image = path.with_suffix(".image")
         with open(image, "xb") as file:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from typing import Any
 
+from tests.kit.needs import require
 from tests.kit.real.users import User
 from tests.kit.real.zygote import zygote
 
@@ -17,6 +18,7 @@ _VARIABLE = "KEELFS_TEST_USER"
 
 def keelfs_as(user: User, *arguments: object, check: bool = True) -> subprocess.CompletedProcess[str]:
     """Run a command. Root runs it as in a container, where no mount has left a record."""
+    require("other-users")
     env = {"PATH": os.environ["PATH"], "HOME": "/nonexistent", "KEELFS_DEBUG": "1", _VARIABLE: json.dumps(user)}
     done = zygote().run([*map(str, arguments)], env, "", "", patch=__name__)
     assert not (check and done.returncode), f"keelfs {arguments} as {user}: {done.stderr}"

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from tests.kit.forks import Fork
+from tests.kit.needs import require
 
 
 class User(NamedTuple):
@@ -39,6 +40,7 @@ def outcome(act: Callable[[], Any]) -> Any:
 
 def as_user(user: User, act: Callable[[], Any]) -> Any:
     """The outcome of `act`, by way of JSON."""
+    require("other-users")
     return Fork(lambda: become(user) or outcome(act)).result()
 
 

@@ -118,7 +118,7 @@ class Zygote:
         command.chmod(0o755)
 
     def run_script(self, command: Sequence[str], env: Mapping[str, str], **options: Any) -> subprocess.CompletedProcess[str]:
-        """subprocess.run for a shell whose `keelfs` commands are forked too. It needs root."""
+        """subprocess.run for a shell whose `keelfs` commands are forked too."""
         fd = self._socket.fileno()
         env = {**env, "PATH": f"{self._programs.name}:{env['PATH']}", SOCKET: str(fd)}
         return subprocess.run(command, env=env, pass_fds=[fd], text=True, check=False, **options)
@@ -225,8 +225,11 @@ def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
     """Start the command, report its number, wait for its end, report its exit code."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     namespaces, fds = fds[: request["namespaces"]], fds[request["namespaces"] :]
+    current = {os.stat(path).st_ino for path in OWN_NAMESPACES}  # even entering these would need CAP_SYS_ADMIN
     for namespace in namespaces:
-        if _LIBC.setns(namespace, 0):  # one of processes takes effect in the child
+        if os.fstat(namespace).st_ino not in current and _LIBC.setns(
+            namespace, 0
+        ):  # one of processes takes effect in the child
             raise OSError(ctypes.get_errno(), "setns")
         os.close(namespace)
     pid = os.fork()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -174,15 +173,6 @@ def start_moto(servers: Processes) -> int:
 
 
 RADOS_PROGRAMS = ("radosgw", "radosgw-admin", "ceph-mon", "ceph-osd", "ceph", "ceph-authtool", "monmaptool")
-
-
-def radosgw_missing() -> str:
-    """Why there is no radosgw, empty when there is."""
-    missing = [program for program in RADOS_PROGRAMS if shutil.which(program) is None]
-    if not missing:
-        return ""
-    packages = "radosgw ceph-mon ceph-osd ceph-common"
-    return f"{', '.join(missing)} not installed: apt-get install --no-install-recommends {packages}"
 
 
 _CEPH_CONF = """[global]

@@ -7,7 +7,6 @@ import json
 import os
 import resource
 import select
-import shutil
 import signal
 import subprocess
 import sys
@@ -23,8 +22,9 @@ from keelfs.admin.doctor.scope import scope_of
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel import protocol
 from keelfs.tls.certificates import make_client, renew
+from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster, keelfs
-from tests.kit.real.network_lab import CLIENT, Lab, NetworkCluster, why_not
+from tests.kit.real.network_lab import CLIENT, Lab, NetworkCluster
 from tests.kit.servers.planted_secrets import PLANTED, planted_log
 from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3
@@ -214,6 +214,7 @@ def test_a_frozen_and_then_killed_mount(three):
 
 def test_a_probe_that_cannot_be_killed_does_not_keep_the_command(home):
     """The kernel lets no signal end a request that the file system has read and not answered."""
+    require("fuse")
     mounted = kernel_mount.mount(home, kernel_mount.MountOptions(fsname="keel://127.0.0.1:1/v"))
     unique = protocol.IN_HEADER.unpack_from(os.read(mounted.fd, 2 << 20))[2]
     body = protocol.INIT_OUT.pack(7, 31, 0, 0, 1, 1, 4096, 1, 1, 0, 0, 0)
@@ -263,10 +264,9 @@ def test_a_skewed_clock(three, tmp_path, means):
     if means == "jepsen":
         Clock(tmp_path / "clock").set(3600, 1)
         start = [sys.executable, "-m", "jepsen.clock", tmp_path / "clock"]
-    elif shutil.which("faketime"):
-        start = ["faketime", "-m", "-f", "+1h", sys.executable, "-m"]
     else:
-        pytest.skip("needs faketime")
+        require("faketime")
+        start = ["faketime", "-m", "-f", "+1h", sys.executable, "-m"]
     words = [*start, "keelfs", "doctor", three.url, "--json", *PATIENT]
     env = three.env | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"}
     report = Report(subprocess.run(words, capture_output=True, text=True, check=False, env=env, timeout=120))
@@ -344,8 +344,7 @@ def test_s3_with_keys_and_with_presigned_urls(home):
 
 
 def test_a_small_mtu_and_lost_large_packets(home):
-    if why := why_not():
-        pytest.skip(why)
+    require("network")
     with Lab(["n1"]) as lab, NetworkCluster(home, lab, ["n1"]) as cluster:
         cluster.start()
         how = {"env": cluster.env, "network": cluster.client_network}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -13,7 +12,7 @@ from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.config import own_certificates
 from tests.kit.real.cluster import Cluster, keelfs
 
-pytestmark = pytest.mark.skipif(shutil.which("unshare") is None, reason="needs unshare")
+pytestmark = pytest.mark.needs("fuse")
 
 SCRIPT = """
 set -e

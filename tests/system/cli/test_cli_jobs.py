@@ -23,7 +23,7 @@ from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import User
 from tests.kit.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+pytestmark = pytest.mark.needs("fuse")
 KEELFS = f"{sys.executable} -m keelfs"
 WARNINGS = (signal.SIGXCPU, signal.SIGALRM, signal.SIGURG, signal.SIGRTMIN, signal.SIGRTMAX, signal.SIGTSTP, signal.SIGCONT)
 

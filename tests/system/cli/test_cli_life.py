@@ -78,6 +78,7 @@ def test_up_in_the_background_and_again(up: tuple[Path, Path]) -> None:
     assert not os.path.ismount(mountpoint)
 
 
+@pytest.mark.needs("fuse")
 def test_up_in_the_foreground_until_ctrl_c(up: tuple[Path, Path], home: Path) -> None:
     directory, mountpoint = up
     with open(home / "log", "wb") as log:
@@ -225,6 +226,7 @@ def test_destroying_a_volume_removes_its_objects(cluster: Cluster, home: Path) -
 @pytest.mark.parametrize(
     "patch", ["tests.system.cli.short_demo", pytest.param("", marks=pytest.mark.full)], ids=["short", "whole"]
 )
+@pytest.mark.needs("fuse")
 def test_the_demonstration_runs_to_its_end_and_imports_nothing_from_the_working_directory(
     home: Path, monkeypatch: pytest.MonkeyPatch, patch: str
 ) -> None:

@@ -14,6 +14,7 @@ import pytest
 
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.admin.node.processes import holder
+from tests.kit.needs import require
 from tests.kit.real.cluster import keelfs
 from tests.kit.waiting import wait_for
 
@@ -96,6 +97,7 @@ def awaits_sigterm(pid: int) -> bool:
 @contextlib.contextmanager
 def up_with_mount(home: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
     """`keelfs up` and its mount's process, as soon as that exists."""
+    require("fuse")
     words = [sys.executable, "-u", "-m", "keelfs", "up", home / "data", home / "mnt"]
     with subprocess.Popen(words, stdout=subprocess.PIPE) as up:
         try:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 import subprocess
 import sysconfig
 from pathlib import Path
@@ -13,8 +11,7 @@ import pytest
 
 pytestmark = [
     pytest.mark.full,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.skipif(not all(map(shutil.which, ("systemd-nspawn", "plocate"))), reason="needs systemd-container and plocate"),
+    pytest.mark.needs("fuse", "cgroups", "systemd-nspawn", "plocate"),
 ]
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -20,9 +20,10 @@ import pytest
 
 from keelfs.protos import admin_pb2, admin_pb2_grpc
 from keelfs.protos.lease_times import LEASE_S
+from tests.kit.needs import require
 from tests.kit.real.cluster import VOLUME
 from tests.kit.real.crash_rounds import Load
-from tests.kit.real.network_lab import CLIENT, Lab, NetworkCluster, why_not
+from tests.kit.real.network_lab import CLIENT, Lab, NetworkCluster
 from tests.kit.waiting import let_pass, wait_for
 from tests.system.cluster.direct_reader import DirectReader
 from tests.system.cluster.steady_writer import SteadyWriter
@@ -49,8 +50,7 @@ def net(network: NetworkCluster) -> Iterator[NetworkCluster]:
 @contextmanager
 def made(home: Path, count: int) -> Iterator[NetworkCluster]:
     """A running cluster in a lab of its own, mounted at home/mnt."""
-    if reason := why_not():
-        pytest.skip(f"a network of the test's own {reason}")
+    require("network")
     names = [f"n{number}" for number in range(1, count + 1)]
     with Lab(names) as lab, NetworkCluster(home, lab, names) as cluster:
         cluster.start()

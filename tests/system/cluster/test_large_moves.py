@@ -22,7 +22,7 @@ from tests.kit.real.moving import PAUSE_MAX_S, Echo, move, repeating
 from tests.kit.real.small_disk import MIB, fill, free_bytes, small_disk, write_and_sync
 from tests.kit.waiting import let_pass, wait_for
 
-pytestmark = [pytest.mark.full, pytest.mark.fuse, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.full, pytest.mark.needs("fuse"), pytest.mark.timeout(3600)]
 
 FILES_EACH = 5000
 #: The move of a million files has taken 18 minutes on two busy cores.

@@ -22,10 +22,11 @@ from pathlib import Path
 import pytest
 
 from jepsen.founding import start_and_join
-from jepsen.network import Lab, why_not
+from jepsen.network import Lab
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.core.access.grant import NODE, Grant, Role, encode
 from keelfs.tls.certificates import make_node
+from tests.kit.needs import require
 from tests.kit.real.cluster import keelfs
 from tests.kit.real.network_lab import NetworkCluster
 from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
@@ -76,8 +77,7 @@ class Site(NetworkCluster):
 @contextlib.contextmanager
 def sites(home: Path, *mirrors: Sequence[str]) -> Iterator[tuple[NetworkCluster, list[Site]]]:
     """A source and its mirrors, each mounted at mnt of its folder."""
-    if reason := why_not():
-        pytest.skip(f"a network of the test's own {reason}")
+    require("network")
     with contextlib.ExitStack() as stack:
         lab = stack.enter_context(Lab([*SOURCE, *[name for names in mirrors for name in names]]))
         (home / "source").mkdir()

@@ -25,7 +25,7 @@ from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.moving import PAUSE_MAX_S, Echo, move, repeating
 from tests.kit.waiting import let_pass, wait_for
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 
 FIO = "fio --name=v --size=16m --bs=64k --rw=randwrite --verify=crc32c --verify_fatal=1 --fsync=16 --output-format=terse"
 GIT = (

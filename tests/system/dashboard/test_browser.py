@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shutil
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
@@ -21,7 +20,7 @@ from tests.kit.real.served_dashboard import dashboard, options_of, token_of
 from tests.kit.waiting import DEADLINE_S
 from tests.system.dashboard import scene as scenes
 
-pytestmark = pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")
+pytestmark = pytest.mark.needs("chromium")
 
 LAPTOP, PHONE = {"width": 1366, "height": 657}, {"width": 360, "height": 740}
 HOSTILE = b'<img src=x onerror=alert(1)>"&amp;%2e\x1b[2J\xe2\x80\xae\xff' + b"w" * 150

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import shutil
 import stat
 import time
 
@@ -75,7 +74,7 @@ def times_s(served, expected):
 
 @pytest.mark.full
 @pytest.mark.alone
-@pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")
+@pytest.mark.needs("chromium")
 def test_no_page_is_slow_in_a_large_cluster(home):
     slowest = host_of(SESSIONS - 1)
     options = ("--max-sessions", 2 * SESSIONS, "--session-ttl", "300s", "--rehearsal-interval", "0")

@@ -21,7 +21,7 @@ from tests.kit.acl_text import ACCESS, DEFAULT, to_bytes, to_text
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.users import BOB, USERS, as_user
 from tests.system.fuse.acl_cases import CASES, LISTS, Case, ask_as, has_lists, rights
-from tests.system.fuse.shell import needs, sh
+from tests.system.fuse.shell import sh
 
 GROUPS = sorted({case.name.split()[0] for case in CASES})
 
@@ -189,7 +189,7 @@ def sides(here: Path, local: Path) -> tuple[Path, Path]:
     return here, beside
 
 
-@needs("setfacl", "getfacl")
+@pytest.mark.needs("setfacl", "getfacl")
 def test_setfacl_and_getfacl(sides: tuple[Path, Path]) -> None:
     printed = both(_LOOK.format("t"), *sides)
     assert "-rw-rw----+" not in printed
@@ -208,14 +208,14 @@ def test_setfacl_and_getfacl(sides: tuple[Path, Path]) -> None:
         both(f"{change}\n{_LOOK.format('t')}", *sides)
 
 
-@needs("setfacl", "getfacl")
+@pytest.mark.needs("setfacl", "getfacl")
 def test_lists_are_written_down_and_restored(sides: tuple[Path, Path]) -> None:
     before = both(_LOOK.format("t"), *sides)
     restored = both(f"getfacl -R -n t > acls; setfacl -R -b t; setfacl --restore=acls\n{_LOOK.format('t')}", *sides)
     assert restored == before
 
 
-@needs("setfacl", "getfacl", "rsync", "tar")
+@pytest.mark.needs("setfacl", "getfacl", "rsync", "tar")
 @pytest.mark.parametrize(
     "copy",
     [
@@ -232,7 +232,7 @@ def test_copies_keep_lists(sides: tuple[Path, Path], copy: str) -> None:
     assert after.replace("\nu:\n", "\nt:\n").replace("u/", "t/") == before.replace("\nu:\n", "\nt:\n")
 
 
-@needs("setfacl", "getfacl", "rsync")
+@pytest.mark.needs("setfacl", "getfacl", "rsync")
 def test_rsync_carries_lists_between_the_two(sides: tuple[Path, Path]) -> None:
     mount, local = sides
     for source, target in ((mount, local), (local, mount)):
@@ -242,7 +242,7 @@ def test_rsync_carries_lists_between_the_two(sides: tuple[Path, Path]) -> None:
         assert sh(_LOOK.format("copy"), target).replace("copy", "t") == sh(_LOOK.format("t"), source)
 
 
-@needs("setfacl")
+@pytest.mark.needs("setfacl")
 def test_ls_marks_what_has_a_list(here: Path) -> None:
     sh("umask 022; touch a b; setfacl -m u:4101:r a", here)
     assert sh("ls -l a b | cut -c1-11", here) == "-rw-r--r--+\n-rw-r--r-- \n"

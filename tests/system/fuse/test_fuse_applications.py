@@ -19,7 +19,7 @@ import pytest
 
 from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
-from tests.system.fuse.shell import needs, sh
+from tests.system.fuse.shell import sh
 
 
 @pytest.fixture(scope="module")
@@ -228,7 +228,7 @@ def test_sqlite_with_a_log_keeps_the_commits_of_four_killed_processes(here: Path
 GIT = "git -c user.name=t -c user.email=t@localhost -c core.checkStat=default"
 
 
-@needs("git")
+@pytest.mark.needs("git")
 @pytest.mark.full
 def test_git_works_from_two_mounts_in_turn(sides: tuple[Path, Path]) -> None:
     a, b = sides
@@ -248,7 +248,7 @@ def test_git_works_from_two_mounts_in_turn(sides: tuple[Path, Path]) -> None:
     sh("git fsck --full --strict", a / "repo")
 
 
-@needs("gcc", "make")
+@pytest.mark.needs("gcc", "make")
 def test_make_on_two_mounts_at_once(sides: tuple[Path, Path]) -> None:
     """Two builds of the same sources, each into its own folder; the programs are the same and both work."""
     a, b = sides
@@ -316,7 +316,7 @@ def acls(folder: Path) -> bool:
     return done.returncode == 0
 
 
-@needs("rsync", "setfacl")
+@pytest.mark.needs("rsync", "setfacl")
 def test_rsync_there_and_back_leaves_nothing_to_do(here: Path, home: Path) -> None:
     source = odd_tree(home / "source")
     options = "-aHXS --numeric-ids"
@@ -331,7 +331,7 @@ def test_rsync_there_and_back_leaves_nothing_to_do(here: Path, home: Path) -> No
     assert os.stat(here / "copy/sparse").st_blocks * 512 < 1 << 20
 
 
-@needs("tar", "setfacl")
+@pytest.mark.needs("tar", "setfacl")
 def test_tar_there_and_back_with_acls_and_xattrs(here: Path, home: Path) -> None:
     source = odd_tree(home / "source")
     keep = '--xattrs --xattrs-include="*" --sparse --numeric-owner'

@@ -19,7 +19,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.real.cluster import Cluster, connect
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.waiting import wait_for
-from tests.system.fuse.shell import needs, sh
+from tests.system.fuse.shell import sh
 
 
 @pytest.fixture(scope="module", params=[500, pytest.param(2000, marks=pytest.mark.full)])
@@ -47,7 +47,7 @@ def source_tree(module_home: Path, request: pytest.FixtureRequest) -> Path:
     return tree
 
 
-@needs("rsync", "setfattr")
+@pytest.mark.needs("rsync", "setfattr")
 def test_tar_unpacks_a_tree_that_rsync_cannot_tell_from_the_original(here: Path, source_tree: Path) -> None:
     sh(
         'tar -C "$S" --xattrs --xattrs-include="*" -cf - . | tar -C "$PWD" --xattrs --xattrs-include="*" -xpf -',
@@ -58,7 +58,7 @@ def test_tar_unpacks_a_tree_that_rsync_cannot_tell_from_the_original(here: Path,
     assert differences == ""
 
 
-@needs("git")
+@pytest.mark.needs("git")
 def test_git_clone_fsck_status(here: Path, scratch: Path) -> None:
     origin = scratch / "origin"
     git = "git -c user.name=t -c user.email=t@localhost"
@@ -76,7 +76,7 @@ def test_git_clone_fsck_status(here: Path, scratch: Path) -> None:
     assert sh("git -C clone status --porcelain", here) == ""
 
 
-@needs("gcc", "make")
+@pytest.mark.needs("gcc", "make")
 def test_a_c_project_configures_and_builds(here: Path) -> None:
     (here / "configure").write_text(
         "#!/bin/sh\nset -e\nfor h in stdio.h unistd.h no_such.h; do\n"
@@ -149,7 +149,7 @@ FIO = {
 }
 
 
-@needs("fio")
+@pytest.mark.needs("fio")
 @pytest.mark.parametrize("how", FIO)
 @pytest.mark.sampled(2)
 def test_fio_verifies_its_data(here: Path, how: str) -> None:

@@ -24,7 +24,7 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.real.gateways import PART, Gateway, Keys, everything_in, refused, upload_parts
 from tests.kit.waiting import wait_for
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 
 
 def test_killed_in_the_middle_of_a_multipart_upload_nothing_is_left(home: Path) -> None:

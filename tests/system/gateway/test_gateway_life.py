@@ -38,7 +38,7 @@ def presigned(home: Path, count: int = 1, *options: object, **variables: str) ->
 
 
 @pytest.mark.full
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_an_upload_to_an_encrypted_volume_survives_a_failover_but_not_the_end_of_its_session(home: Path) -> None:
     (key := home / "key").write_text(os.urandom(32).hex())
     key.chmod(0o600)
@@ -64,7 +64,7 @@ def test_an_upload_to_an_encrypted_volume_survives_a_failover_but_not_the_end_of
 
 
 @pytest.mark.full
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_two_sites_agree_on_a_conditional_write(keys: Keys, s3: Any, folder: Path, bucket: str) -> None:
     etag = s3.put_object(Bucket=bucket, Key="k", Body=b"one")["ETag"]
     with keys.cluster.mirror("away") as mirror:
@@ -100,7 +100,7 @@ def _figures(pid: int) -> tuple[float, int]:
 
 
 @pytest.mark.full
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 @pytest.mark.timeout(1800)
 def test_a_million_keys_in_one_directory_that_is_being_written_to(home: Path) -> None:
     """With -s, prints what it costs. KEELFS_TEST_KEYS gives another number of keys."""
@@ -128,7 +128,7 @@ def test_a_million_keys_in_one_directory_that_is_being_written_to(home: Path) ->
 
 
 @pytest.mark.full
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_the_memory_of_an_upload_does_not_grow_with_its_size(keys: Keys, folder: Path, bucket: str) -> None:
     part = os.urandom(64 << 20)
     with Gateway(keys) as gateway:

@@ -31,7 +31,7 @@ def exchange(path: bytes = b"/a") -> Exchange:
     return Exchange({"raw_path": path, "method": "GET"}, RequestNotes())
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_s3_requests_are_counted_and_logged_without_secrets(keys: Keys, folder: Path, bucket: str, tmp_path: Path) -> None:
     address, log = f"127.0.0.1:{free_port_pair()}", tmp_path / "log"
     with (folder / "huge").open("wb") as file:
@@ -65,7 +65,7 @@ def test_s3_requests_are_counted_and_logged_without_secrets(keys: Keys, folder: 
     assert [name for name in lines(log)[0] if f"`{name}`" not in reference] == []
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_webdav_goes_on_when_the_disk_of_its_log_is_full(keys: Keys, bucket: str) -> None:
     address = f"127.0.0.1:{free_port_pair()}"
     with Gateway(keys, "webdav", "--metrics", address, "--access-log", "/dev/full") as gateway:
@@ -79,7 +79,7 @@ def test_webdav_goes_on_when_the_disk_of_its_log_is_full(keys: Keys, bucket: str
     assert gateway.process.log.read_text().count("the access log loses lines") == 1
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_a_metrics_address_in_use_is_explained(keys: Keys) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         words = ("--keys", keys.path, "--listen", "127.0.0.1:0", "--metrics", f"127.0.0.1:{taken.getsockname()[1]}")

@@ -14,7 +14,7 @@ import pytest
 from keelfs.gateway.serving import HEALTH
 from tests.kit.real.gateways import Gateway, everything_in, keys_of, refused
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 
 
 def test_no_path_leads_out_of_the_bucket(gateway: Gateway, s3: Any, folder: Path, bucket: str) -> None:

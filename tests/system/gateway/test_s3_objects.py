@@ -22,7 +22,7 @@ from botocore.exceptions import ClientError, IncompleteReadError, ResponseStream
 from tests.kit.real.gateways import PART, SECRET, Gateway, Keys, everything_in, keys_of, refused, upload_parts
 from tests.kit.waiting import wait_for
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 
 
 def read(client: Any, bucket: str, key: str, **more: Any) -> bytes:

@@ -14,7 +14,7 @@ from keelfs.core.model import XATTR_VALUE_MAX
 from keelfs.gateway.record import parts_of
 from tests.kit.real.gateways import PART, Keys, keys_of, refused, upload_parts
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 DATA = random.Random(0).randbytes(PART + 1)
 
 

@@ -21,7 +21,7 @@ from wsgidav.dav_error import DAVError
 from keelfs.gateway.webdav import provider
 from tests.kit.real.gateways import Gateway, Keys, everything_in, login
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 
 
 @pytest.fixture(scope="module")

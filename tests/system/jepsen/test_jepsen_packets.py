@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import socket
 import struct
@@ -15,6 +14,7 @@ import pytest
 
 from jepsen import late_packets, network
 from jepsen.network import Lab
+from tests.kit.needs import require
 
 #: Answers what it is sent, and tells its sender how many packets have arrived, doubled ones too.
 ECHO = """
@@ -29,10 +29,7 @@ while data := talk.recv(100):
 
 @pytest.fixture
 def lab() -> Iterator[Lab]:
-    if os.geteuid() != 0:
-        pytest.skip("needs root")
-    if reason := network.why_not():
-        pytest.skip(reason)
+    require("network")
     with Lab(["n1"], ["client"]) as made:
         yield made
 

@@ -12,16 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from jepsen.run import Plan, why_not
+from tests.kit.needs import require
 from tests.kit.waiting import wait_for
 
-pytestmark = [pytest.mark.fuse, pytest.mark.skipif(os.geteuid() != 0 or not os.path.exists("/dev/fuse"), reason="needs mounts")]
-
-
-@pytest.fixture(autouse=True)
-def possible() -> None:
-    if reason := why_not(Plan("register")):
-        pytest.skip(reason)
+pytestmark = pytest.mark.needs("fuse", "network")
 
 
 def command(home: Path, *words: object) -> Sequence[str]:
@@ -57,8 +51,7 @@ def test_a_run_with_moves(home: Path) -> None:
 @pytest.mark.full
 def test_a_harness_that_is_killed_leaves_nothing(home: Path) -> None:
     """With disks, one of which may stand still just then."""
-    if reason := why_not(Plan("names", "slow-disk")):
-        pytest.skip(reason)
+    require("disks")
     child = subprocess.Popen(
         command(home, "run", "names", "slow-disk", "--seconds", 100),
         env={**os.environ, "KEELFS_TEST_DIR": str(home)},

@@ -10,7 +10,6 @@ import errno
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -35,7 +34,7 @@ from tests.kit.real.zygote import zygote
 from tests.kit.stores.object_servers import Processes, free_port
 from tests.kit.waiting import wait_for
 
-pytestmark = pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus")
+pytestmark = pytest.mark.needs("fuse", "prometheus")
 
 DISK_MIB = 400
 MOUNTS = ("a", "b")

@@ -16,7 +16,7 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import let_pass
 from tests.system.volume.hostile_tenant import ATTACKS
 
-pytestmark = [pytest.mark.fuse, pytest.mark.full]
+pytestmark = [pytest.mark.needs("fuse"), pytest.mark.full]
 
 SECONDS = float(os.environ.get("KEELFS_SOAK_SECONDS", 20 * 60))
 #: The errors with which limits are documented. EIO would mean that the tenant's data was lost.

@@ -13,8 +13,9 @@ from typing import cast
 
 import pytest
 
+from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster
-from tests.kit.stores.object_servers import Bucket, Folder, Processes, Store, radosgw_missing, start_moto, start_radosgw
+from tests.kit.stores.object_servers import RADOS_PROGRAMS, Bucket, Folder, Processes, Store, start_moto, start_radosgw
 from tests.kit.waiting import wait_for
 
 BLOCK = 1 << 20
@@ -28,8 +29,8 @@ def store(request: pytest.FixtureRequest, scratch: Path) -> Iterator[Store]:
     if kind == "file":
         yield Folder(folder / "objects")
         return
-    if kind == "radosgw" and (why := radosgw_missing()):
-        pytest.skip(why)
+    if kind == "radosgw":
+        require(*RADOS_PROGRAMS)
     with Processes(folder) as servers:
         bucket = Bucket(start_moto(servers) if kind == "moto" else start_radosgw(servers))
         yield bucket

@@ -23,6 +23,7 @@ from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.base.errors import ClientError
 from keelfs.metaserver.groups.addresses import shifted
 from keelfs.tls.certificates import make_node
+from tests.kit.needs import require
 from tests.kit.real import suspensions
 from tests.kit.real.cluster import SUITE_SETTINGS, VOLUME, Cluster, keelfs
 from tests.kit.real.held_mounts import Held
@@ -58,6 +59,7 @@ class World:
     `has_bucket`: the second volume has its data in a bucket with storage classes."""
 
     def __init__(self, home: Path, *, is_encrypted: bool, has_bucket: bool, defect: str = "") -> None:
+        require("fuse")
         self.home = home
         self._stack = contextlib.ExitStack()
         self._bucket = self._stack.enter_context(bucket_with_classes(home)) if has_bucket else ""

@@ -15,7 +15,7 @@ from keelfs.admin.mounting import installation
 from keelfs.base.errors import ClientError
 from keelfs.cli.commands.mount import install_mount_helper
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files to another user")
+pytestmark = pytest.mark.needs("other-users")
 
 
 @pytest.fixture

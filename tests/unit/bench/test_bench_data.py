@@ -18,8 +18,8 @@ from bench.data.meter import Sample
 from bench.models.figures import table
 from bench.programs import BenchError
 from bench.recording import DOCUMENT, page_of
-from jepsen import network
 from keelfs.fuseclient.kernel.mount import PAGES_LIMIT
+from tests.kit.needs import require
 from tests.kit.real import programs
 
 SAMPLE = Sample(
@@ -91,11 +91,10 @@ def test_every_part_of_the_data_path_is_described():
     assert sorted(re.findall(r"`([\w-]+)`", "".join(re.findall(r"^\|(.*?)\|", text, re.MULTILINE)))) == sorted(PARTS)
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 @pytest.mark.full
 def test_every_part_of_the_data_path_runs(home):
-    if lack := programs.why_not() or network.why_not():
-        pytest.skip(f"this machine lacks something: {lack}")
+    require(*programs.NEEDS)
     programs.install()
     options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--systems=keelfs", "--rounds=1", "--scale=0.02"]
     done = subprocess.run([sys.executable, "-m", "bench.data", *options], capture_output=True, text=True, check=False)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,7 @@ from bench.group_scaling import Case
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs cgroups")
+@pytest.mark.needs("cgroups")
 def test_more_groups_make_more_changes_without_more_messages(tmp_path: Path) -> None:
     runs = group_scaling.measure(tmp_path, 3, 0.1, 4, 2)
     print(group_scaling.table(runs))

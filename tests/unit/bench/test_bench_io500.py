@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from dataclasses import replace
@@ -68,8 +67,7 @@ def test_a_bad_last_byte_fails_the_run(pattern: Pattern, end: bytes, tmp_path: P
 
 
 @pytest.mark.full
-@pytest.mark.fuse
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.needs("fuse")
 def test_a_tiny_run_measures_every_phase(tmp_path: Path) -> None:
     emulators.install()
     options = "--systems=keelfs", "--rounds=1", "--scale=0.01", f"--home={tmp_path}", f"--minio={emulators.PREFIX}/bin/minio"

@@ -14,7 +14,7 @@ from bench.models.__main__ import PARTS
 from bench.models.figures import Figure, table
 from bench.programs import BenchError
 from bench.recording import page_of
-from jepsen import network
+from tests.kit.needs import require
 from tests.kit.real import programs
 
 
@@ -68,8 +68,7 @@ def test_readers_notice_wrong_bytes(tmp_path):
 
 def tiny_run(home, *parts):
     """Its output. MinIO comes from the cache of the Kubernetes tests."""
-    if lack := programs.why_not() or network.why_not():
-        pytest.skip(f"this machine lacks something: {lack}")
+    require(*programs.NEEDS)
     programs.install()
     options = [f"--home={home}", f"--minio={programs.PREFIX}/bin/minio", "--juicefs=none", "--mounts=2", "--scale=0.02"]
     done = subprocess.run([sys.executable, "-m", "bench.models", *parts, *options], capture_output=True, text=True, check=False)
@@ -78,7 +77,7 @@ def tiny_run(home, *parts):
     return done.stdout
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 @pytest.mark.full
 def test_the_link_delays_limits_and_counts(home):
     """Only lower bounds, which a busy machine cannot break."""
@@ -88,7 +87,7 @@ def test_the_link_delays_limits_and_counts(home):
     assert float(re.search(r"the store sent, without a group .* the model \| ([\d.]+)", said)[1]) >= 2
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 @pytest.mark.full
 def test_every_part_runs(home):
     assert "encrypted write" in tiny_run(home)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ from bench import read_scaling
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs cgroups")
+@pytest.mark.needs("cgroups")
 def test_followers_and_a_learner_add_lookups(tmp_path: Path) -> None:
     runs = read_scaling.measure(tmp_path, (1, 4), 0.15, 3, 3)
     print(read_scaling.table(runs))

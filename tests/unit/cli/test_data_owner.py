@@ -24,7 +24,7 @@ from keelfs.cli.data_owner import kept_for_owner
 from keelfs.cli.main import make_app
 from tests.own_mounts import enter_namespace
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+pytestmark = pytest.mark.needs("namespaces", "other-users")
 
 USER, GROUP = 4321, 4322
 

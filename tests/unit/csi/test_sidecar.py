@@ -22,7 +22,6 @@ from keelfs.csi.sidecar.injection import Template
 from keelfs.csi.sidecar.tokens import Renewer, User
 from keelfs.metaserver.access import tokens
 from keelfs.tls.certificates import make_missing
-from tests.conftest import WHY_NOT
 from tests.kit.csi.objects import bound, claim, made, pod, storage_class
 from tests.kit.csi.stored_api import stored_api
 from tests.kit.waiting import wait_for
@@ -399,7 +398,7 @@ async def test_replicas_share_a_certificate_and_renew_it_without_a_gap(server, a
 # --- the mounter
 
 
-@pytest.mark.skipif(bool(WHY_NOT), reason=f"a real mount {WHY_NOT}")
+@pytest.mark.needs("fuse")
 def test_a_mount_that_no_container_serves_is_replaced_and_in_the_end_removed(home):
     places, stop, now_s = layout.Places.of("data", home), threading.Event(), [0.0]
     for folder in (places.data / layout.MOUNTPOINT, places.state, places.secret):

@@ -10,18 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from jepsen import disk
 from jepsen.disk import Disk
 from jepsen.janitor import unmount
 from tests.kit.real.kernel_caches import sync_file_system
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+pytestmark = pytest.mark.needs("disks")
 
 
 @pytest.fixture
 def drive(home: Path) -> Iterator[Disk]:
-    if reason := disk.why_not():
-        pytest.skip(reason)
     made = Disk(home / "drive")
     made.make()
     yield made

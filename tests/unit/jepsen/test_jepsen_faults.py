@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import re
 import signal
@@ -13,7 +12,6 @@ import pytest
 
 from jepsen.cluster import wait_for
 from jepsen.disk import Disk
-from jepsen.equipment import Equipment
 from jepsen.faults import disks
 from jepsen.faults.fault import Fault, NoEffect, told
 from jepsen.janitor import unmount
@@ -67,11 +65,9 @@ class Machines:
         return self.disks[name].place
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.needs("disks")
 def test_a_disk_that_has_failed_can_still_lose_power(home: Path) -> None:
     """The second fault has no witness on it: the harness had died of that."""
-    if reason := Equipment(disks=True).why_not():
-        pytest.skip(reason)
     cluster: Any = Machines(home)
     try:
         for disk in cluster.disks.values():

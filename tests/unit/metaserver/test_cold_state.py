@@ -269,7 +269,7 @@ async def test_nodes_agree_whichever_of_them_has_waited(tmp_path: Path, disk: Di
 
 @pytest.mark.full
 @pytest.mark.timeout(3600)
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs cgroups")
+@pytest.mark.needs("cgroups")
 def test_a_state_four_times_as_large_as_the_page_cache(tmp_path: Path) -> None:
     """Counts, because times mean nothing on a busy machine. `python -m bench.cold_state` checks those."""
     rows, _ = cold_state.measure(tmp_path, int(2_000_000 * float(os.environ.get("KEELFS_SCALE", "1"))), 4, 1000)

@@ -21,7 +21,7 @@ from tests.kit.waiting import wait_for
 OLD, NEW = os.urandom(200_000), os.urandom(200_001)
 
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 
 
 def patch() -> None:

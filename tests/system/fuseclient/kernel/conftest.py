@@ -10,13 +10,14 @@ import pytest
 from keelfs.fuseclient.kernel.mount import MountOptions
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from tests.kit.client.toy_filesystem import ToyFilesystem
-from tests.system.fuseclient.kernel.live_mount import LiveMount, need_fuse
+from tests.kit.needs import require
+from tests.system.fuseclient.kernel.live_mount import LiveMount
 
 
 @pytest.fixture
 def live(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., LiveMount]]:
     """Makes served mounts; every one is unmounted at the end."""
-    need_fuse()
+    require("fuse")
     made: list[LiveMount] = []
 
     def make(

@@ -16,8 +16,6 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.mount import KernelMount, MountOptions, mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
@@ -110,8 +108,3 @@ class LiveMount:
         assert not self._thread.is_alive(), "the driver did not end with the mount"
         if self.failure is not None:
             raise self.failure
-
-
-def need_fuse() -> None:
-    if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
-        pytest.skip("needs root and /dev/fuse")

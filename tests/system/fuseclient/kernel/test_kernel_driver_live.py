@@ -28,7 +28,7 @@ from tests.kit.real.kernel_caches import forget_inodes
 from tests.kit.waiting import wait_for
 from tests.system.fuseclient.kernel.live_mount import LiveMount
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 
 
 @pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])

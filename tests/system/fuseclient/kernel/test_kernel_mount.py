@@ -15,7 +15,6 @@ import pytest
 from keelfs.base.mount_table import mounted_at
 from keelfs.fuseclient.kernel import mount as m
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint, mount, unmount
-from tests.system.fuseclient.kernel.live_mount import need_fuse
 
 ROOT = Path(__file__).parents[4]
 
@@ -124,9 +123,8 @@ def test_unmounting_a_path_that_is_no_mount(tmp_path: Path) -> None:
         unmount(tmp_path)
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_mount_and_unmount_leave_nothing(tmp_path: Path) -> None:
-    need_fuse()
     path = tmp_path / "with blank"
     path.mkdir()
     mounted = mount(path, MountOptions(fsname="keel://x/y", read_only=True))
@@ -146,9 +144,8 @@ def test_mount_and_unmount_leave_nothing(tmp_path: Path) -> None:
     path.rmdir()
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_the_mount_of_a_dead_process_is_named_and_can_be_removed(tmp_path: Path) -> None:
-    need_fuse()
     mounted = mount(tmp_path)
     mounted.close()
     try:
@@ -203,9 +200,8 @@ exec setpriv --reuid=65534 --regid=65534 --clear-groups "$@"
 """
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_anybody_may_mount_through_the_helper(tmp_path: Path) -> None:
-    need_fuse()
     for parent in (tmp_path, *tmp_path.parents):
         if parent.stat().st_mode & 0o5 != 0o5:
             parent.chmod(parent.stat().st_mode | 0o5)

@@ -26,7 +26,7 @@ from keelfs.fuseclient.kernel.replies import inval_inode
 from tests.kit.waiting import let_pass, wait_for
 from tests.system.fuseclient.kernel.live_mount import DEADLINE_S, LiveMount
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 
 OLD = b"old\n"
 NEW = b"old\nnew\n"

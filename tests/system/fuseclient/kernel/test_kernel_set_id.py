@@ -17,7 +17,7 @@ from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from tests.kit.waiting import wait_for
 from tests.system.fuseclient.kernel.live_mount import LiveMount
 
-pytestmark = pytest.mark.fuse
+pytestmark = pytest.mark.needs("fuse")
 
 SOMEBODY = 4102
 

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from tests.kit.waiting import wait_for
-from tests.system.fuseclient.kernel.live_mount import need_fuse
 
 SERVER = """
 import asyncio, json, signal, sys
@@ -67,7 +66,6 @@ class Served:
 
 @pytest.fixture
 def served(tmp_path: Path) -> Iterator[Served]:
-    need_fuse()
     pytest.importorskip("pyfuse3")
     path = tmp_path / "mnt"
     path.mkdir()
@@ -82,7 +80,7 @@ def served(tmp_path: Path) -> Iterator[Served]:
             made.process.communicate()
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_the_basics_through_libfuse(served: Served) -> None:
     base = served.path
     (base / "d").mkdir(mode=0o750)
@@ -123,7 +121,7 @@ def test_the_basics_through_libfuse(served: Served) -> None:
     assert (counts["nodes"], counts["open"]) == (0, 0)
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_a_notification_through_libfuse(served: Served) -> None:
     (served.path / "hidden").write_bytes(b"x")
     assert not (served.path / "appeared").exists()
@@ -131,10 +129,9 @@ def test_a_notification_through_libfuse(served: Served) -> None:
     wait_for(lambda: (served.path / "appeared").exists(), "the name was invalidated")
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 def test_an_unmount_from_outside_ends_it(tmp_path: Path, loop: str) -> None:
-    need_fuse()
     pytest.importorskip("pyfuse3")
     served = Served(tmp_path, loop)
     assert served.first == "ready"
@@ -144,9 +141,8 @@ def test_an_unmount_from_outside_ends_it(tmp_path: Path, loop: str) -> None:
     assert served.process.returncode == 0
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("fuse")
 def test_a_bad_mountpoint_is_refused_before_libfuse_sees_it(tmp_path: Path) -> None:
-    need_fuse()
     pytest.importorskip("pyfuse3")
     (tmp_path / "file").touch()
     served = Served(tmp_path / "file", "asyncio")

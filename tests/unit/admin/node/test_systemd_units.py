@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import socket
 import subprocess
 import sys
@@ -29,7 +28,7 @@ def settings(unit: str) -> dict[str, list[str]]:
     return found
 
 
-needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+needs_systemd = pytest.mark.needs("systemd-analyze")
 
 
 def complaints(text: str, name: str, directory: Path) -> list[str]:

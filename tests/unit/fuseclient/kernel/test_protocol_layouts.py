@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import struct
 import subprocess
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 from keelfs.client import operations
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.protos.attr_layout import ATTR, FUSE_ATTR_BYTES
+from tests.kit.needs import require
 
 HEADER = Path("/usr/include/linux/fuse.h")
 
@@ -107,8 +107,7 @@ def offsets(layout: struct.Struct) -> list[tuple[int, int]]:
 @pytest.fixture(scope="module")
 def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, int]:
     """What the C compiler makes of the header, for every expression that the tests ask about."""
-    if shutil.which("gcc") is None:
-        pytest.skip("no gcc to read the kernel's header with")
+    require("gcc")
     if not HEADER.exists():
         pytest.skip(f"no {HEADER}; it comes with linux-libc-dev")
     text = HEADER.read_text()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import struct
 import subprocess
 import sys
@@ -18,8 +17,7 @@ from keelfs.core.chain import NO_DIGEST
 from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreFull, StoreMissing, StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
-
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system: needs root")
+from tests.kit.needs import require
 
 
 def checkpoint(store: LayeredStore) -> None:
@@ -192,7 +190,7 @@ def test_a_second_opening_is_refused_with_the_holder(tmp_path: Path) -> None:
     LmdbStore.open(tmp_path).close()
 
 
-@needs_root
+@pytest.mark.needs("other-users")
 def test_no_permission(filled: Path) -> None:
     """As another user, in another process: root may read everything."""
     (filled / "data.mdb").chmod(0o600)
@@ -272,21 +270,17 @@ def small_disk(tmp_path: Path, kind: str) -> Iterator[Path]:
         image = tmp_path / "image"
         with image.open("wb") as f:
             f.truncate(8 << 20)
-        if shutil.which("mkfs.ext4") is None:
-            pytest.skip("no mkfs.ext4")
+        require("disks")
         subprocess.run(["mkfs.ext4", "-q", "-O", "^has_journal", str(image)], check=True, capture_output=True)
         command = ["mount", "-o", "loop", str(image), str(point)]
-    mounted = subprocess.run(command, capture_output=True, text=True, check=False)
-    if mounted.returncode != 0:
-        pytest.skip(f"cannot mount a {kind}: {mounted.stderr.strip()}")
+    subprocess.run(command, check=True)
     try:
         yield point
     finally:
         subprocess.run(["umount", "-l", str(point)], check=True)  # lazily: a test that failed has files open
 
 
-@needs_root
-@pytest.mark.fuse
+@pytest.mark.needs("namespaces")
 @pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
 def test_a_full_disk_loses_nothing_and_freed_space_is_used(tmp_path: Path, kind: str) -> None:
     with small_disk(tmp_path, kind) as disk:

@@ -287,14 +287,11 @@ def test_a_full_map_or_disk_leaves_the_old_state_and_no_file(tmp_path: Path) -> 
     store.close()
 
 
-@pytest.mark.fuse
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a file system: needs root")
+@pytest.mark.needs("namespaces")
 def test_a_real_full_disk_leaves_the_old_state_and_the_space(tmp_path: Path) -> None:
     point = tmp_path / "disk"
     point.mkdir()
-    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(point)], capture_output=True, check=False)
-    if mounted.returncode:
-        pytest.skip("cannot mount a tmpfs")
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", str(point)], check=True)
     try:
         store = LayeredStore.open(point / "state")
         fill(store, OLD, 5)

@@ -78,8 +78,6 @@ def test_kill_9_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 1 MiB of its own."""
-    if os.geteuid() != 0:
-        pytest.skip("mounting needs root")
     mountpoint = tmp_path / "small"
     mountpoint.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "keelfs-test", str(mountpoint)], check=True)
@@ -97,7 +95,7 @@ def fill_up(directory: Path) -> Path:
     return filler
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("namespaces")
 def test_a_really_full_disk_refuses_and_recovers(small_disk: Path) -> None:
     wal = Wal.open(small_disk / "wal", OPTIONS)
 
@@ -128,7 +126,7 @@ def test_a_really_full_disk_refuses_and_recovers(small_disk: Path) -> None:
     wal.close()
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("namespaces")
 def test_a_disk_too_small_for_a_log_is_an_error_and_leaves_no_log(small_disk: Path) -> None:
     with pytest.raises(OSError, match="No space left"):
         Wal.open(small_disk / "wal")

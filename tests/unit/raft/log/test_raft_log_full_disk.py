@@ -25,8 +25,6 @@ from tests.unit.raft.raft_log_harness import DIRECTORY, IDENTITY, OPTIONS, WAL, 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    if os.geteuid() != 0:
-        pytest.skip("mounting needs root")
     mountpoint = tmp_path / "small"
     mountpoint.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "keelfs-test", str(mountpoint)], check=True)
@@ -42,7 +40,7 @@ def fill_up(directory: Path) -> None:
             file.write(bytes(4096))
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("namespaces")
 def test_a_node_on_a_full_disk_votes_and_trims(small_disk: Path) -> None:
     directory = small_disk / "node"
     raft_log = RaftLog.open(directory, OPTIONS, identity=IDENTITY, state_index=0, housekeeper=InlineHousekeeper())
@@ -70,7 +68,7 @@ def test_a_node_on_a_full_disk_votes_and_trims(small_disk: Path) -> None:
     raft_log.close()
 
 
-@pytest.mark.fuse
+@pytest.mark.needs("namespaces")
 def test_without_the_reserve_the_vote_could_not_be_saved(small_disk: Path) -> None:
     """What the file is there for."""
     disk, path = RealDisk(), str(small_disk)

@@ -1,0 +1,65 @@
+"""What a test can need from the machine, and whether this machine allows it.
+
+A test states its needs with `@pytest.mark.needs("fuse", "rsync")`. The kit and fixtures call `require` where they use a
+privilege, so most tests need no mark. A need is a key of `_PROBES`, or else the name of a program.
+The probes try the operation, because root in a container has only some of root's privileges.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from jepsen import disk, network
+from tests.kit.repository import ROOT
+
+#: If this variable is 1, an unmet need fails the test.
+NO_SKIPS: Final = "KEELFS_TEST_NO_SKIPS"
+
+
+def _succeeds(script: str) -> bool:
+    return subprocess.run(["sh", "-ec", script], stdin=subprocess.DEVNULL, capture_output=True, check=False).returncode == 0
+
+
+def _can_mount() -> bool:
+    return _succeeds("unshare --mount --propagation private mount -t tmpfs probe /tmp")
+
+
+def _can_make_cgroups() -> bool:
+    root = Path("/sys/fs/cgroup")
+    return any(os.access(root / file, os.W_OK) for file in ("cgroup.subtree_control", "cpu/cgroup.procs"))
+
+
+#: For each need, its description and its probe.
+_PROBES: Final = {
+    # fusermount3 is not enough: tests force unmounts, and use their mounts as other users.
+    "fuse": ("FUSE mounts (root with CAP_SYS_ADMIN, and /dev/fuse)", lambda: _can_mount() and _succeeds(": </dev/fuse")),
+    "namespaces": ("namespaces and tmpfs mounts (root with CAP_SYS_ADMIN)", _can_mount),
+    "network": ("virtual networks (root with CAP_SYS_ADMIN and CAP_NET_ADMIN, ip, iptables)", lambda: not network.why_not()),
+    "disks": ("virtual disks (root with CAP_SYS_ADMIN, loop devices, mkfs.ext4)", lambda: _can_mount() and not disk.why_not()),
+    "cgroups": ("cgroups (root, and a writable /sys/fs/cgroup)", _can_make_cgroups),
+    "history": ("the history of the repository (a clone, not an archive)", (ROOT / ".git").exists),
+    "other-users": ("to act for other users (root)", lambda: _succeeds("setpriv --reuid 65534 --clear-groups true")),
+}
+
+
+@functools.cache
+def has(need: str) -> bool:
+    """Return whether this machine meets a need."""
+    return _PROBES[need][1]() if need in _PROBES else shutil.which(need) is not None
+
+
+def require(*needs: str) -> None:
+    """Skip the test unless this machine meets all these needs."""
+    for need in needs:
+        if not has(need):
+            reason = f"needs {_PROBES[need][0]}" if need in _PROBES else f"needs the program {need}"
+            if os.environ.get(NO_SKIPS) == "1":
+                pytest.fail(f"this test {reason}; provide that, or unset {NO_SKIPS} to skip the test", pytrace=False)
+            pytest.skip(reason)
