@@ -20,7 +20,7 @@ from tests.kit.real.moving import Echo, move, repeating
 from tests.kit.real.small_disk import MIB, fill, free_bytes, small_disk, write_and_sync
 from tests.kit.waiting import let_pass, wait_for
 
-pytestmark = [pytest.mark.full, pytest.mark.fuse, pytest.mark.rotating(2)]
+pytestmark = [pytest.mark.full, pytest.mark.needs("fuse"), pytest.mark.rotating(2)]
 
 FILES_EACH = 5000
 

@@ -63,6 +63,7 @@ def require_texts(served, expected):
 
 
 @pytest.mark.full
+@pytest.mark.needs("chromium")
 def test_every_page_works_with_long_lists(home, monkeypatch):
     monkeypatch.setattr(Process, "patch", short_searches.__name__)
     slowest = host_of(SESSIONS - 1)

@@ -14,7 +14,7 @@ from jepsen.defects import DEFECTS
 from jepsen.nemeses import NEMESES
 from jepsen.run import Plan, why_not
 
-pytestmark = [pytest.mark.fuse, pytest.mark.full]
+pytestmark = [pytest.mark.needs("fuse"), pytest.mark.full]
 
 OLD_STATE = "no mount shows an old state"
 REFUSED = "no valid change is refused"

@@ -15,7 +15,7 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import let_pass
 from tests.system.volume.hostile_tenant import ATTACKS
 
-pytestmark = [pytest.mark.fuse, pytest.mark.full]
+pytestmark = [pytest.mark.needs("fuse"), pytest.mark.full]
 
 #: The errors with which limits are documented. EIO would mean that the tenant's data was lost.
 REFUSALS = {"ENAMETOOLONG", "EMLINK", "ENOSPC", "EDQUOT", "E2BIG", "ENOLCK", "EFBIG"}

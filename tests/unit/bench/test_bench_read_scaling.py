@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ from bench import read_scaling
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs cgroups")
+@pytest.mark.needs("cgroups")
 def test_a_tiny_run_looks_up_names_at_followers_and_a_learner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_scaling, "_FILES", [b"a", b"b"])
     monkeypatch.setattr(read_scaling, "_LEASE_S", 3600)  # a busy machine may renew late
