@@ -80,7 +80,7 @@ class UnreliableS3(FakeStore):
         return data[:at] + bytes([data[at] ^ 1 << self.chance.randrange(8)]) + data[at + 1 :]
 
     def answer(self, call: Call) -> None:
-        self.seen.clear()  # it would grow throughout the soak
+        self.seen.clear()  # it would grow throughout a long run
         if len(call.body) == int(call.headers.get("Content-Length", 0)):
             with self.lock:
                 fault, answer = self._decide(call)

@@ -53,7 +53,7 @@ def postgres_programs() -> Path | None:
 
 
 POSTGRES = postgres_programs()
-needs_postgres = pytest.mark.skipif(POSTGRES is None, reason="not installed: postgresql (initdb, postgres, pgbench)")
+needs_postgres = pytest.mark.needs(str(POSTGRES / "initdb") if POSTGRES else "initdb")
 
 
 class Postgres:

@@ -12,9 +12,8 @@ import pytest
 
 from jepsen.defects import DEFECTS
 from jepsen.nemeses import NEMESES
-from jepsen.run import Plan, why_not
 
-pytestmark = [pytest.mark.needs("fuse"), pytest.mark.full]
+pytestmark = [pytest.mark.needs("fuse", "network", "disks"), pytest.mark.full]
 
 OLD_STATE = "no mount shows an old state"
 REFUSED = "no valid change is refused"
@@ -68,8 +67,6 @@ def shortest_run_s(nemesis_name: str) -> float:
 def test_a_planted_defect_is_found(home: Path, name: str) -> None:
     """The first, short run finds most defects. Those that depend on a race get longer runs until one finds them."""
     defect = DEFECTS[name]
-    if reason := why_not(Plan(defect.workload, defect.nemesis)):
-        pytest.skip(reason)
     for seed, extra_s in enumerate((0, 15, 30, 60, 60, 60), 1):
         results = home / f"results-{seed}"
         # As in jepsen/matrix.py: a mount namespace that another test creates must not keep a copy of this run's disks.

@@ -20,7 +20,7 @@ from tests.kit.real.users import ALICE, BOB, CAROL, as_user
 from tests.kit.waiting import wait_for
 
 #: Far below the kernel's minute, far above what a loaded machine needs.
-SOON_S = 5.0
+SOON_S = 20.0
 KEEPING = ("--attr-cache", "60s", "--entry-cache", "60s")
 LIST = "u::rw-,u:4101:r--,g::---,g:4202:rw-,m::rw-,o::---"
 

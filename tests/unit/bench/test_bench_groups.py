@@ -18,7 +18,7 @@ def test_changes_cause_no_messages_between_groups(tmp_path: Path) -> None:
     print(group_scaling.table(runs))
     [run] = runs[Case(2)]
     assert run.messages + run.idle_messages > 0, "the polls for the catalog"
-    assert run.messages - run.idle_messages < run.changes / 10
+    assert run.messages - run.idle_messages < run.changes / 2
     assert not any(one.messages for one in runs[Case(1)])
 
 

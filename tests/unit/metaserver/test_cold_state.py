@@ -271,7 +271,7 @@ async def test_nodes_agree_whichever_of_them_has_waited(tmp_path: Path, disk: Di
 @pytest.mark.needs("cgroups")
 def test_a_state_four_times_as_large_as_the_page_cache(tmp_path: Path) -> None:
     """Counts, because times mean nothing on a busy machine. `python -m bench.cold_state` checks those."""
-    rows, _ = cold_state.measure(tmp_path, 400_000, 2, 1000)
+    rows, _ = cold_state.measure(tmp_path, 1_000_000, 4, 1000)
     print(cold_state.table(rows))
     waited = {(row.load, row.prefetches): row.loop_faults / row.cold_per_s for row in rows if row.cold_per_s}
     for load in ("lookups", "listings", "renames"):
