@@ -88,7 +88,7 @@ test: setup-dev ## everything that must pass; it skips, and counts, the tests th
 	$(MAKE) compile-tests && .ci/test --skips-to=build/skips.log; tests=$$?; wait $$!; lint=$$?; \
 	if [ $$tests = 0 ] || [ $$lint != 0 ]; then cat build/lint.log; fi; cat build/skips.log; exit $$((tests ? tests : lint))
 
-test-full: setup-dev setup-full $(LIBRARIES)/.ready compile-tests ## every test function that needs no Kubernetes, Slurm or package; PART=1/4 runs a quarter, RERUN=1 only what has not passed
+test-full: setup-dev setup-full $(LIBRARIES)/.ready ## every test function that needs no Kubernetes, Slurm or package; PART=1/4 runs a quarter, RERUN=1 only what has not passed
 	KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python .ci/test --full --part=$(or $(PART),1/1) \
 	$(if $(RERUN),--rerun) $(if $(SEED),--seed=$(SEED)) $(if $(BUDGET),--budget=$(BUDGET))
 

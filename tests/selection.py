@@ -21,6 +21,7 @@ import pytest
 from tests import groups
 
 DAY_S: Final = 24 * 3600
+_TESTS: Final = Path(__file__).parent
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +123,15 @@ def pytest_configure_node(node: Any) -> None:
 
 def pytest_report_header(config: pytest.Config) -> str:
     return f"seed: {config.option.seed}"
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Leave out the files of other parts, which every worker would otherwise import."""
+    if config.option.part and collection_path.suffix == ".py" and collection_path.is_relative_to(_TESTS):
+        path = collection_path.relative_to(_TESTS).as_posix()
+        if path not in groups.SPLIT and not config.option.part.has(groups.group_of(path, "")):
+            return True
+    return None
 
 
 def _cases_by_function(items: Iterable[pytest.Item], mark_name: str) -> Iterable[tuple[int, list[pytest.Item]]]:
