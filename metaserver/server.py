@@ -160,7 +160,6 @@ class Server:
         self.policy: Final = Policy(self.store, config, self._time, self._node_names)
         self.resources = resources = self._resources()
         self._leadership = Leadership(resources, self._applier)
-        self._replicator.on_leading = self._leadership.switch
         self._verification = SelfVerification(
             self._applier,
             self.store,
@@ -260,6 +259,9 @@ class Server:
         await self._replicator.start()
         self._recovered = True
         self._prefetcher.start()
+        is_single = self._replicator.membership.is_single
+        if is_single:  # it needs no other node, so nobody has to see a state that lacks acknowledged changes
+            await self._replicator.replayed()
         self._check_membership()
         self._check_group()
         if self._replicator.status().index_last > 1:  # a new lone voter has just logged its first entry
@@ -268,8 +270,9 @@ class Server:
             self._history.load()
             self._start_task(self._history.run, "usage history")
         self._leadership.open()
-        if self._replicator.membership.is_single:  # it needs no other node, so "ready" can mean that it serves
-            await self._replicator.replayed()
+        self._replicator.on_leading = self._leadership.switch
+        if is_single:
+            self._leadership.switch(True)
             await self._leadership.settled()
         self._start_task(self._watch_log, "log")
         self._start_task(self._time.run, "time")

@@ -64,14 +64,14 @@ class ClusterAdmin(AdminPortService):
         """All members, as this node sees them."""
         log, cluster = self._resources.replicator.status(), self._cluster
         members = self._resources.members()
-        leader = cluster.leader()
+        leader = self._leadership.leader
         progress = dict(cluster.progress())
         name = self._resources.config.name or members[0].name  # a single server may have none
         progress[name] = PeerProgress(reachable=True, match_index=log.index_last)
         reply = admin_pb2.MembersReply(cluster_id=self._resources.cluster_id(), term=log.term, name=name)
         reply.group, reply.chosen = self._resources.config.group, log.term == self._chosen_term
         if leader is not None:
-            reply.leader = name if cluster.membership.is_single else leader.name
+            reply.leader = leader.name
         if (own := own_addresses(self._resources.config)) is not None:
             reply.own.CopyFrom(admin_pb2.Addresses(**own._asdict()))
         for member in members:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -67,7 +68,10 @@ class Leadership:
     @property
     def leader(self) -> Member | None:
         """The current leader, as far as this node knows."""
-        return self._replicator.leader()
+        leader = self._replicator.leader()
+        if leader is not None and self._replicator.membership.is_single:
+            return replace(leader, name=self._name)  # the log does not record a single server's --name
+        return leader
 
     def source_report(self) -> SourceReport | None:
         """The latest status from this mirror's source. None if this cluster is no mirror or another node leads it."""

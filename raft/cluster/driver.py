@@ -89,9 +89,13 @@ class NodeDriver:
 
     def read(self, call: PendingCall) -> None:
         """Start to confirm a read at once."""
-        self._read_at = time.monotonic()
+        self.expect_reads()
         self.call(self.node.read, call)
         self.flush()
+
+    def expect_reads(self) -> None:
+        """Keep slow syncs off the loop for a while, because they would delay readers."""
+        self._read_at = time.monotonic()
 
     def input(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
         """Call the node. A flush follows, which all inputs of this turn share."""

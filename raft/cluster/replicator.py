@@ -39,6 +39,7 @@ from keelfs.raft.errors import LogCorrupt, NotLeader, Refused, ReplicationError,
 from keelfs.raft.image.transfer import ImageTransfer, free_bytes
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import Disk, RealDisk
+from keelfs.raft.log.hard_state import FILE_NAME as HARD_STATE_NAME
 from keelfs.raft.log.identity import NodeIdentity, load_identity, load_or_create
 from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
 from keelfs.raft.log.record import MARKER, PAYLOAD_MAX
@@ -160,8 +161,8 @@ class ClusterReplicator:
         disk, options = self._disk, self._options
         disk.make_directory(self._directory)
         diverged.require_unmarked(disk, self._directory)
-        if options.peer_listen is None and BASE_NAME not in disk.list(self._directory):
-            self._found_single()
+        if options.peer_listen is None and not {BASE_NAME, HARD_STATE_NAME} <= set(disk.list(self._directory)):
+            self._found_single()  # it has voted only for itself, so its log tells all that a lost hard state did
         identity = load_identity(disk, self._directory)
         if identity is None:
             raise LogCorrupt(_no_identity(disk, self._directory))
@@ -254,6 +255,10 @@ class ClusterReplicator:
     def confirm(self, done: Done) -> None:
         if self._calls.stopped is not None:
             done(Stopped(self._calls.stopped))
+        elif self._options.peer_listen is None and self._events.leading:
+            # No other node can lead, and entries are applied before they are acknowledged. So a read need not wait for a sync.
+            self._driver.expect_reads()
+            done(self._state.index_applied)
         else:
             self._driver.read(self._calls.add(done))
 
@@ -430,6 +435,6 @@ def _no_identity(disk: Disk, directory: str) -> str:
     if BASE_NAME in disk.list(directory):
         return (
             f"{directory}: identity.json with the ID of this node is missing; restore it, or remove this node from the cluster "
-            "and add it again with an empty directory"
+            "and add it again with an empty directory. If there is no other node, use `keelfs backup restore`"
         )
     return f"{directory}: no node was prepared here; use 'keelfs cluster init' or 'keelfs cluster add'"

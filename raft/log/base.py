@@ -117,4 +117,7 @@ def _decode(data: bytes, path: str) -> LogBase:
     raise LogCorrupt(f"{path}: the cluster's members cannot be read; {_ADVICE}")
 
 
-_ADVICE = "remove this node from the cluster, and add it again with an empty directory"
+_ADVICE = (
+    "remove this node from the cluster, and add it again with an empty directory. If there is no other node, use "
+    "`keelfs backup restore`"
+)

@@ -29,7 +29,7 @@ _CRC = struct.Struct("<I")
 _MAGIC = b"KEELVOT1"
 _ADVICE = (
     "voting without knowing term and vote could elect two leaders; remove this node from the cluster, and add it again with an "
-    "empty directory"
+    "empty directory. On a single server, delete only this file instead"
 )
 
 

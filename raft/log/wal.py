@@ -11,7 +11,7 @@ docs/internals/wal.md has the file format, docs/internals/decisions/0002-write-a
 - `sync` may run in another thread than the rest, one at a time. `truncate_suffix`, `reset` and `close` require that no sync
   runs.
 
-Not here: group commit and the waiting callers (local.py), the meaning of entries.
+Not here: group commit and the waiting callers (raft/cluster/), the meaning of entries.
 """
 
 from __future__ import annotations

@@ -151,7 +151,8 @@ def _decode(data: bytes, path: str) -> tuple[int, dict[str, KnownDisk]]:
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise LogCorrupt(
             f"{path}: cannot be read ({error}). It counts this node's starts, and without it the others would take the disk "
-            "for an old copy. Restore the file, or remove this node from the cluster and add it again"
+            "for an old copy. Restore the file, or remove this node from the cluster and add it again. On a single server, "
+            "delete only this file instead"
         ) from error
 
 

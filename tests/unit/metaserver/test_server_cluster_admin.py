@@ -10,8 +10,10 @@ from unittest.mock import AsyncMock
 import grpc
 import pytest
 
+from keelfs.admin.node.free_ports import free_ports
 from keelfs.metaserver.store import marks
-from keelfs.protos import admin_pb2, policy_pb2
+from keelfs.protos import admin_pb2, admin_pb2_grpc, policy_pb2
+from keelfs.raft.cluster.replicator import ClusterReplicator
 from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
 from tests.kit.servers.stream_peer import ino_of, serving
@@ -191,6 +193,26 @@ async def test_a_single_server_serves_at_once_at_any_address(tmp_path):
         (member,) = (await stub.Members(admin_pb2.MembersRequest())).members
         assert (member.client, member.peer) == (harness.listen, "")
         assert not (await (await harness.peer()).lookup(b"old")).errno
+
+
+async def test_a_single_server_with_a_name_reports_it_as_the_leader(tmp_path):
+    async with serving(tmp_path, volume=False, name="alpha") as harness, harness.admin_stub() as stub:
+        for reply in (await stub.Status(admin_pb2.StatusRequest()), await stub.Members(admin_pb2.MembersRequest())):
+            assert reply.leader == reply.name == "alpha"
+
+
+async def test_a_single_server_refuses_calls_until_it_has_replayed_its_log(tmp_path, monkeypatch):
+    """Before that, its state may lack acknowledged changes, such as the revocation of a grant."""
+    (port,), replayed, reasons = free_ports(1, 2), ClusterReplicator.replayed, []
+
+    async def ask_during_replay(replicator):
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            reasons.append((await refused(admin_pb2_grpc.AdminStub(channel).Status(admin_pb2.StatusRequest())))[1])
+        await replayed(replicator)
+
+    monkeypatch.setattr(ClusterReplicator, "replayed", ask_during_replay)
+    async with serving(tmp_path, admin=f"127.0.0.1:{port}"):
+        assert reasons == ["starting"]
 
 
 async def test_ranges_follow_each_other_and_show_no_name(tmp_path, monkeypatch):

@@ -13,6 +13,7 @@ import pytest
 from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
+from keelfs.raft.log import atomic_file
 from keelfs.raft.log.identity import load_or_create
 from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.segment import FIRST_RECORD
@@ -347,6 +348,38 @@ async def test_a_state_that_cannot_apply_an_entry_at_start_keeps_the_node_down()
         await replicator.replayed()
     with pytest.raises(Stopped):
         await replicator.propose(b"x")
+    await replicator.stop()
+
+
+async def test_a_read_does_not_wait_for_a_sync_that_hangs() -> None:
+    disk, state = FaultyDisk(), Counter()
+    replicator = await started(disk, state, policy=FixedPolicy(inline=False))
+    await replicator.propose(b"acknowledged")
+    acknowledged_index, gate = state.index_applied, Gate(disk)
+    hanging = replicator.propose(b"hanging")
+    await until(gate.entered.is_set)
+    confirmed: list[object] = []
+    replicator.confirm(confirmed.append)
+    gate.open()
+    assert confirmed == [acknowledged_index]
+    await hanging
+    await replicator.stop()
+
+
+@pytest.mark.parametrize("name", ["hard_state", "peers"])
+async def test_a_damaged_file_that_matters_only_to_other_nodes_can_be_deleted(name: str) -> None:
+    disk, state = FaultyDisk(), Counter()
+    replicator = await started(disk, Counter())
+    await replicator.propose(b"kept")
+    term = replicator.status().term
+    await replicator.stop()
+    atomic_file.replace(disk, DIRECTORY, name, b"damaged")
+    with pytest.raises(LogCorrupt, match="On a single server, delete only this file"):
+        await make(disk, Counter()).start()
+    disk.remove(f"{DIRECTORY}/{name}")
+    replicator = await started(disk, state)
+    assert state.payloads == [b"kept"]
+    assert replicator.status().term > term
     await replicator.stop()
 
 
