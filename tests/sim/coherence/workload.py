@@ -133,13 +133,21 @@ class Programs:
         called_s = self._world.now
         try:
             kind, result = OK, await mount.call(call, *arguments)
+        except Killed:
+            self._note_wait(mount, process, key, called_s)
+            raise
         except OSError as error:
             kind, result = FAIL, errno.errorcode[error.errno]
             if op == trees.LOOK and result in REFUSALS:  # the checker skips a look that fails, so it shows an impossible name
                 kind, result = OK, [[result], {}]
         if (kind == OK or result in REFUSALS) and any(author.host.is_dead for author in self._authors.get(key, ())):
+            self._note_wait(mount, process, key, called_s)
             raise Killed  # its unsynced changes may be lost; durability.py checks what is left
         self.history.append(Operation(mount.number, process, op, key, value, result, kind, called_s, self._world.now))
         self._world.trace(f"{self.history[-1]} {result if kind == FAIL else ''}")
         self._cluster.counts.update({"operations": 1, "through proxies": int(kind == OK and mount.is_proxied)})
         return kind == OK
+
+    def _note_wait(self, mount: Mount, process: int, key: str, called_s: float) -> None:
+        """Record a call that cannot be judged as a failed look. The checker still needs its duration, to infer outages."""
+        self.history.append(Operation(mount.number, process, trees.LOOK, key, [], "ENOENT", FAIL, called_s, self._world.now))
