@@ -17,7 +17,7 @@ def patch() -> None:
 
 
 def test_the_demonstration_says_why_it_cannot_mount_and_uses_the_python_api(home: Path) -> None:
-    done = zygote().run(["demo", "--dir", str(home / "demo")], os.environ, "", "", __name__)
+    done = zygote().run(["demo", "--dir", str(home / "demo")], os.environ, "", "", "tests.system.cli.test_demo_without_mounts")
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
     for advice in ("/dev/no-fuse does not exist", "modprobe fuse", "--cap-add SYS_ADMIN"):
