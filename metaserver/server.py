@@ -270,6 +270,7 @@ class Server:
             self._history.load()
             self._start_task(self._history.run, "usage history")
         self._leadership.open()
+        # Only a single server may await anything since the replicator's start: another node would miss its election.
         self._replicator.on_leading = self._leadership.switch
         if is_single:
             self._leadership.switch(True)
