@@ -2,7 +2,7 @@
 
 The state is written directly: empty files in one directory. A client overwrites extended attributes at a fixed rate, and the
 nodes keep no spare log. The replacement ends when the new node is a voter and has applied what was committed. Then the nodes
-are compared, still under the writes. Exit code 1: a miss.
+are compared, still under the writes. Exit code 1: a step failed, the nodes differ, or the join did not take exactly one image.
 """
 
 from __future__ import annotations
@@ -248,7 +248,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     print(table(row))
     if options.record:
         record("join", table(row))
-    return 0 if row["met"] else 1
+    return 0 if row["equal"] and row["images"] == 1 else 1
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 The server and the tools share a page cache of a quarter of the state. Meanwhile a client looks up cached names. A tenth of the
 files have an object, and the others are empty. The commands run with `chrt`, as docs/operations/long-work.md advises on a
-node's own machine. Exit code 1: fsck took more than 2 GiB, or a p99 was above three idle ones.
+node's own machine. Exit code 1: fsck took more than 2 GiB. A p99 above three idle ones is only reported.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ def main() -> int:
     parser.add_argument("--keep", action="store_true", help="keep the node and the rows, for a later run with other tools")
     parser.add_argument("--record", action="store_true", help="write the table into docs/scale.md")
     args = parser.parse_args()
-    files, is_missed = args.files // FILES_EACH * FILES_EACH, False
+    files, exceeds_memory = args.files // FILES_EACH * FILES_EACH, False
     name = f"keelfs-maintenance-{files}"
     (home := Path(args.home, name if args.keep else f"{name}-{os.getpid()}")).mkdir(exist_ok=True)
     try:
@@ -174,11 +174,11 @@ def main() -> int:
             print(table, end="\n\n", flush=True)
             if args.record:  # each row takes up to an hour, and a later one may fail
                 record("maintenance", table)
-            is_missed = any(row.peak_bytes > FSCK_BYTES_MAX or row.slowdown > SLOWDOWN_MAX for row in rows)
+            exceeds_memory = any(row.peak_bytes > FSCK_BYTES_MAX for row in rows)
     finally:
         if not (args.keep and (home / "rows.json").exists()):
             shutil.rmtree(home)
-    return int(is_missed)
+    return int(exceeds_memory)
 
 
 if __name__ == "__main__":

@@ -79,7 +79,7 @@ def takeover(site: KeelFS, rounds: int, scale: float) -> Iterator[Row]:
 
     for name in _WORK:
         ratio = _ratio(rounds, partial(cpu_s, name), held, site.mount)
-        yield Row(f"{name}: CPU time with takeover records, against none", ratio, at_most=4)
+        yield Row(f"{name}: CPU time with takeover records, relative to a mount without them", ratio, at_most=4)
     yield Row("the pause of a takeover, s", statistics.median(pause_s() for _ in range(rounds)))
 
 
@@ -98,7 +98,11 @@ def quotas(site: KeelFS, rounds: int) -> Iterator[Row]:
         folder.mkdir(parents=True)
     for path in ("a", "a/b", "a/b/c"):
         run([sys.executable, "-m", "keelfs", "quota", "set", site.url(f"limited/{path}"), "--bytes=1GiB", "--inodes=1M"])
-    yield Row("small files: time under three nested quotas, against none", _ratio(rounds, churn_s, limited, free), at_most=1.15)
+    yield Row(
+        "small files: time under three nested quotas, relative to no quota",
+        _ratio(rounds, churn_s, limited, free),
+        at_most=1.15,
+    )
 
 
 def rows(rounds: int, scale: float) -> Iterator[Row]:

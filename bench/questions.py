@@ -1,4 +1,4 @@
-"""Times the questions of an administrator: commands, and pages of the dashboard."""
+"""Measures how long admin commands and dashboard pages take."""
 
 from __future__ import annotations
 

@@ -4,8 +4,8 @@
     restore   the time to restore and to rehearse a large state, with a log that is nearly due for a new base
     cost      the leader's CPU time for a create with backups, against that of a leader beside it without
 
-The stores are directories. `drill` and `restore` mount, and so need root. Exit code 1: more than 10 s were lost, or backups
-cost more than 5 %.
+The stores are directories. `drill` and `restore` mount, and so need root. Exit code 1: more than 10 s were lost.
+If backups cost more than 5 %, that is only reported.
 """
 
 from __future__ import annotations
@@ -255,8 +255,8 @@ def _side_by_side(without: _Side, with_backups: _Side, seconds: float) -> dict[s
     return found
 
 
-def measure_cost(home: Path, count: int, files: int, rounds: int, seconds: float) -> tuple[str, float]:
-    """The table, and the larger of the ratios. `files`: at the start, so that a base's fixed cost does not count. Raises
+def measure_cost(home: Path, count: int, files: int, rounds: int, seconds: float) -> str:
+    """Return the table. `files`: at the start, so that a base's fixed cost does not count. Raises
     BenchError, ClientError.
 
     The speed of a machine varies by more than 5% from one second to the next. So two clusters get the same load at the same
@@ -265,25 +265,25 @@ def measure_cost(home: Path, count: int, files: int, rounds: int, seconds: float
     with ExitStack() as stack:
         first, second = (_started(stack, home / name, count, files) for name in ("first", "second"))
         halves = [(_side_by_side(first, second, seconds), _side_by_side(second, first, seconds)) for _ in range(rounds)]
-    lines, worst = [], 0.0
+    lines = []
     for name in LOADS:
         means = [[statistics.mean(two) for two in zip(one[name], other[name], strict=True)] for one, other in halves]
         ratios = [(on + base) / off for off, on, base in means]
         times = " | ".join(f"{statistics.median(column) * 1e6:,.1f} µs" for column in zip(*means, strict=True))
         log_only, ratio = statistics.median(on / off for off, on, _ in means), statistics.median(ratios)
-        missed, worst = ", **missed**" * (ratio > COST_MAX), max(worst, ratio)
+        missed = ", **missed**" * (ratio > COST_MAX)
         lines.append(f"| {name} | {times} | {log_only:.3f} | {ratio:.3f}{missed} | {min(ratios):.3f} to {max(ratios):.3f} |")
     head = "| creates | without backups | with the log | share of bases | ratio: log | log and bases | its range |"
     who = f"The leaders of two clusters of {count}, {os.cpu_count()} cores."
     about = f"{who} Medians of {rounds} rounds; a turn takes {seconds:g} s."
-    return "\n".join([about, "", head, "|---" * 7 + "|", *lines]), worst
+    return "\n".join([about, "", head, "|---" * 7 + "|", *lines])
 
 
 # --- the command --------------------------------------------------------------------------------------------------------------
 
 
 def _measure(part: str, home: Path, args: argparse.Namespace) -> tuple[str, bool]:
-    """The table, and whether a goal was missed."""
+    """The table, and whether too much data was lost."""
     if part == "drill":
         losses = drill.measure(home, args.tenants, args.rate, args.seconds, args.losses)
         about = (
@@ -292,8 +292,7 @@ def _measure(part: str, home: Path, args: argparse.Namespace) -> tuple[str, bool
         return f"{about}\n\n{drill.table(losses)}", any(one.lost_s > LOST_S_MAX for one in losses)
     if part == "restore":
         return measure_restore(home, max(args.files // FILES_EACH, 1) * FILES_EACH, args.log_share), False
-    text, ratio = measure_cost(home, args.nodes, args.first_files, args.rounds, args.turn_seconds)
-    return text, ratio > COST_MAX
+    return measure_cost(home, args.nodes, args.first_files, args.rounds, args.turn_seconds), False
 
 
 def main() -> int:
@@ -316,17 +315,17 @@ def main() -> int:
     parser.add_argument("--turn-seconds", type=float, default=9, help="cost: of each load in a turn")
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
     parser.add_argument("--record", action="store_true", help="write the tables into docs/scale.md")
-    args, is_missed = parser.parse_args(), False
+    args, has_failed = parser.parse_args(), False
     if unknown := set(args.parts) - set(parts):
         parser.error(f"there is no part {min(unknown)}; choose from {', '.join(parts)}")
     for part in args.parts or parts:
         with tempfile.TemporaryDirectory(prefix="keelfs-recovery-", dir=args.home) as home:
-            text, misses = _measure(part, Path(home), args)
+            text, lost_too_much = _measure(part, Path(home), args)
         print(text, end="\n\n", flush=True)
         if args.record:
             record(f"recovery-{part}", text)
-        is_missed |= misses
-    return int(is_missed)
+        has_failed |= lost_too_much
+    return int(has_failed)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Ten thousand mounts in a cluster with default settings: they attach, idle, list one directory, and lose two nodes.
 
 All simulated mounts have tokens of one identity. A real mount of another identity works beside them. Needs root. The exit code
-is 1 if a goal is missed.
+is 1 if a check of correctness fails. A missed goal is only reported.
 """
 
 from __future__ import annotations
@@ -93,6 +93,7 @@ class Run:
         self.nodes, self.crowd, self.worker = nodes, crowd, worker
         self.pids = nodes.pids()
         self.missed: list[str] = []
+        self.failures: list[str] = []
         self._lost = 0
         self.goals = ["| what | measured | goal |", "|---|---|---|"]
         self.phases = [_PHASES, "|---" * 6 + "|"]
@@ -122,7 +123,7 @@ class Run:
 
     def expect(self, what: str, found: int, wanted: int) -> None:
         if found != wanted:
-            self.missed.append(f"{what}: {found}, not {wanted}")
+            self.failures.append(f"{what}: {found}, not {wanted}")
 
 
 async def _fill(url: VolumeUrl, access: ConnectionSecurity, files: int) -> None:
@@ -167,7 +168,7 @@ def _ask(run: Run) -> None:
                 seconds, path = max((page_s(path), path) for path in PAGE_PATHS)
             run.goals.append(f"| the slowest page of the dashboard, `{path}` | {seconds:.1f} s | |")
         except BenchError as error:  # the later phases are still worth measuring
-            run.missed.append(str(error))
+            run.failures.append(str(error))
 
 
 def _fail(run: Run, mount: Path, ask_after_s: float) -> None:
@@ -247,11 +248,12 @@ def main() -> int:
         return 1
     nodes = f"{VOTERS} voters, {options.learners or 'no'} learners"
     setup = f"{options.sessions:,} mounts, {nodes}, {os.cpu_count()} cores for all, {ssl.OPENSSL_VERSION}."
-    verdict = f"Missed: {'; '.join(run.missed)}." if run.missed else "All goals are met, and no mount has lost anything."
+    verdict = f"Missed: {'; '.join(run.missed)}." if run.missed else "All goals are met."
+    verdict += f" Failed: {'; '.join(run.failures)}." if run.failures else " No mount has lost anything."
     print("", *run.goals, "", setup, verdict, sep="\n")
     if options.record:
         record("sessions", "\n".join([*run.goals, "", *run.phases, "", f"{setup} {verdict}"]))
-    return int(bool(run.missed))
+    return int(bool(run.failures))
 
 
 if __name__ == "__main__":

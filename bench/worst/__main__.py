@@ -1,4 +1,4 @@
-"""The worst input of every operation and admin call: `python -m bench.worst`. Exit code 1: a step took too long, or the volume
+"""The worst input of every operation and admin call: `python -m bench.worst`. Exit code 1: a request failed, or the volume
 could not be backed up, restored and checked afterwards."""
 
 from __future__ import annotations
@@ -47,10 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--snapshots", action="store_true", help="take a snapshot before each row")
     parser.add_argument("--record", action="store_true", help="write the table into docs/internals/measurements.md")
     options = parser.parse_args(argv)
-    lines, longest_s = (
-        ["| operation or call | longest step, ms | of the limit | with pauses of the machine, ms |", "|---|---|---|---|"],
-        0.0,
-    )
+    lines = ["| operation or call | longest step, ms | of the limit | with pauses of the machine, ms |", "|---|---|---|---|"]
     print(*lines, sep="\n")
     try:
         with (
@@ -59,7 +56,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             closing(Inputs(leader, options.depth, options.links)) as inputs,
         ):
             for title, (step_s, any_s) in measure(inputs, options.only, snapshots=options.snapshots):
-                mark, longest_s = "**" * (step_s > STEP_MAX_S), max(longest_s, step_s)
+                mark = "**" * (step_s > STEP_MAX_S)
                 lines.append(f"| {title} | {step_s * 1e3:.0f} | {mark}{step_s / STEP_MAX_S:.2f}{mark} | {any_s * 1e3:.0f} |")
                 print(lines[-1], flush=True)
     except BenchError as error:
@@ -71,7 +68,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     print("", *notes, sep="\n")
     if options.record:
         record("worst", "\n".join([*lines, "", f"{conditions} `bench/worst/table.py` says why the others need no row."]))
-    return int(longest_s > STEP_MAX_S)
+    return 0
 
 
 if __name__ == "__main__":

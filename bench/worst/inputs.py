@@ -55,6 +55,7 @@ class Inputs:
         self, leader: Leader, depth: int = model.DEPTH_MAX, links: int = model.NAMES_MAX, chunks: int = SPARSE_CHUNKS
     ) -> None:
         self.leader, self.depth, self.links, self.chunks = leader, depth, links, chunks
+        self.sparse_bytes = chunks * model.CHUNK_BYTES
         self.store = f"file://{leader.plan.directory}/objects"
         self.admin = Admin(leader.node.admin, leader.plan.client_tls)
         self._names = itertools.count()

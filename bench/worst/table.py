@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from bench.worst.client import CALLS, ino_of
-from bench.worst.inputs import CRED, QUOTA, SPARSE_CHUNKS, TENANT, VOLUME, Inputs, largest_acl, long_name
+from bench.worst.inputs import CRED, QUOTA, TENANT, VOLUME, Inputs, largest_acl, long_name
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, model
@@ -37,7 +37,6 @@ from keelfs.tls.certificates import load_certificates
 Row = Callable[[Inputs], Iterator[None]]
 Fields = dict[str, Any]
 
-_ALL_BYTES: Final = SPARSE_CHUNKS * model.CHUNK_BYTES
 _PUNCH, _ZERO, _COLLAPSE, _INSERT = 0x03, 0x10, 0x08, 0x20  # FALLOC_FL_*
 _WIDE: Final = f"{TENANT}/wide".encode()
 
@@ -165,7 +164,7 @@ def _commit_slices(w: Inputs) -> Iterator[None]:
         return fields
 
     makers = [overwriting(w.shredded(), 4, size) for size in (1 << 15, model.CHUNK_BYTES)]
-    makers += [overwriting(ino, SPARSE_CHUNKS, model.CHUNK_BYTES) for ino in (w.sparse(), w.linked)]
+    makers += [overwriting(ino, w.chunks, model.CHUNK_BYTES) for ino in (w.sparse(), w.linked)]
     yield
     for fields in makers:
         w.largest("commit_slices", fields, wire.SLICES_MAX)
@@ -218,7 +217,7 @@ def _fallocate(w: Inputs) -> Iterator[None]:
         for mode in (_INSERT, _COLLAPSE):  # the shift of a large file is refused
             w.tenant.attempt("fallocate", ino=ino, mode=mode, offset=0, length=4096)
         for mode in (0, _ZERO, _PUNCH):
-            w.largest("fallocate", lambda size, ino=ino, mode=mode: {"ino": ino, "mode": mode, "length": size}, _ALL_BYTES)  # type: ignore[misc]
+            w.largest("fallocate", lambda size, ino=ino, mode=mode: {"ino": ino, "mode": mode, "length": size}, w.sparse_bytes)  # type: ignore[misc]
 
 
 def _copy_range(w: Inputs) -> Iterator[None]:
@@ -226,7 +225,7 @@ def _copy_range(w: Inputs) -> Iterator[None]:
     yield
     for source in sources:
         for target in targets:
-            w.tenant.do("copy_range", allowed=errno.EFBIG, ino=source, ino2=target, offset2=1, length=_ALL_BYTES)
+            w.tenant.do("copy_range", allowed=errno.EFBIG, ino=source, ino2=target, offset2=1, length=w.sparse_bytes)
 
 
 def _extents(w: Inputs, ino: int) -> list[model.Extent]:

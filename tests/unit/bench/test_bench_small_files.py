@@ -17,7 +17,7 @@ def words(chart: Path) -> list[str | None]:
 
 @pytest.mark.full
 def test_a_tiny_run_measures_every_row_and_gives_a_chart(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    small_files.main(["--scale=0.01", "--rounds=2", "--before=HEAD"])
+    assert small_files.main(["--scale=0.01", "--rounds=2", "--before=HEAD"]) == 0
     said = capsys.readouterr()
     assert "bench:" not in said.err
     assert said.out.count("\n| ") == 27

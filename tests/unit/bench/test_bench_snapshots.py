@@ -9,7 +9,7 @@ from bench import snapshots
 
 @pytest.mark.full
 def test_a_tiny_run_measures_every_row(capsys: pytest.CaptureFixture[str]) -> None:
-    snapshots.main(["--files=100", "--snapshots=3", "--changes=300", "--batch=8", "--rounds=2", "--before=HEAD"])
+    assert snapshots.main(["--files=100", "--snapshots=3", "--changes=300", "--batch=8", "--rounds=2", "--before=HEAD"]) == 0
     said = capsys.readouterr()
     assert "bench:" not in said.err
     assert len(said.out.splitlines()) == 2 + 11
