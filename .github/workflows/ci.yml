@@ -17,8 +17,9 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
       - name: Run lint and the short test suite
-        run: sudo .ci/run # mounts and network namespaces need root
+        run: sudo env "PATH=$PATH" .ci/run # mounts and network namespaces need root
 
   install:
     runs-on: ubuntu-24.04
@@ -33,6 +34,8 @@ jobs:
           persist-credentials: false
       - uses: astral-sh/setup-uv@v6
       - name: Install as an ordinary user, and run the demo
+        shell: bash # sets pipefail
         run: |
           uv tool install --compile-bytecode --python ${{ matrix.python }} .
-          keelfs demo
+          keelfs demo 2>&1 | tee "$RUNNER_TEMP/demo.log"
+          grep -q "unpack the tree onto the mount" "$RUNNER_TEMP/demo.log" # without a mount, it falls back on the Python API

@@ -35,7 +35,7 @@ from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.terminal import out
 from keelfs.config import settings
-from keelfs.fuseclient.kernel.mount import MountError, MountOptions, mount
+from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint, mount
 from keelfs.protos.referral import PORTS
 
 _GREETING: Final = "hello from the mirror"
@@ -112,8 +112,10 @@ def _demonstrate(directory: Path) -> None:
 def _choose_access(mountpoint: Path) -> type[_Files]:
     """Try to mount. If that fails, say why, and fall back on the Python API."""
     mountpoint.mkdir(exist_ok=True)
+    options = MountOptions(allow_other=False)
+    check_mountpoint(mountpoint, options)  # a bad directory does not mean that this machine cannot mount
     try:
-        probe = mount(mountpoint, MountOptions(allow_other=False))
+        probe = mount(mountpoint, options)
     except MountError as error:
         _heading("Mounting is not possible here, so this demonstration uses the Python API")
         say(str(error))
