@@ -62,10 +62,21 @@ from tests.pairs.place import Stage
 one_case_a_day = pytest.mark.rotating(10)
 
 
+def combined(*events: Event) -> Event:
+    """Return an event that runs these without checks between them."""
+    return lambda stage: [copy for event in events for copy in event(stage)]
+
+
 def in_groups(size: int, *events: Event) -> list[ParameterSet]:
     """Split a list of events into cases for `make test-full`, because checking every feature after each one takes seconds."""
-    groups = (events[start : start + size] for start in range(0, len(events), size))
-    return [pytest.param(group, id="-".join(event.__name__ for event in group), marks=pytest.mark.full) for group in groups]
+    cases = []
+    for start in range(0, len(events), size):
+        group = events[start : start + size]
+        # These change the volume for all later events, so each later case begins with them.
+        lasting = [event for event in events[:start] if event in (compression, another_raft_group)]
+        name = "-".join(event.__name__ for event in group)
+        cases.append(pytest.param((combined(*lasting, group[0]), *group[1:]), id=name, marks=pytest.mark.full))
+    return cases
 
 
 @one_case_a_day

@@ -50,7 +50,7 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
 from keelfs.config.settings import settings
 from tests.kit.needs import require
-from tests.kit.real.zygote import COMMAND_S, zygote
+from tests.kit.real.zygote import zygote
 from tests.kit.waiting import DEADLINE_S, wait_for
 
 VOLUME: Final = "test"
@@ -78,11 +78,10 @@ def keelfs(
     env: Mapping[str, str] | None = None,
     network: str = "",
     said: str = "",
-    within_s: float = COMMAND_S,
 ) -> subprocess.CompletedProcess[str]:
     """Run the command as a user would. `network`: the file of a network namespace. `said`: on standard input."""
     _require_fuse_for(arguments)
-    done = zygote().run([str(word) for word in arguments], os.environ if env is None else env, network, said, within_s=within_s)
+    done = zygote().run([str(word) for word in arguments], os.environ if env is None else env, network, said)
     assert not check or done.returncode == 0, f"{arguments}: exit {done.returncode}\n{done.stdout}{done.stderr}"
     return done
 
@@ -315,9 +314,9 @@ class Cluster:
 
     # -- questions -------------------------------------------------------------------------------------------------------------
 
-    def keelfs(self, *arguments: object, check: bool = True, within_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
+    def keelfs(self, *arguments: object, check: bool = True) -> subprocess.CompletedProcess[str]:
         """The command, with what it needs to reach the servers and the store."""
-        return keelfs(*arguments, check=check, env=self.env, network=self.client_network, within_s=within_s)
+        return keelfs(*arguments, check=check, env=self.env, network=self.client_network)
 
     def status(self) -> dict[str, Any]:
         """What `keelfs status --json` says."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import stat
 
 import pytest
@@ -11,8 +10,6 @@ import pytest
 from keelfs.base.errors import FsError
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.real.cluster import connect
-
-SCALE = float(os.environ.get("KEELFS_SCALE", "1"))
 
 PER_DIRECTORY = 10_000
 IN_FLIGHT = 2000

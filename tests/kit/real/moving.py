@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,22 +18,19 @@ def move(cluster: Cluster, group: int) -> None:
 
 
 @contextlib.contextmanager
-def repeating(*steps: object) -> Iterator[list[float]]:
-    """Call each step again and again in a thread of its own. Gives the seconds that each call of the first has taken."""
-    stop, took_s = threading.Event(), list[float]()
+def repeating(*steps: object) -> Iterator[None]:
+    """Call each step again and again in a thread of its own."""
+    stop = threading.Event()
 
     def repeat(step: object) -> None:
         assert callable(step)
         while not stop.is_set():
-            began_s = time.monotonic()
             step()
-            if step is steps[0]:
-                took_s.append(time.monotonic() - began_s)
 
     with ThreadPoolExecutor(len(steps)) as threads:
         running = [threads.submit(repeat, step) for step in steps]
         try:
-            yield took_s
+            yield
         finally:
             stop.set()
         for one in running:

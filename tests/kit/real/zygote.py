@@ -148,14 +148,13 @@ class Zygote:
         network: str,
         said: str,
         patch: str = "",
-        within_s: float = COMMAND_S,
     ) -> subprocess.CompletedProcess[str]:
         """`keelfs ARGUMENTS` to its end, with `said` on standard input."""
         with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             stdin.write(said.encode())
             stdin.seek(0)
             streams = [file.fileno() for file in (stdin, out, err)]
-            code = self.start(arguments, env, network, streams, patch=patch).wait(within_s)
+            code = self.start(arguments, env, network, streams, patch=patch).wait(COMMAND_S)
             texts = []
             for file in (out, err):
                 file.seek(0)
@@ -227,9 +226,8 @@ def attend(request: dict[str, Any], reports: int, *fds: int) -> NoReturn:
     namespaces, fds = fds[: request["namespaces"]], fds[request["namespaces"] :]
     current = {os.stat(path).st_ino for path in OWN_NAMESPACES}  # even entering these would need CAP_SYS_ADMIN
     for namespace in namespaces:
-        if os.fstat(namespace).st_ino not in current and _LIBC.setns(
-            namespace, 0
-        ):  # one of processes takes effect in the child
+        # A PID namespace takes effect only in the child.
+        if os.fstat(namespace).st_ino not in current and _LIBC.setns(namespace, 0):
             raise OSError(ctypes.get_errno(), "setns")
         os.close(namespace)
     pid = os.fork()

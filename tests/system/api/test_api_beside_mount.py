@@ -165,9 +165,12 @@ def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...]
 @pytest.mark.budget(full_s=6)
 def test_random_calls(url: str, here: Path, users: tuple[User, ...], leases: bool, budget: Budget) -> None:
     missing = {"ENOENT", "EEXIST", "EACCES" if len(users) > 1 else "ENOTDIR"}
-    while missing:  # a single round may not meet each of these errors
+    for _ in range(10):  # a single round may not meet each of these errors
         for seed in budget.seeds():
             (top := here / str(seed)).mkdir()
             differences, errors = as_user(ROOT, partial(compare, f"{url}/{seed}", top, seed, 500, users, leases))
             assert not differences, "\n".join(differences)
             missing -= set(errors)
+        if not missing:
+            break
+    assert not missing, "no call has failed with these errors"

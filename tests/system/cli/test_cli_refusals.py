@@ -15,7 +15,6 @@ import pytest
 
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.config import own_certificates
-from tests.kit.needs import require
 from tests.kit.real.cluster import Cluster, Process, keelfs
 from tests.kit.waiting import wait_for
 
@@ -367,9 +366,9 @@ def test_a_local_user_without_a_certificate_gets_nothing(refused: Refused, clust
     refused(11, "may expect TLS", "mount", cluster.url, home, env=stranger)
 
 
+@pytest.mark.needs("other-users")
 def test_a_user_without_permission(cluster: Cluster, home: Path, credentials: dict[str, str]) -> None:
     """Not root: neither its data directory nor its store nor its mountpoint is writable."""
-    require("other-users")
 
     def as_nobody(*arguments: object) -> subprocess.CompletedProcess[str]:
         command = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", sys.executable, "-m", "keelfs"]

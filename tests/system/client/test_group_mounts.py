@@ -148,10 +148,10 @@ def test_reads_go_on_with_a_full_disk_frozen_members_and_a_failover(home: Path, 
         wait_for(lambda: members(cluster) == [4] * 4, "the members to return", every_s=0.2)
         assert cluster.log("reader").count("the cache group has changed") == changes
 
-        avoided = cluster.log("reader").count("avoiding a member")
         frozen.tell(signal.SIGSTOP)
         check(reader / "model", 1)
-        assert cluster.log("reader").count("avoiding a member") > avoided
+        log = cluster.log("reader")  # the member may have been avoided already, which is logged only once
+        assert log.count("avoiding a member") > log.count("cache group answers again")
         check(reader / "model", 2)
         killed.kill()
         check(reader / "model", 3)

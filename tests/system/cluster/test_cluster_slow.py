@@ -1,4 +1,4 @@
-"""A node that stands still, or is away for long: the others go on as if nothing was, and it comes back.
+"""The cluster keeps working while a node is frozen or down, and the node catches up afterwards.
 
 bench/pauses.py measures the delays.
 """

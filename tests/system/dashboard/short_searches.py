@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from jepsen import defects
 from keelfs.dashboard import change_search
 from keelfs.metaserver.admin import recent_trash
@@ -9,4 +11,4 @@ from keelfs.metaserver.admin import recent_trash
 
 def patch() -> None:
     defects.patch(recent_trash, READ_MAX=1000)
-    defects.patch(change_search, SEARCH_S=0)
+    defects.patch(change_search, SEARCH_S=0, _WINDOW_S=math.inf)

@@ -96,9 +96,9 @@ def test_every_page_works_with_long_lists(home, monkeypatch):
             asyncio.run(each_file(cluster.url, removal))
             last = f"/flat/f{FILES - 1:07d}"
             pages = {
+                "/changelog?search=unlink": last,  # first, before other entries push it out of the short search
                 "/trash": last,
                 "/trash?search=nowhere": "Older",
                 "/space?path=flat": "There are no entries",
-                "/changelog?search=unlink": last,
             }
             require_texts(served, pages)

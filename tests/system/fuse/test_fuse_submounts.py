@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 
 from keelfs.core.inode import acl
-from keelfs.fuseclient.kernel.notify import ENTRIES_MAX
 from keelfs.protos.lease_times import CACHED_S, TRUSTED_S
 from tests.kit.outcomes import errno_of
 from tests.kit.real import low_limits
@@ -99,7 +98,7 @@ def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Pat
         let_pass(2 * TRUSTED_S, "the lease on the caches lapses")
         cluster.mounts["paused"].tell(signal.SIGCONT)
         check()
-        for number in range(2 * ENTRIES_MAX // low_limits.DIVISOR):
+        for number in range(1300):  # this driver queues only cached names, so there is no limit to exceed
             (here / f"{number}").touch()
             if not number % 200:
                 check()

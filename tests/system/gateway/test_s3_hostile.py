@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from keelfs.gateway.serving import HEALTH
+from tests.kit.budget import Budget
 from tests.kit.real.gateways import Gateway, everything_in, keys_of, refused
 
 pytestmark = pytest.mark.needs("fuse")
@@ -93,11 +94,11 @@ def test_huge_and_expanding_input(gateway: Gateway, bucket: str) -> None:
     assert gateway.send("GET", HEALTH, {})[0] == 200
 
 
-def test_nonsense_gives_no_internal_error(gateway: Gateway, s3: Any, folder: Path, bucket: str) -> None:
+@pytest.mark.budget(full_s=5)
+def test_nonsense_gives_no_internal_error(gateway: Gateway, s3: Any, folder: Path, bucket: str, budget: Budget) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"data")
     os.setxattr(folder / "k", "user.s3", b'{"version":0,"etag":1,"headers":{"set-cookie":"x","content-type":"a\\r\\nb"}}')
     os.utime(folder / "k", (1e12, 1e12))
-    chance = random.Random(2)
     values = [
         "",
         "-1",
@@ -131,15 +132,17 @@ def test_nonsense_gives_no_internal_error(gateway: Gateway, s3: Any, folder: Pat
         "x-amz-trailer",
         "x-amz-checksum-crc32",
     ]
-    for _ in range(300):
-        query = "&".join(
-            f"{name}={chance.choice(values[:9])}" for name in chance.sample(parameters, chance.choice([0, 0, 1, 2]))
-        )
-        headers = {name: chance.choice(values) for name in chance.sample(names, chance.randint(0, 2))}
-        method, path = chance.choice(
-            [("GET", ""), ("GET", "/k"), ("HEAD", "/k"), ("PUT", "/new"), ("POST", "/k"), ("DELETE", "/new")]
-        )
-        assert gateway.raw(method, f"/{bucket}{path}?{query}", b"", headers)[0] != 500, (method, path, query, headers)
+    for seed in budget.seeds():
+        chance = random.Random(seed)
+        for _ in range(100):
+            query = "&".join(
+                f"{name}={chance.choice(values[:9])}" for name in chance.sample(parameters, chance.choice([0, 0, 1, 2]))
+            )
+            headers = {name: chance.choice(values) for name in chance.sample(names, chance.randint(0, 2))}
+            method, path = chance.choice(
+                [("GET", ""), ("GET", "/k"), ("HEAD", "/k"), ("PUT", "/new"), ("POST", "/k"), ("DELETE", "/new")]
+            )
+            assert gateway.raw(method, f"/{bucket}{path}?{query}", b"", headers)[0] != 500, (method, path, query, headers)
 
 
 def test_a_broken_or_stalled_upload_changes_nothing_and_hinders_nobody(

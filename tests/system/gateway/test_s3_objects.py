@@ -6,8 +6,10 @@ import base64
 import fcntl
 import hashlib
 import io
+import itertools
 import os
 import random
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -19,6 +21,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError, IncompleteReadError, ResponseStreamingError
 
+from tests.kit.budget import Budget
 from tests.kit.real.gateways import PART, SECRET, Gateway, Keys, everything_in, keys_of, refused, upload_parts
 from tests.kit.waiting import wait_for
 
@@ -215,9 +218,19 @@ def test_a_key_cannot_be_both_a_file_and_a_directory(s3: Any, bucket: str) -> No
     assert keys_of(s3, bucket) == ["a/b"]
 
 
-def test_listings_equal_those_of_a_sorted_list(s3: Any, folder: Path, bucket: str) -> None:
-    """`-` and `.` sort before the slash, `0` after it."""
-    chance, names = random.Random(1), ["a", "a-", "a.b", "a0", "b", "é"]
+@pytest.mark.budget(full_s=5)
+def test_listings_equal_those_of_a_sorted_list(s3: Any, folder: Path, bucket: str, budget: Budget) -> None:
+    for seed in budget.seeds():
+        compare_listings(s3, folder, bucket, random.Random(seed))
+        for path in list(folder.iterdir()):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def compare_listings(s3: Any, folder: Path, bucket: str, chance: random.Random) -> None:
+    """Make a random tree, and check random listings of it. `-` and `.` sort before the slash, `0` after it."""
+    names = ["a", "a-", "a.b", "a0", "b", "é"]
+    for parts in itertools.product(*(chance.sample(names, count) for count in (2, 2, 4))):  # several pages with any seed
+        folder.joinpath(*parts).mkdir(parents=True)
     for _ in range(60):
         path = folder.joinpath(*chance.choices(names, k=chance.randint(1, 3)))
         if not any(one.is_file() for one in path.parents) and not path.exists():

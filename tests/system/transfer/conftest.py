@@ -43,15 +43,3 @@ def lake(server: int, gate: Gate, monkeypatch: pytest.MonkeyPatch) -> Iterator[L
         monkeypatch.setenv(name, value)
     with closing(Lake(server, gate.port)) as made:
         yield made
-
-
-@pytest.fixture
-def only_minio(server: int, request: pytest.FixtureRequest) -> None:
-    if request.node.callspec.params["server"] != "minio":
-        pytest.skip("moto is too slow for large objects, and lacks expiry and the limits of presigned URLs")
-
-
-@pytest.fixture
-def only_moto(server: int, request: pytest.FixtureRequest) -> None:
-    if request.node.callspec.params["server"] != "moto":
-        pytest.skip("MinIO refuses the keys or the changed requests of this test")

@@ -20,6 +20,7 @@ from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 from keelfs.transfer.in_place import InPlace, Pinned
 from tests.kit.stores.gate import Gate
 from tests.kit.stores.lake import MIB, Lake
+from tests.system.transfer.marks import only_minio
 
 Decide = Callable[..., Pinned | str]
 
@@ -79,7 +80,7 @@ def test_a_version_outlasts_its_key(decide: Decide, store: VolumeStore, lake: La
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("only_minio")
+@only_minio
 def test_an_object_that_will_expire_is_copied(decide: Decide, lake: Lake) -> None:
     rule: Any = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": "open/"}, "Expiration": {"Days": 30}}
     lake.s3.put_bucket_lifecycle_configuration(Bucket=lake.name, LifecycleConfiguration={"Rules": [rule]})

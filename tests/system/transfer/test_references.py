@@ -32,6 +32,7 @@ from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStore
 from keelfs.objects.volume_settings import VolumeSettings
 from tests.kit.stores.gate import Gate
 from tests.kit.stores.lake import MIB, Lake
+from tests.system.transfer.marks import only_moto
 
 BLOCK = BlockId("uuid", 7, 0, MIB)
 KEY = object_key("v", 7, 0, MIB)
@@ -139,7 +140,7 @@ def test_a_replaced_or_deleted_object_is_an_error_that_names_it(store: VolumeSto
     assert not isinstance(error.value, ObjectMissing)
 
 
-@pytest.mark.usefixtures("only_moto")
+@only_moto
 @pytest.mark.parametrize(("header", "why"), [("If-Match", "has been replaced"), ("Range", "did not send bytes")])
 def test_a_server_that_ignores_a_header_gives_no_other_bytes(
     store: VolumeStore, lake: Lake, gate: Gate, header: str, why: str

@@ -29,6 +29,7 @@ from tests.kit.stores.gate import Gate
 from tests.kit.stores.lake import MIB, Lake
 from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.waiting import DEADLINE_S, wait_for
+from tests.system.transfer.marks import only_minio, only_moto
 
 LARGE = random.Random(1).randbytes(8 * MIB + 5)  # two parts, three blocks
 MEDIUM = LARGE[: MIB + 5]
@@ -176,7 +177,7 @@ def test_mistakes_are_explained(site: Site, lake: Lake, top: Path) -> None:
     assert "No such file" in site.run("export", top / "typo", lake.url("p"), code=1)
 
 
-@pytest.mark.usefixtures("only_moto")
+@only_moto
 def test_no_key_leads_out_of_the_directory(site: Site, lake: Lake, top: Path) -> None:
     (top / "in").mkdir(parents=True)
     (top / "outside").mkdir()
@@ -191,7 +192,7 @@ def test_no_key_leads_out_of_the_directory(site: Site, lake: Lake, top: Path) ->
     assert tree(top) == good | dict.fromkeys(("in", "outside", "in/link", "in/both", "in/folder"))
 
 
-@pytest.mark.usefixtures("only_moto")
+@only_moto
 def test_a_tenants_link_in_the_given_path_is_not_followed(site: Site, lake: Lake, top: Path) -> None:
     (top / "victim/data").mkdir(parents=True)
     (top / "victim/data/secret").write_bytes(b"secret")
@@ -204,7 +205,7 @@ def test_a_tenants_link_in_the_given_path_is_not_followed(site: Site, lake: Lake
     assert not list(top.rglob("planted"))
 
 
-@pytest.mark.usefixtures("only_moto")
+@only_moto
 def test_export_copes_with_every_kind_of_file(site: Site, lake: Lake, top: Path) -> None:
     top.mkdir()
     for name in ("empty", "inline", "packed", "fifo", "socket", "device", "symlink", "dangling", "loop", "hard-link"):
@@ -214,7 +215,7 @@ def test_export_copes_with_every_kind_of_file(site: Site, lake: Lake, top: Path)
     assert files(site.run("export", top, lake.url("p"), code=3)) == {"copied": 6, "failed": 5}
 
 
-@pytest.mark.usefixtures("only_moto")
+@only_moto
 def test_export_since_a_snapshot_touches_only_what_has_changed(site: Site, lake: Lake, top: Path) -> None:
     (top / "d").mkdir(parents=True)
     for name in ("same", "d/written", "d/moved", "retyped"):
@@ -235,7 +236,7 @@ def test_export_since_a_snapshot_touches_only_what_has_changed(site: Site, lake:
     assert lake.sizes("") == {"p/same": 3, "p/d/written": 2, "p/there": 1, "p/retyped": 2}
 
 
-@pytest.mark.usefixtures("only_moto")
+@only_moto
 def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: Lake, top: Path) -> None:
     top /= "models--org--name"
     (snapshot := top / "snapshots/1").joinpath("onnx").mkdir(parents=True)
@@ -248,7 +249,7 @@ def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: La
     assert files(site.run("export", snapshot, lake.url("p"))) == {"unchanged": 2}
 
 
-@pytest.mark.usefixtures("only_moto")
+@only_moto
 def test_export_names_each_link_that_it_does_not_follow(site: Site, lake: Lake, top: Path) -> None:
     (out := top / "tenant/out").mkdir(parents=True)
     (top / "tenant/blobs").mkdir()
@@ -304,7 +305,7 @@ def total(reports: list[Any]) -> Counter[str]:
     return sum((Counter(files(one)) for one in reports), Counter())
 
 
-@pytest.mark.usefixtures("only_moto")
+@only_moto
 def test_an_import_in_three_parts_gives_the_tree_of_one_also_after_a_kill(
     site: Site, lake: Lake, gate: Gate, top: Path
 ) -> None:
@@ -470,7 +471,7 @@ def test_a_changed_object_gives_eio_and_fsck_names_its_file(site: Site, lake: La
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("only_minio")
+@only_minio
 def test_an_object_of_several_chunks(site: Site, lake: Lake, top: Path) -> None:
     lake.put("p/file", data := (LARGE * 8)[: 64 * MIB + 1])
     site.run("volume", "set", site.cluster.url, "--add-source", lake.url())
@@ -509,7 +510,7 @@ def test_a_mirror_with_its_own_store_reads_in_place(site: Site, lake: Lake) -> N
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("only_minio")
+@only_minio
 def test_an_import_with_presigned_urls_outlasts_a_failover(home: Path, server: int, lake: Lake, gate: Gate) -> None:
     lake.put("p/file", LARGE)
     lake.put("p/packed", LARGE[:9000])
@@ -526,7 +527,7 @@ def test_an_import_with_presigned_urls_outlasts_a_failover(home: Path, server: i
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("only_moto")
+@only_moto
 def test_an_object_that_only_the_profile_can_read_is_copied(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
     lake.put("p/file", MEDIUM)
     site.run("volume", "set", site.cluster.url, "--add-source", lake.url())

@@ -18,6 +18,9 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from keelfs.core.lock.locks import HELD_MAX
+from keelfs.core.model import DEPTH_MAX, EXTENTS_MAX, XATTRS_MAX
+
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 
 
@@ -29,11 +32,11 @@ class Attack:
         self.calls = 0
         self.errors: Counter[str] = Counter()
 
-    def repeat(self, step: Callable[[int], object], most: int = sys.maxsize) -> int:
-        """Call `step` with 0, 1, ... until it fails. Returns how many calls succeeded."""
+    def repeat(self, step: Callable[[int], object], most: int = sys.maxsize, *, least: int = 1) -> int:
+        """Call `step` with 0, 1, ... until it fails, or the time is up after `least` calls. Returns how many succeeded."""
         until_s, done = time.monotonic() + self.phase_s, 0
         try:
-            while done < most and (not done or time.monotonic() < until_s):
+            while done < most and (done < least or time.monotonic() < until_s):
                 step(done)
                 done += 1
         except OSError as error:
@@ -65,12 +68,12 @@ def links_in_a_deep_tree(attack: Attack) -> None:
 
     grow("f", 0)
     os.mkdir("0")
-    attack.repeat(level)
+    attack.repeat(level, least=DEPTH_MAX + 1)
     attack.repeat(lambda number: grow("f", number))
 
 
 def work_at_the_bottom(attack: Attack) -> None:
-    attack.repeat(lambda number: (os.mkdir(f"{number:x>255}"), os.chdir(f"{number:x>255}")))
+    attack.repeat(lambda number: (os.mkdir(f"{number:x>255}"), os.chdir(f"{number:x>255}")), least=DEPTH_MAX + 1)
     os.chdir("..")
     attack.repeat(lambda number: os.symlink("x", f"{number}"))
     attack.repeat(lambda number: grow("f", number))
@@ -85,13 +88,16 @@ def links_in_many_directories(attack: Attack) -> None:
 def extended_attributes(attack: Attack) -> None:
     for name, size in (("large", 65536), ("many", 0)):
         grow(name, 0)
-        attack.repeat(lambda number, name=name, size=size: os.setxattr(name, f"user.{number}", bytes(size)))
+        attack.repeat(
+            lambda number, name=name, size=size: os.setxattr(name, f"user.{number}", bytes(size)), least=XATTRS_MAX + 1
+        )
     attack.repeat(lambda _: [os.listxattr(name) for name in ("large", "many")], 1000)
 
 
 def tiny_extents(attack: Attack) -> None:
+    per_chunk = EXTENTS_MAX + 1  # this need not be refused, because the mount compacts a full chunk
     with opened("f") as fd, opened("copy") as copy:
-        attack.repeat(lambda number: os.pwrite(fd, b"x", (number % 4 << 26) + number // 4 * 2))
+        attack.repeat(lambda number: os.pwrite(fd, b"x", (number // per_chunk << 26) + number % per_chunk * 2), least=per_chunk)
         attack.repeat(lambda _: os.fsync(fd), 1)
         attack.repeat(lambda _: (os.copy_file_range(fd, copy, 1 << 30, 0, 0), os.ftruncate(copy, 0)))
 
@@ -110,7 +116,7 @@ def long_symbolic_links(attack: Attack) -> None:
 
 def locks(attack: Attack) -> None:
     with opened("f") as fd:
-        attack.repeat(lambda number: fcntl.lockf(fd, fcntl.LOCK_EX, 1, 2 * number))
+        attack.repeat(lambda number: fcntl.lockf(fd, fcntl.LOCK_EX, 1, 2 * number), least=HELD_MAX + 1)
 
 
 def rotating_checkpoints(attack: Attack) -> None:

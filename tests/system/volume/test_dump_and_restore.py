@@ -20,6 +20,9 @@ from keelfs.admin_client import client_for
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.config.target import server_admin_addresses
+from keelfs.metaserver.replica.tree_dump import BATCH_NODES
+from keelfs.protos import dump_frames
+from keelfs.protos.dump_pb2 import Batch
 from tests.kit.real.cluster import VOLUME, Cluster, keelfs
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.trees import fill
@@ -259,6 +262,11 @@ def test_a_dump_of_many_batches_is_loaded_and_dumped_again(home: Path) -> None:
         keelfs("volume", "dump", cluster.url, home / "again")
         again = json.loads(keelfs("volume", "dump", "--show", home / "again", "--json").stdout)
         assert again["files"] == files
+        with dump_file.opened(str(home / "again")) as source:
+            frames = dump_file.checked(source, "again")
+            sizes = [len(Batch.FromString(frame.message).nodes) for frame in frames if frame.kind == dump_frames.BATCH]
+        assert len(sizes) > files // BATCH_NODES > 1
+        assert max(sizes) <= BATCH_NODES  # this bounds the memory
 
 
 @pytest.mark.full

@@ -62,6 +62,8 @@ def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home
         assert attacker.returncode == 0
         assert {one["attack"] for one in attacks if one["calls"]} == {one.__name__ for one in ATTACKS}
         assert {error for one in attacks for error in one["errors"]} <= REFUSALS
+        refused = {attack["attack"] for attack in attacks if attack["errors"]}
+        assert refused >= {"links_in_a_deep_tree", "work_at_the_bottom", "extended_attributes", "locks"}
         assert not elections
         for name in ("hostile", "innocent"):
             cluster.unmount(name)

@@ -172,10 +172,16 @@ def test_a_writer_sees_no_error_while_its_volume_moves_to_another_group_whose_le
         cluster.unmount("whole")
         cluster.keelfs("token", "create", url, "--out", token)
         mount = cluster.mount("mnt", "--takeover", "--token-file", token, url=url)
-        with repeating(lambda: write_and_sync(mount / str(next(numbers)), bytes(15_000))) as took_s:
-            wait_for(lambda: took_s, "the first file")
+        written: list[Path] = []
+
+        def write_next() -> None:
+            write_and_sync(path := mount / str(next(numbers)), bytes(15_000))
+            written.append(path)
+
+        with repeating(write_next):
+            wait_for(lambda: written, "the first file")
             cluster.keelfs("volume", "move", cluster.url, "--group", 2)
             for _ in cluster.nodes:
                 cluster.keelfs("cluster", "transfer", cluster.address, "--group", 2)
-                before = len(took_s)
-                wait_for(lambda before=before: len(took_s) > before + 20, "more files")
+                before = len(written)
+                wait_for(lambda before=before: len(written) > before + 20, "more files")

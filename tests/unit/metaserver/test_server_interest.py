@@ -239,7 +239,7 @@ def test_no_stream_keeps_stale_metadata(budget: Budget) -> None:
 
 
 @pytest.mark.budget(full_s=5)
-def test_nor_when_there_are_too_many_watches(budget: Budget) -> None:
+def test_no_stream_keeps_stale_metadata_with_too_many_watches(budget: Budget) -> None:
     @settings(max_examples=30)
     @given(st.lists(READS | CHANGES, max_size=30))
     def check(steps):
@@ -249,7 +249,7 @@ def test_nor_when_there_are_too_many_watches(budget: Budget) -> None:
 
 
 @pytest.mark.budget(full_s=5)
-def test_nor_of_what_went_to_the_trash_or_is_there(budget: Budget) -> None:
+def test_no_stream_keeps_stale_metadata_of_the_trash(budget: Budget) -> None:
     @settings(max_examples=30)
     @given(st.lists(READS | CHANGES, max_size=20))
     def check(steps):

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import random
+import shutil
+from pathlib import Path
 
 import pytest
 
 from keelfs.admin.fsck.source import StoppedNode
 from keelfs.base.exit_codes import FsckExitCode
 from keelfs.core import invariants
+from tests.kit.budget import Budget
 from tests.kit.servers.checking import edit, fsck, silent
 from tests.kit.servers.corruptions import ALL, Corruption
+from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.fsck_scene import Scene, contents
 
 LOST = "lost+found/"
@@ -70,15 +74,21 @@ def test_a_corruption_is_found_and_repaired(scene: Scene, before: dict[str, tupl
         require_nothing_lost(before, held(scene, node), one)
 
 
-@pytest.mark.parametrize("seed", range(12))
-def test_several_corruptions_at_once_are_repaired(scene: Scene, before: dict[str, tuple[int, object]], seed: int) -> None:
+@pytest.mark.budget(full_s=5)
+def test_several_corruptions_at_once_are_repaired(
+    original: Scene, before: dict[str, tuple[int, object]], tmp_path: Path, budget: Budget
+) -> None:
     """What each costs by itself may be gone; everything else is somewhere, with what it held."""
-    names = random.Random(seed).sample(sorted(ALL), 4)
-    edit(scene, *[ALL[name] for name in names])
-    with contextlib.closing(StoppedNode(scene.data)) as node:
-        repaired = fsck(node, repair=True, execute=True, objects=False)
-        assert repaired.exit_code == FsckExitCode.REPAIRED, (names, repaired.left, repaired)
-        after = list(held(scene, node).values())
-    lost = {path for name in names for path in ALL[name].lost}
-    missing = {path for path, value in before.items() if path not in lost and value not in after}
-    assert not missing, names
+    for seed in budget.seeds():
+        scene = original._replace(data=tmp_path / str(seed))
+        clone_disk(original.data, scene.data)
+        names = random.Random(seed).sample(sorted(ALL), 4)
+        edit(scene, *[ALL[name] for name in names])
+        with contextlib.closing(StoppedNode(scene.data)) as node:
+            repaired = fsck(node, repair=True, execute=True, objects=False)
+            assert repaired.exit_code == FsckExitCode.REPAIRED, (names, repaired.left, repaired)
+            after = list(held(scene, node).values())
+        lost = {path for name in names for path in ALL[name].lost}
+        missing = {path for path, value in before.items() if path not in lost and value not in after}
+        assert not missing, names
+        shutil.rmtree(scene.data)

@@ -348,6 +348,7 @@ def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path
     round_ = 0
     while round_ < 10 or expected.index <= 100:  # a slow machine needs more rounds
         round_ += 1
+        assert round_ <= 100, f"the checkpoints have only reached index {expected.index}"
         command = [sys.executable, "-c", CRASHER, str(tmp_path), str(round_)]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
