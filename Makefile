@@ -82,7 +82,7 @@ test-fast: setup-dev
 	tests/unit $(addprefix tests/repository/test_,tidy.py docs_architecture.py example_runner.py)
 
 # Lint and the documentation get the CPU time that the tests leave. Their output follows that of the tests, unless only tests fail.
-test: setup-dev ## everything that must pass; it skips, and counts, the tests that this machine does not allow
+test: setup-dev ## lint, the documentation and the short test suite; it skips, and counts, the tests that this machine does not allow
 	@mkdir -p build && : >build/skips.log
 	nice -n 19 $(MAKE) -k lint docs >build/lint.log 2>&1 & \
 	$(MAKE) compile-tests && .ci/test --skips-to=build/skips.log; tests=$$?; wait $$!; lint=$$?; \
