@@ -46,13 +46,6 @@ def test_up(home: Path) -> None:
     assert holder(home / "data/meta/state/keelfs.lock") is None
 
 
-def test_server(home: Path) -> None:
-    keelfs("server", "--background", "--data", home / "node", "--listen", f"127.0.0.1:{free_port_pair()}")
-    assert holder(home / "node/state/keelfs.lock") is not None
-    keelfs("down", home / "node")
-    assert holder(home / "node/state/keelfs.lock") is None
-
-
 def test_a_directory_of_something_else(home: Path) -> None:
     done = keelfs("down", home, check=False)
     assert done.returncode == 2
@@ -132,9 +125,10 @@ def test_a_mount_that_is_still_starting_is_stopped_too(home: Path) -> None:
         assert not (home / "mnt").is_mount()
 
 
-def test_up_refuses_the_data_directory_of_a_server(home: Path) -> None:
-    """It would start a second, empty file system there, and `down` would no longer find the first server."""
+def test_up_refuses_the_data_directory_of_a_server_and_down_stops_it(home: Path) -> None:
+    """`up` would start a second, empty file system there, and `down` would no longer find the first server."""
     keelfs("server", "--background", "--data", home / "node", "--listen", f"127.0.0.1:{free_port_pair()}")
+    assert holder(home / "node/state/keelfs.lock") is not None
     done = keelfs("up", "--background", home / "node", check=False)
     keelfs("down", home / "node")
     assert done.returncode == 2

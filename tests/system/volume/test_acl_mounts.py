@@ -26,12 +26,11 @@ LIST = "u::rw-,u:4101:r--,g::---,g:4202:rw-,m::rw-,o::---"
 
 
 @pytest.fixture(scope="module")
-def pair(module_home: Path) -> Iterator[Cluster]:
-    """A volume on mounts 'a' and 'b'."""
+def single(module_home: Path) -> Iterator[Cluster]:
+    """A volume on mount 'a'."""
     with Cluster(module_home) as cluster:
         cluster.start()
-        for name in ("a", "b"):
-            cluster.mount(name, *KEEPING)
+        cluster.mount("a", *KEEPING)
         yield cluster
 
 
@@ -80,39 +79,32 @@ def exercise(a: Path, b: Path) -> None:
     assert of(a / "d/new") == of(b / "d/new") == LIST
 
 
-def test_a_change_on_one_mount_is_enforced_on_the_other(pair: Cluster) -> None:
-    a, b = pair.home / "a", pair.home / "b"
-    (a / "one").mkdir()
-    wait_for((b / "one").exists, "the directory on the other mount")
-    exercise(a / "one", b / "one")
-
-
-def test_off_and_on_again(pair: Cluster) -> None:
+def test_off_and_on_again(single: Cluster) -> None:
     """Mounts follow when they are mounted again; one that is there meanwhile does not fail."""
-    a = pair.home / "a"
+    a = single.home / "a"
     (a / "switch").write_bytes(b"x")
     os.setxattr(a / "switch", ACCESS, to_bytes(LIST))
     assert opened(a / "switch") == ["r-", "rw", "rw"]
-    changed = json.loads(keelfs("volume", "set", pair.url, "--no-acl", "--json").stdout)
+    changed = json.loads(keelfs("volume", "set", single.url, "--no-acl", "--json").stdout)
     assert changed["settings"]["acl"] is False
     with pytest.raises(OSError, match="not supported") as refused:
         os.setxattr(a / "switch", ACCESS, to_bytes(LIST))
     assert refused.value.errno == errno.EOPNOTSUPP
-    third = pair.mount("c", *KEEPING)
-    assert (of(third / "switch"), os.listxattr(third / "switch")) == ("ENOTSUP", [])
-    assert opened(third / "switch") == ["--", "--", "--"]  # the owning group has the mask's bits, and nobody here is in it
-    assert as_user(BOB._replace(groups=(0,)), lambda: (third / "switch").read_bytes().decode()) == "x"
-    (third / "new").write_bytes(b"x")
-    pair.unmount("c")
-    keelfs("volume", "set", pair.url, "--acl")
-    third = pair.mount("c", *KEEPING)
-    assert of(third / "switch") == LIST
-    assert opened(third / "switch") == ["r-", "rw", "rw"]
-    assert as_user(BOB._replace(groups=(0,)), lambda: (third / "switch").read_bytes().decode()) == "EACCES"
-    pair.unmount("c")
+    second = single.mount("b", *KEEPING)
+    assert (of(second / "switch"), os.listxattr(second / "switch")) == ("ENOTSUP", [])
+    assert opened(second / "switch") == ["--", "--", "--"]  # the owning group has the mask's bits, and nobody here is in it
+    assert as_user(BOB._replace(groups=(0,)), lambda: (second / "switch").read_bytes().decode()) == "x"
+    (second / "new").write_bytes(b"x")
+    single.unmount("b")
+    keelfs("volume", "set", single.url, "--acl")
+    second = single.mount("b", *KEEPING)
+    assert of(second / "switch") == LIST
+    assert opened(second / "switch") == ["r-", "rw", "rw"]
+    assert as_user(BOB._replace(groups=(0,)), lambda: (second / "switch").read_bytes().decode()) == "EACCES"
+    single.unmount("b")
 
 
-def test_three_nodes(home: Path) -> None:
+def test_a_change_on_one_mount_is_enforced_on_the_other_also_after_a_failover(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()
         a, b = cluster.mount("a", *KEEPING), cluster.mount("b", *KEEPING)

@@ -1,11 +1,9 @@
-"""Each invariant detects its own damage, and the documents list the same invariants as the code."""
+"""Each invariant has damage for test_core_repair.py to detect, and the documents list the same invariants as the code."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
-
-import pytest
 
 from keelfs.core import invariants, keys
 from tests.unit.core.invariant_damage import DAMAGE, world
@@ -15,17 +13,6 @@ DOCS = Path(__file__).parents[3] / "docs"
 
 def test_a_sound_state_breaks_nothing() -> None:
     assert invariants.check(world().txn) == []
-
-
-@pytest.mark.parametrize(
-    ("number", "which"), [(number, which) for number, list_ in DAMAGE.items() for which in range(len(list_))]
-)
-def test_damage_is_noticed_by_its_own_invariant(number: int, which: int) -> None:
-    one = world()
-    DAMAGE[number][which](one.txn.data)
-    broken = invariants.check(one.txn)
-    assert number in {violation.number for violation in broken}, broken
-    assert all(str(violation).startswith(f"I{violation.number}: ") for violation in broken)
 
 
 def test_every_invariant_is_damaged_once() -> None:

@@ -211,6 +211,9 @@ def test_whatever_breaks_an_invariant_can_be_repaired(number: int, which: int) -
     """A new invariant needs a stage in keelfs/core/repair/plan.py."""
     one = damaged_world()
     DAMAGE[number][which](one.txn.data)
+    broken = invariants.check(one.txn)
+    assert number in {violation.number for violation in broken}, broken
+    assert all(str(violation).startswith(f"I{violation.number}: ") for violation in broken)
     found = plan(one.txn)
     assert number in {violation.number for violation in found.found}
     assert not found.left

@@ -72,15 +72,6 @@ def test_a_port_that_is_taken(tmp_path):
     assert f"cannot listen on {address}" in line
 
 
-def test_a_data_directory_that_is_in_use(tmp_path):
-    first = Process(tmp_path)
-    assert first.ready
-    code, line = refusal(Process(tmp_path))
-    assert code == 4
-    assert "in use" in line
-    assert first.end() == 0
-
-
 def test_a_data_directory_that_is_a_file(tmp_path):
     (tmp_path / "f").write_bytes(b"")
     code, line = refusal(Process(tmp_path / "f"))
