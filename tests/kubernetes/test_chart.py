@@ -73,11 +73,13 @@ def pods() -> dict[str, dict[str, Any]]:
     return {part: pod for part, pod in by_part.items() if part != "placeholder"}
 
 
+@pytest.mark.full
 def test_helm_finds_no_fault() -> None:
     done = helm("lint", "--strict", str(CHART), *EXAMPLE)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.full
 def test_the_plain_manifests_are_what_the_chart_gives() -> None:
     assert MANIFESTS.read_text() == manifests(), "run `make manifests`"
 
@@ -97,6 +99,7 @@ def test_the_reference_names_every_value() -> None:
     assert not missing
 
 
+@pytest.mark.full
 def test_a_workload_identity_of_azure_labels_the_pods_that_use_the_store() -> None:
     identity = '--set-json=meta.serviceAccountAnnotations={"azure.workload.identity/client-id": "id"}'
     done = helm("template", "keelfs", str(CHART), *EXAMPLE, "--set=store.url=az://box?account=name", identity)
@@ -105,6 +108,7 @@ def test_a_workload_identity_of_azure_labels_the_pods_that_use_the_store() -> No
     assert {pod["spec"]["serviceAccountName"] for pod in labelled} == {"keelfs-meta", "keelfs-setup"}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("setting", "message"),
     [
@@ -135,11 +139,13 @@ def test_the_driver_can_be_installed_without_a_metadata_cluster() -> None:
     assert not [name for _, name in alone if name.startswith(("keelfs-meta", "keelfs-setup", "keelfs-renew"))]
 
 
+@pytest.mark.full
 def test_a_single_metadata_pod_does_not_block_a_drain() -> None:
     assert ("PodDisruptionBudget", "keelfs-meta") in objects()
     assert ("PodDisruptionBudget", "keelfs-meta") not in objects("meta.replicas=1")
 
 
+@pytest.mark.full
 def test_each_raft_group_has_its_ports_resources_and_metrics() -> None:
     made = objects("meta.groups=3", "podMonitor.enabled=true", "networkPolicy.enabled=true", "meta.resources.limits.cpu=2")
     (server,) = made["StatefulSet", "keelfs-meta"]["spec"]["template"]["spec"]["containers"]
@@ -164,6 +170,7 @@ def test_each_raft_group_has_its_ports_resources_and_metrics() -> None:
     assert any("statefulsets" in rule["resources"] for rule in made["Role", "keelfs-setup"]["rules"])
 
 
+@pytest.mark.full
 def test_more_replicas_restart_no_metadata_pod() -> None:
     three, five = (objects(f"meta.replicas={count}")["StatefulSet", "keelfs-meta"]["spec"] for count in (3, 5))
     assert three["template"] == five["template"]
@@ -180,6 +187,7 @@ def test_the_values_for_backups_reach_the_job_and_a_waiting_pod_and_restart_none
         assert wanted in job["spec"]["template"]["spec"]["containers"][0]["args"]
 
 
+@pytest.mark.full
 def test_only_the_first_step_of_a_metadata_pod_mounts_the_recovery_key() -> None:
     assert [key for key, one in managed().items() if "keelfs-recovery" in json.dumps(one)] == [("StatefulSet", "keelfs-meta")]
     (join,), (server,) = (pods()["meta"]["spec"][kind] for kind in ("initContainers", "containers"))

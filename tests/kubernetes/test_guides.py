@@ -17,6 +17,8 @@ from tests.kubernetes.harness import registry
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.site import ROOT
 
+pytestmark = pytest.mark.full
+
 GUIDES = ("docs/guides/kubernetes.md", "docs/operations/kubernetes-for-administrators.md")
 
 
@@ -33,7 +35,6 @@ def test_every_command_of_a_guide_is_run_and_checked(guide: str) -> None:
     assert "```sh" not in (ROOT / guide).read_text()
 
 
-@pytest.mark.full
 @pytest.mark.examples(page=GUIDES[0])
 @pytest.mark.examples(page=GUIDES[1])
 def test_a_reader_can_follow_both_guides(own_kubernetes: Kubernetes, home: Path) -> None:

@@ -29,6 +29,7 @@ def arguments(manifests: str) -> dict[str, list[str]]:
     return {each["name"]: each.get("args", []) for one in pods for each in one["spec"]["template"]["spec"]["containers"]}
 
 
+@pytest.mark.full
 def test_each_sidecar_gets_only_flags_that_it_has() -> None:
     found = arguments(MANIFESTS.read_text())
     given = {role: flags.parse(role, found[role]) for role in ("provisioner", "resizer", "snapshotter", "registrar")}
@@ -54,6 +55,7 @@ def test_the_defaults_need_no_snapshot_crds() -> None:
     assert "apiVersion: snapshot." not in MANIFESTS.read_text()
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("tools")
 def test_switching_snapshots_on_restarts_the_provisioner_and_names_the_secret_for_imports() -> None:
     off, on = (
@@ -66,6 +68,7 @@ def test_switching_snapshots_on_restarts_the_provisioner_and_names_the_secret_fo
     assert secret_in(parameters, f"{CSI_PREFIX}snapshotter-list-secret-") == {"name": "keelfs-csi", "namespace": "keelfs"}
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("tools")
 def test_both_plugins_advertise_topology_or_neither() -> None:
     without, found = arguments(MANIFESTS.read_text()), arguments(rendered("topologyKeys={zone}"))

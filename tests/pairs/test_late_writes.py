@@ -23,14 +23,15 @@ def takeover(stage: Stage) -> list[Path]:
     return []
 
 
+@pytest.mark.full
 @pytest.mark.leases
 @pytest.mark.parametrize(
     ("options", "events"),
     [
         pytest.param({}, [killed_server], id="restart"),
-        pytest.param({"nodes": 3}, [failover], id="failover", marks=pytest.mark.full),
-        pytest.param({"takeover": True}, [killed_server, takeover], id="takeover", marks=pytest.mark.full),
-        pytest.param({"raft_groups": 2}, [another_raft_group], id="groups", marks=pytest.mark.full),
+        pytest.param({"nodes": 3}, [failover], id="failover"),
+        pytest.param({"takeover": True}, [killed_server, takeover], id="takeover"),
+        pytest.param({"raft_groups": 2}, [another_raft_group], id="groups"),
     ],
 )
 def test_events_between_two_late_writes(home: Path, options: dict[str, Any], events: list[Event]) -> None:

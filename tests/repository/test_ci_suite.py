@@ -83,6 +83,7 @@ def test_a_failure_fails_the_run(suite: Callable[..., subprocess.Popen[str]]) ->
     assert "as it should be" in said
 
 
+@pytest.mark.full
 @pytest.mark.needs("namespaces")
 def test_mounts_are_seen_by_no_other_program(suite: Callable[..., subprocess.Popen[str]], tmp_path: Path) -> None:
     place = tmp_path / "place"
@@ -103,6 +104,7 @@ def test_mount():
     assert "no mount namespace" not in said
 
 
+@pytest.mark.full
 @pytest.mark.needs("namespaces")
 def test_without_the_right_to_a_namespace_it_says_so_and_goes_on(tmp_path: Path) -> None:
     path = tmp_path / "test_good.py"
@@ -115,8 +117,8 @@ def test_without_the_right_to_a_namespace_it_says_so_and_goes_on(tmp_path: Path)
     assert " 2 passed in " in done.stdout
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.sampled(2)
 def test_an_interrupt_ends_what_was_started(
     suite: Callable[..., subprocess.Popen[str]], tmp_path: Path, number: signal.Signals
 ) -> None:
@@ -130,6 +132,7 @@ def test_an_interrupt_ends_what_was_started(
     wait_for(lambda: has_ended(told.read_text()), "the end of what was started")
 
 
+@pytest.mark.full
 def test_a_stuck_run_is_ended_and_its_test_is_named(suite: Callable[..., subprocess.Popen[str]], tmp_path: Path) -> None:
     told = tmp_path / "told"
     running = suite(ENDLESS.format(told=str(told)))
@@ -145,6 +148,7 @@ def test_a_stuck_run_is_ended_and_its_test_is_named(suite: Callable[..., subproc
     wait_for(lambda: has_ended(told.read_text()), "the end of what was started")
 
 
+@pytest.mark.full
 @pytest.mark.needs("fuse")
 def test_the_time_limit_ends_a_wait_for_a_mount_and_every_wait_after_it(
     suite: Callable[..., subprocess.Popen[str]], monkeypatch: pytest.MonkeyPatch

@@ -16,6 +16,8 @@ from keelfs import __version__
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.extras import EXTRAS
 
+pytestmark = pytest.mark.full
+
 ROOT = Path(__file__).resolve().parents[2]
 OPTIONAL = sorted({module for _, modules in EXTRAS.values() for module in modules})
 #: Python fails to import a module that is None in sys.modules, and finds no spec for it.

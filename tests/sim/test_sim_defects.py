@@ -134,6 +134,7 @@ MUTANTS: dict[str, tuple[dict[str, Any], Sequence[str]]] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", MUTANTS)
 def test_random_runs_catch(name: str) -> None:
     classes, only = MUTANTS[name]

@@ -76,12 +76,14 @@ def concurrent_history(rng: random.Random, spoil: bool) -> list[Call]:
     return history
 
 
+@pytest.mark.full
 @pytest.mark.budget(quick_s=0.1, full_s=2)
 def test_histories_that_were_made_by_an_order_have_one(budget: Budget) -> None:
     for seed in budget.seeds():
         check(concurrent_history(random.Random(seed), spoil=False))
 
 
+@pytest.mark.full
 @pytest.mark.budget(quick_s=0.1, full_s=2)
 def test_a_spoilt_answer_is_found(budget: Budget) -> None:
     for seed in budget.seeds():

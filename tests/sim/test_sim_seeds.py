@@ -28,6 +28,7 @@ def test_no_promise_is_broken(budget: Budget, caplog: pytest.LogCaptureFixture) 
         assert not outcome.failure, outcome.report()
 
 
+@pytest.mark.full
 def test_a_seed_is_a_run() -> None:
     """The same events in the same order, byte for byte; also in a process that hashes strings differently."""
     for seed in (3, 4):
@@ -44,6 +45,7 @@ def test_a_seed_is_a_run() -> None:
         assert outcome.trace_hash in other.stdout
 
 
+@pytest.mark.full
 def test_runs_are_not_idle() -> None:
     """Chance brings about what the simulator is for: elections, state images, refused disks, answers in between."""
     events = ("leader in term", "installs a state image", "other-disk", "admin: changed", "(learner)", "power", "cannot start")
@@ -57,6 +59,7 @@ def test_runs_are_not_idle() -> None:
     pytest.fail(f"these hardly ever happen: {list(missing)}")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "seed",
     [

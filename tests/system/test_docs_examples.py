@@ -68,9 +68,8 @@ until (: >/dev/tcp/127.0.0.1/{_S3_PORT}) 2>/dev/null; do sleep 0.1; done
 
 
 def marks_of(page: str) -> list[pytest.MarkDecorator]:
-    """`make test` follows the guides for users and operators, and `make test-full` also those that explain concepts."""
-    marks = {"docs/concepts/": pytest.mark.full, "docs/concepts/leases.md": pytest.mark.leases}
-    marks["docs/guides/snapshots.md"] = marks["docs/operations/promote-a-mirror.md"] = pytest.mark.full  # no time left
+    """`make test` follows the README, and `make test-full` all pages."""
+    marks = {"docs/": pytest.mark.full, "docs/concepts/leases.md": pytest.mark.leases}
     return [pytest.mark.examples(page=page), *(mark for start, mark in marks.items() if page.startswith(start))]
 
 
@@ -83,6 +82,7 @@ def test_a_reader_can_follow(page: str, tmp_path: Path) -> None:
     follow_page(page, tmp_path, zygote().run_script)
 
 
+@pytest.mark.full
 @pytest.mark.needs("fuse")
 @pytest.mark.timeout(_TIMEOUT_S + 30)
 @pytest.mark.examples(page=_POLICIES)
@@ -108,6 +108,7 @@ def test_the_guides_policies_clean_up_as_a_month_passes(tmp_path: Path) -> None:
     assert cold == dict.fromkeys(re.findall(r"main/chunks/\S+", seen["finished"]), "GLACIER_IR")
 
 
+@pytest.mark.full
 @pytest.mark.needs("fuse")
 @pytest.mark.timeout(_TIMEOUT_S + 30)
 def test_a_reader_can_run_three_nodes_and_mount_from_fstab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -55,6 +55,7 @@ def stream(node: Any, **options: Any) -> Changes:
     return Changes(node, **({"after": Position(0), "once": True} | options))
 
 
+@pytest.mark.full
 @given(
     sizes=st.lists(st.integers(1, 4), max_size=12),
     breaks=st.lists(st.integers(0, 3), max_size=5),

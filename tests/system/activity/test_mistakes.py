@@ -16,6 +16,7 @@ from keelfs.tls.certificates import make_client
 from tests.kit.real.cluster import authority_in, keelfs
 
 
+@pytest.mark.full
 def test_a_missing_role_is_a_refusal_and_no_outage(cluster, tmp_path):
     certs = authority_in(tmp_path / "team")
     cert = make_client(certs, "mistaken")
@@ -56,6 +57,7 @@ def test_an_empty_profile_shows_the_unit_of_its_threshold(cluster):
     assert " s or more matches" in keelfs("client", "profile", cluster.mountpoint, "--slower-than", 1000).stdout
 
 
+@pytest.mark.full
 def test_a_token_expires_at_a_whole_second(cluster, tmp_path):
     told = cluster.keelfs("token", "create", cluster.url, "--out", tmp_path / "token").stderr
     assert ("expires on" in told, ".000000000" in told) == (True, False), told

@@ -146,6 +146,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scraped]:
             yield cluster
 
 
+@pytest.mark.full
 def test_one_view_as_text_and_as_json(three: Scraped) -> None:
     def facts() -> dict:
         return json.loads(three.keelfs("top", three.url, "--json", "--limit", 2).stdout)
@@ -169,6 +170,7 @@ def test_a_signal_restores_the_terminal(three: Scraped) -> None:
         terminal.ends(ExitCode.INTERRUPTED)
 
 
+@pytest.mark.full
 def test_the_live_view_and_the_metrics_through_a_failover_and_without_a_majority(three: Scraped) -> None:
     first = three.leader()
     others = [name for name in three.nodes if name != first]

@@ -105,6 +105,7 @@ def test_an_append_only_token(cluster: Cluster) -> None:
         assert errno_of(volume.watch) == errno.EACCES
 
 
+@pytest.mark.full
 def test_an_encrypted_volume_with_presigned_urls_in_a_cache_group(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)

@@ -154,12 +154,13 @@ def compare(url: str, here: Path, seed: int, steps: int, users: tuple[User, ...]
     return [], sorted(errors)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("users", "leases"),
     [
         pytest.param((ROOT,), False, id="root"),
         pytest.param((ROOT, *USERS), False, id="users"),
-        pytest.param((ROOT, *USERS), True, id="leases", marks=pytest.mark.full),
+        pytest.param((ROOT, *USERS), True, id="leases"),
     ],
 )
 @pytest.mark.budget(full_s=6)

@@ -21,6 +21,8 @@ from keelfs.base.workers import Workers
 from keelfs.client.data.file_data import FILE_SIZE_MAX
 from tests.kit.waiting import DEADLINE_S, wait_for
 
+pytestmark = pytest.mark.full
+
 MIB = 1 << 20
 DATA = random.Random(0).randbytes(13 * MIB + 5)
 

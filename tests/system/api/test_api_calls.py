@@ -55,6 +55,7 @@ def test_text_and_binary_files_are_those_of_io(volume: keelfs.Volume, here: Path
         raw.write(b"x")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("options", [{"mode": "wz"}, {"mode": "w", "encoding": "none"}, {"mode": "wb", "newline": ""}])
 def test_wrong_arguments_do_not_empty_a_file(volume: keelfs.Volume, options: dict[str, Any]) -> None:
     volume.write_text("file", "kept")
@@ -85,6 +86,7 @@ def test_large_files_and_ranges(volume: keelfs.Volume, here: Path) -> None:
     wait_for(lambda: volume.run(open_inodes) == (0, 0), "all files to be closed")
 
 
+@pytest.mark.full
 def test_an_open_file_follows_a_mount(volume: keelfs.Volume, here: Path) -> None:
     (here / "file").write_bytes(b"a" * 100_000)
     with volume.open("file", "rb", buffering=0) as reader, volume.open("file", "ab", buffering=0) as appender:
@@ -101,6 +103,7 @@ def test_an_open_file_follows_a_mount(volume: keelfs.Volume, here: Path) -> None
         assert reader.read() == b"short, api, mount, api"
 
 
+@pytest.mark.full
 def test_a_file_that_is_replaced_all_the_time_is_always_there(volume: keelfs.Volume, url: str) -> None:
     volume.write_bytes("file", b"0" * 10)
 
@@ -136,6 +139,7 @@ def test_an_unnamed_file_appears_whole_or_never(volume: keelfs.Volume, here: Pat
     assert ((here / "new").stat().st_mtime_ns, os.getxattr(here / "new", "user.a")) == (2, b"b")
 
 
+@pytest.mark.full
 def test_errors_have_the_names_of_files(volume: keelfs.Volume, cluster: Cluster) -> None:
     with pytest.raises(FileNotFoundError) as raised:
         volume.rename("a", "b")
@@ -153,6 +157,7 @@ def test_errors_have_the_names_of_files(volume: keelfs.Volume, cluster: Cluster)
         keelfs.Volume(cluster.url, cache=1)  # type: ignore[call-arg]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("path", ["..", "a/../../x", "up/x", "absolute"])
 def test_no_path_leaves_the_directory(volume: keelfs.Volume, path: str) -> None:
     volume.mkdir("a")
@@ -233,6 +238,7 @@ def test_a_store_that_refuses_is_explained(url: str, monkeypatch: pytest.MonkeyP
         keelfs.Volume(url)
 
 
+@pytest.mark.full
 def test_quotas(volume: keelfs.Volume) -> None:
     volume.mkdir("d")
     volume.write_bytes("d/file", bytes(8192))
@@ -292,6 +298,7 @@ def test_closing_a_volume_stores_its_open_files(url: str, here: Path) -> None:
         volume.listdir()
 
 
+@pytest.mark.full
 def test_what_is_forgotten_gets_closed_even_in_the_clients_thread(url: str, here: Path) -> None:
     async def collect(_: Client) -> None:
         gc.collect(0)
@@ -311,6 +318,7 @@ def test_what_is_forgotten_gets_closed_even_in_the_clients_thread(url: str, here
     wait_for(lambda: len(runner().owned) <= sessions, "the session to end")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mode", ["w", "ab"])
 def test_the_buffer_of_a_file_in_a_cycle_is_stored(volume: keelfs.Volume, here: Path, mode: str) -> None:
     """The collector closes the oldest object first. Under a quota the last write waits, and the close must not overtake it."""
@@ -331,6 +339,7 @@ def test_the_buffer_of_a_file_in_a_cycle_is_stored(volume: keelfs.Volume, here: 
     wait_for(lambda: (here / "file").stat().st_size == 5 << 20, "the file to be stored")
 
 
+@pytest.mark.full
 def test_closing_a_volume_flushes_a_text_layer_of_the_program(url: str, here: Path) -> None:
     with keelfs.Volume(url) as volume:
         text = io.TextIOWrapper(volume.open("file", "wb"))

@@ -13,7 +13,7 @@ from keelfs.api import entries
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.protos import meta_pb2 as pb
 
-pytestmark = pytest.mark.needs("fuse")
+pytestmark = [pytest.mark.full, pytest.mark.needs("fuse")]
 
 
 @pytest.fixture

@@ -37,6 +37,8 @@ from tests.kit.waiting import DEADLINE_S, wait_for
 from tests.system.api import careless_program
 from tests.system.api.careless_program import DATA
 
+pytestmark = pytest.mark.full
+
 ROOT = User(0, 0)
 
 

@@ -10,6 +10,7 @@ import keelfs
 from keelfs.cli.commands import snapshot
 
 
+@pytest.mark.full
 def test_a_diff_names_what_has_changed(volume: keelfs.Volume, capsys: pytest.CaptureFixture[str]) -> None:
     volume.makedirs("data/deep/er")
     volume.mkdir("data/old")

@@ -7,6 +7,8 @@ import os
 import time
 from pathlib import Path
 
+import pytest
+
 from keelfs.tls.contexts import TlsFiles, client_context, own_principal
 from tests.kit.real.cluster import keelfs
 
@@ -49,6 +51,7 @@ def test_one_command_makes_all_and_they_work(tmp_path: Path) -> None:
         assert str(own_principal(files)) == f"{kind} {name}"
 
 
+@pytest.mark.full
 def test_step_by_step(tmp_path: Path) -> None:
     for arguments in (
         ("init", tmp_path),

@@ -36,6 +36,7 @@ def well(running: LocalCluster) -> LocalCluster:
     return running
 
 
+@pytest.mark.full
 def test_every_node_is_seen(well: LocalCluster) -> None:
     found = well.status()
     assert [(node["name"], node["voter"], node["answers"], node["reachable"]) for node in found["nodes"]] == [
@@ -52,6 +53,7 @@ def test_every_node_is_seen(well: LocalCluster) -> None:
     assert "3 of 3 voters work together, 1 more may fail" in well.ok("status", "--check")
 
 
+@pytest.mark.full
 def test_one_node_speaks_for_itself(well: LocalCluster) -> None:
     node = next(node for node in well.status()["nodes"] if node["role"] == "follower")
     found = well.json("status", node["client"])["server"]
@@ -61,6 +63,7 @@ def test_one_node_speaks_for_itself(well: LocalCluster) -> None:
     assert "voter" in text
 
 
+@pytest.mark.full
 def test_the_states_are_equal_while_files_are_written(well: LocalCluster) -> None:
     for number in range(50):
         (well.mountpoint / f"file{number}").write_bytes(bytes([number]) * number)
@@ -71,6 +74,7 @@ def test_the_states_are_equal_while_files_are_written(well: LocalCluster) -> Non
     assert "the same on every node" in well.ok("cluster", "verify")
 
 
+@pytest.mark.full
 def test_leadership_is_handed_over(well: LocalCluster) -> None:
     first = well.leader()
     well.ok("cluster", "transfer")
@@ -83,6 +87,7 @@ def test_leadership_is_handed_over(well: LocalCluster) -> None:
     well.refused(1, "not a reachable voter", "cluster", "transfer", "--to", "n9")
 
 
+@pytest.mark.full
 def test_a_leader_is_killed(well: LocalCluster) -> None:
     leader = well.leader()
     well.kill(leader)
@@ -124,6 +129,7 @@ def test_a_lost_disk_is_replaced(well: LocalCluster) -> None:
     assert new["incarnation"] != lost["incarnation"]
 
 
+@pytest.mark.full
 def test_the_backups_are_restored_as_a_node_with_another_name(well: LocalCluster) -> None:
     (well.mountpoint / "kept").write_text("small files live in the metadata")
     well.ok("backup", "run")
@@ -151,6 +157,7 @@ def test_the_backups_are_restored_as_a_node_with_another_name(well: LocalCluster
         wait_for(lambda: not os.path.exists(f"/proc/{pid}"), "the end of the restored node")
 
 
+@pytest.mark.full
 def test_what_is_refused(well: LocalCluster) -> None:
     certs = ("--certs", well.directory / "certs")
     new = ("--data", well.home / "new", "--listen", f"127.0.0.1:{free_ports(1, 3)[0]}")
@@ -172,6 +179,7 @@ def test_what_is_refused(well: LocalCluster) -> None:
     assert [one.name for one in (well.home / "new").iterdir()] == ["setup.unfinished"]
 
 
+@pytest.mark.full
 def test_the_loss_of_a_majority(well: LocalCluster) -> None:
     """The last one: nothing is left of the cluster that the others use."""
     (well.mountpoint / "last").write_text("acknowledged")

@@ -27,6 +27,7 @@ def one(home: Path) -> Iterator[LocalCluster]:
         made.end()
 
 
+@pytest.mark.full
 def test_in_the_foreground_until_ctrl_c_and_again(one: LocalCluster) -> None:
     (one.home / "started").touch()
     with open(one.home / "started", "wb") as log:
@@ -72,6 +73,7 @@ def test_down_ends_the_processes_of_a_killed_up(one: LocalCluster) -> None:
     one.refused(2, "a cluster of 3 nodes", "up", "--nodes", 5, one.directory)
 
 
+@pytest.mark.full
 def test_a_single_node_becomes_a_cluster_of_three(one: LocalCluster) -> None:
     ports = free_ports(3, 3)
     address = [f"127.0.0.1:{port}" for port in ports]

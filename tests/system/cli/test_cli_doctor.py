@@ -112,6 +112,7 @@ def refusals(cluster: Cluster) -> list[dict[str, int]]:
     return found
 
 
+@pytest.mark.full
 def test_a_healthy_mount_passes_every_check_and_keeps_no_trace(three, tmp_path):
     report = doctor(three.mountpoint / "team", env=three.env | {"TMPDIR": str(tmp_path)})
     assert (report.code, report.checks("problem"), report.checks("warning") - OF_THE_MACHINE) == (0, set(), set()), report
@@ -129,6 +130,7 @@ def test_a_healthy_mount_passes_every_check_and_keeps_no_trace(three, tmp_path):
         assert not [one for one in leader.status().sessions if "doctor" in one.client]
 
 
+@pytest.mark.full
 def test_gc_and_fsck_ignore_a_probe_object_that_stays_behind(three):
     left = three.home / "objects/probe-0123456789abcdef"
     left.write_bytes(b"KeelFS was here")
@@ -150,6 +152,7 @@ def test_directories_and_this_machine_lead_to_servers_and_mounts(three):
     assert (wrong.returncode, "is neither on a KeelFS mount" in wrong.stderr) == (2, True)
 
 
+@pytest.mark.full
 def test_each_role_gets_its_checks_without_a_refusal(three, tmp_path):
     url, before = f"{three.url}/team", refusals(three)
     tenant = client(three, "team", url, "--mode", "read-only", days=3)
@@ -168,6 +171,7 @@ def test_each_role_gets_its_checks_without_a_refusal(three, tmp_path):
     assert (report.code, "team has no grant for" in report.says("session", "problem")) == (3, True), report
 
 
+@pytest.mark.full
 def test_a_mount_whose_token_this_command_lacks_is_no_problem(three, monkeypatch):
     token = keelfs("token", "create", three.url, env=three.env).stdout.strip()
     without = {"KEELFS_TLS_CA": three.env["KEELFS_TLS_CA"], **os.environ}
@@ -178,6 +182,7 @@ def test_a_mount_whose_token_this_command_lacks_is_no_problem(three, monkeypatch
     assert (report.code, report.checks("skipped") - {"space"}) == (0, {"token", "health", "store"}), report
 
 
+@pytest.mark.full
 @pytest.mark.leases
 def test_it_recalls_no_lease(three):
     def leases() -> tuple[int, int]:
@@ -195,6 +200,7 @@ def test_it_recalls_no_lease(three):
     assert leases()[1] == recalled
 
 
+@pytest.mark.full
 def test_a_frozen_and_then_killed_mount(three):
     path = three.mount("other")
     process = three.mounts["other"]
@@ -259,7 +265,8 @@ def test_a_low_limit_a_broken_store_an_open_key_and_an_expiring_node(three):
     assert "n3: the certificate of node n3 or its CA expires" in report.says("certificate", "warning")
 
 
-@pytest.mark.parametrize("means", ["jepsen", pytest.param("faketime", marks=pytest.mark.full)])  # it makes threads slow
+@pytest.mark.full
+@pytest.mark.parametrize("means", ["jepsen", "faketime"])  # it makes threads slow
 def test_a_skewed_clock(three, tmp_path, means):
     if means == "jepsen":
         Clock(tmp_path / "clock").set(3600, 1)
@@ -274,6 +281,7 @@ def test_a_skewed_clock(three, tmp_path, means):
     assert report.says("clock", "problem").count(" minutes behind this machine's") == 3
 
 
+@pytest.mark.full
 def test_a_bundle_has_the_states_and_no_secret(three, tmp_path):
     token = keelfs("token", "create", three.url, "--grant", "admin", env=three.env).stdout.strip()
     keys = [line for key in three.plan.certs.glob("*.key") for line in key.read_text().splitlines()[1:-1]]
@@ -306,6 +314,7 @@ def test_a_bundle_has_the_states_and_no_secret(three, tmp_path):
     assert sum("the end of the log" in text for text in files.values()) == 2
 
 
+@pytest.mark.full
 def test_a_dead_node_and_then_no_majority(three):
     first, second = three.nodes.keys() - {three.leader()}
     three.kill(first)
@@ -323,6 +332,7 @@ def test_a_dead_node_and_then_no_majority(three):
         three.start_nodes([first, second])
 
 
+@pytest.mark.full
 def test_s3_with_keys_and_with_presigned_urls(home):
     with StrictS3().running() as bucket:
         store = f"s3://bucket/p?endpoint=http://127.0.0.1:{bucket.port}"
@@ -343,6 +353,7 @@ def test_s3_with_keys_and_with_presigned_urls(home):
             assert "X-Amz" not in json.dumps(report.findings)
 
 
+@pytest.mark.full
 def test_a_small_mtu_and_lost_large_packets(home):
     require("network")
     with Lab(["n1"]) as lab, NetworkCluster(home, lab, ["n1"]) as cluster:

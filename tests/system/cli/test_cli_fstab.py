@@ -31,6 +31,7 @@ echo "exit code $?"
 """
 
 
+@pytest.mark.full
 def test_a_volume_is_mounted_from_fstab_without_an_environment(cluster: Cluster, home: Path) -> None:
     for name in ("sbin", "boot"):
         (home / name).mkdir()

@@ -56,6 +56,7 @@ def test_grants_from_the_command_line(tmp_path):
         assert [one["name"] for one in answer("grant", "list", server)] == ["admin"]
 
 
+@pytest.mark.full
 def test_a_node_whose_certificate_is_not_trusted_is_refused_before_anything_changes(tmp_path):
     with Cluster(tmp_path) as cluster:
         cluster.start()

@@ -17,6 +17,8 @@ from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.group_commands import listed, volumes
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 
 def test_the_server_of_a_group_is_restarted_adopted_and_stopped(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
@@ -37,7 +39,6 @@ def test_the_server_of_a_group_is_restarted_adopted_and_stopped(home: Path) -> N
         assert cluster.group_pid("n1", 2) is None
 
 
-@pytest.mark.full
 def test_a_server_is_ready_when_its_groups_serve_or_have_failed_to_start(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start()
@@ -53,7 +54,6 @@ def test_a_server_is_ready_when_its_groups_serve_or_have_failed_to_start(home: P
             assert "needs the ports of the first group plus 6" in cluster.log("n1")
 
 
-@pytest.mark.full
 def test_up_starts_groups_and_down_ends_those_of_a_killed_server(home: Path) -> None:
     url = keelfs("up", "-d", "--groups", 3, home).stdout.strip()
     try:
@@ -66,7 +66,6 @@ def test_up_starts_groups_and_down_ends_those_of_a_killed_server(home: Path) -> 
     assert local_plan.group_servers(home / "meta") == {}
 
 
-@pytest.mark.full
 def test_other_options_restart_a_server_that_was_left(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start()
@@ -78,7 +77,6 @@ def test_other_options_restart_a_server_that_was_left(home: Path) -> None:
         assert b"--max-sessions\x0077" in Path(f"/proc/{after}/cmdline").read_bytes()
 
 
-@pytest.mark.full
 def test_a_busy_port_is_named_and_the_group_starts_when_it_is_free(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start()
@@ -91,7 +89,6 @@ def test_a_busy_port_is_named_and_the_group_starts_when_it_is_free(home: Path) -
         wait_for(lambda: listed(cluster.address)[2]["leader"], "the third group", every_s=0.5)
 
 
-@pytest.mark.full
 def test_a_group_is_never_founded_again(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 2)
@@ -102,7 +99,6 @@ def test_a_group_is_never_founded_again(home: Path) -> None:
         assert not (cluster.data() / "groups/2").exists()
 
 
-@pytest.mark.full
 def test_init_converts_the_groups_of_a_single_server_and_adds_more(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 2)
@@ -114,7 +110,6 @@ def test_init_converts_the_groups_of_a_single_server_and_adds_more(home: Path) -
         wait_for(lambda: not (cluster.data() / "groups-wanted").exists())
 
 
-@pytest.mark.full
 def test_a_single_server_restores_a_lost_group_but_not_as_a_node(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 2)
@@ -130,7 +125,6 @@ def test_a_single_server_restores_a_lost_group_but_not_as_a_node(home: Path) -> 
         cluster.keelfs("backup", "verify", cluster.address)
 
 
-@pytest.mark.full
 def test_down_ends_the_mounts_of_other_volumes_too(home: Path) -> None:
     """A mount of a URL below a junction is one of them. It used to stay, with changes that it could no longer send."""
     url = keelfs("up", "-d", home / "keel").stdout.strip().rpartition("/")[0] + "/other"

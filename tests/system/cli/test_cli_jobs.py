@@ -130,6 +130,7 @@ def test_relative_paths_survive_an_upgrade(cluster: Cluster, home: Path) -> None
         assert shell.wait(DEADLINE_S) == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", [b"fuse", b"fuse.keelfs"])  # as Apptainer and a sidecar mount it
 def test_a_passed_descriptor_is_served_and_the_kernel_checks_permissions(cluster: Cluster, home: Path, kind: bytes) -> None:
     (cluster.mountpoint / "passed").write_text("secret")

@@ -159,6 +159,7 @@ def assert_shape(found: dict[str, Any], keys: dict[str, Any]) -> None:
         assert isinstance(found[key], kind), f"{key}: {found[key]!r}"
 
 
+@pytest.mark.full
 def test_status(document: Callable[..., Any], cluster: Cluster) -> None:
     for server in (cluster.address, cluster.url, cluster.mountpoint):
         found = document("status", server)["server"]
@@ -173,6 +174,7 @@ def test_volume_set_shows_only_the_settings_that_it_was_given(cluster: Cluster) 
     assert [line.split()[0] for line in shown.splitlines()] == ["name", "backup_count"]
 
 
+@pytest.mark.full
 def test_volumes(document: Callable[..., Any], cluster: Cluster, home: Path) -> None:
     (listed,) = document("volume", "list", cluster.address)
     shown = document("volume", "show", cluster.url)
@@ -194,6 +196,7 @@ def test_volumes(document: Callable[..., Any], cluster: Cluster, home: Path) -> 
     assert [volume["name"] for volume in document("volume", "list", cluster.address)] == ["test"]
 
 
+@pytest.mark.full
 def test_info(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
     path = here / "f\udcff\nname"
     path.write_bytes(bytes(5_000_000))
@@ -230,6 +233,7 @@ def test_a_path_on_a_bind_mount_is_that_of_its_file(document: Callable[..., Any]
         subprocess.run(["umount", home], check=True)
 
 
+@pytest.mark.full
 def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
     path = here / "f\udcff\nname"
     with path.open("wb", buffering=0) as file:

@@ -53,6 +53,7 @@ def test_info_shows_preallocated_space(here: Path) -> None:
     assert "allocated, not written" in keelfs("file", "info", here / "f").stdout
 
 
+@pytest.mark.full
 def test_the_commands_work_on_a_tree_with_every_kind_of_file(kinds: Path, here: Path, tmp_path: Path) -> None:
     for command in ("file summary P", "compact P", "file clone P NEW", "volume dump P OUT", "fsck P", "file remove P"):
         code, said = run(command, kinds, here, tmp_path)
@@ -80,6 +81,7 @@ def link(here: Path) -> Path:
     return here / "tenant/link"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "command",
     [
@@ -137,6 +139,7 @@ def test_warmup_follows_only_links_that_stay_inside(link: Path, here: Path) -> N
     assert not list(warming.find_files([f"{repository}/snapshots/1"], warming.WarmupReport()))
 
 
+@pytest.mark.full
 def test_warmup_does_not_follow_a_link_that_is_swapped_in(link: Path, here: Path) -> None:
     (here / "tenant/own/data").mkdir(parents=True)
     (here / "tenant/own/data/secret").write_bytes(b"own")

@@ -23,6 +23,8 @@ from tests.kit.real.zygote import zygote
 from tests.kit.servers.scraping import scrape_at
 from tests.kit.waiting import DEADLINE_S, wait_for
 
+pytestmark = pytest.mark.full
+
 
 def processes(*words: str) -> list[int]:
     """The KeelFS processes whose command lines hold these words."""
@@ -223,9 +225,7 @@ def test_destroying_a_volume_removes_its_objects(cluster: Cluster, home: Path) -
 
 
 @pytest.mark.usefixtures("real_children")
-@pytest.mark.parametrize(
-    "patch", ["tests.system.cli.short_demo", pytest.param("", marks=pytest.mark.full)], ids=["short", "whole"]
-)
+@pytest.mark.parametrize("patch", ["tests.system.cli.short_demo", ""], ids=["short", "whole"])
 @pytest.mark.needs("fuse")
 def test_the_demonstration_runs_to_its_end_and_imports_nothing_from_the_working_directory(
     home: Path, monkeypatch: pytest.MonkeyPatch, patch: str

@@ -77,6 +77,7 @@ def mount(cluster: Cluster, request: pytest.FixtureRequest) -> tuple[Path, str]:
     return cluster.mount(request.param, "--driver", request.param, "--metrics", address), address
 
 
+@pytest.mark.full
 def test_the_report_and_the_metrics_count_exactly(mount: tuple[Path, str]) -> None:
     path, address = mount
     before = report_of(path)
@@ -106,6 +107,7 @@ def test_the_report_and_the_metrics_count_exactly(mount: tuple[Path, str]) -> No
     assert (metrics["keelfs_mount_connected"], metrics["keelfs_mount_written_bytes_total"]) == (1, report.written_bytes)
 
 
+@pytest.mark.full
 def test_the_log_shows_every_operation_with_its_path(mount: tuple[Path, str], home: Path) -> None:
     path = mount[0]
     (here := path / f"logged-{path.name}").mkdir()
@@ -138,6 +140,7 @@ def test_a_rename_into_the_root_has_its_path(mount: tuple[Path, str], home: Path
     assert json.loads(lines()[-1])["target"] == str(new)
 
 
+@pytest.mark.full
 def test_top_names_the_user_and_the_job(here: Path) -> None:
     script = ["/bin/sh", "-c", 'while read -r line; do test -e "$0/$((n += 1))"; done', here]
     with subprocess.Popen(script, user=NOBODY, env={"SLURM_JOB_ID": "4711"}, stdin=subprocess.PIPE, bufsize=0) as job:
@@ -164,6 +167,7 @@ def test_the_filters_and_hostile_names(cluster: Cluster, here: Path, home: Path)
         assert keelfs("client", "profile", here, *wrong, check=False).returncode == 2
 
 
+@pytest.mark.full
 def test_a_profile_knows_the_past(cluster: Cluster, here: Path) -> None:
     """The program has ended, and its files are gone."""
     work = "import os\nfor n in range(300): open(f'f{n}', 'w').write('x'); os.unlink(f'f{n}')"
@@ -173,6 +177,7 @@ def test_a_profile_knows_the_past(cluster: Cluster, here: Path) -> None:
     assert [list(rows(facts, kind)) for kind in facts["by"]] == [[os.path.basename(sys.executable)], [str(here)], ["root"]]
 
 
+@pytest.mark.full
 def test_a_mount_that_waits_for_its_server_says_so(cluster: Cluster, here: Path, home: Path) -> None:
     (here / "f").touch()
     cluster.freeze("n1")
@@ -189,6 +194,7 @@ def test_a_mount_that_waits_for_its_server_says_so(cluster: Cluster, here: Path,
         cluster.thaw("n1")
 
 
+@pytest.mark.full
 def test_a_failing_store_shows_while_the_mount_still_retries(cluster: Cluster, moto: int) -> None:
     with contextlib.ExitStack() as stack:
         proxy = stack.enter_context(Proxy(moto))
@@ -243,6 +249,7 @@ def test_root_finds_the_mount_of_another_user_and_a_third_one_is_refused(
     monkeypatch.undo()
 
 
+@pytest.mark.full
 def test_without_statistics_the_commands_say_why(cluster: Cluster, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(cluster.env, "KEELFS_STATISTICS", "0")
     address = f"127.0.0.1:{free_port_pair()}"
@@ -323,6 +330,7 @@ def test_slow_operations_are_traced_and_a_dead_collector_is_harmless(cluster: Cl
     cluster.unmount("traced")
 
 
+@pytest.mark.full
 async def test_only_the_slowest_of_many_operations_are_traced() -> None:
     pytest.importorskip("opentelemetry.sdk")
     from opentelemetry.sdk.trace import TracerProvider

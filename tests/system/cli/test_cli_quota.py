@@ -55,6 +55,7 @@ def sizes(path: Path) -> tuple[int, int]:
     return found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize
 
 
+@pytest.mark.full
 def test_a_directory_from_its_limit_to_its_end(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
     made = document("quota", "set", here, "--bytes", "1MiB", "--inodes", "1k", "--soft-bytes", "512KiB", "--grace", "1h")
     assert made.keys() == QUOTA.keys()
@@ -96,6 +97,7 @@ def test_a_directory_from_its_limit_to_its_end(document: Callable[..., Any], clu
     (here / "h").write_bytes(b"x")
 
 
+@pytest.mark.full
 def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
     document("quota", "set", cluster.url, "--user", "4001", "--bytes", "8KiB")
     document("quota", "set", here, "--default-group", "--inodes", "1")
@@ -119,6 +121,7 @@ def test_users_groups_and_those_who_are_new(document: Callable[..., Any], cluste
     assert "no quotas found" in keelfs("quota", "list", here, check=False).stderr
 
 
+@pytest.mark.full
 def test_df_shows_the_tightest_quota_of_its_caller(document: Callable[..., Any], here: Path) -> None:
     def df(uid: int, gid: int) -> list[int]:
         """The total KiB and inodes."""
@@ -137,6 +140,7 @@ def test_df_shows_the_tightest_quota_of_its_caller(document: Callable[..., Any],
     document("quota", "unset", here)
 
 
+@pytest.mark.full
 def test_a_volume_grows_and_shrinks(document: Callable[..., Any], cluster: Cluster, here: Path) -> None:
     used = document("volume", "show", cluster.url)["bytes_used"]
     assert re.search(r"capacity_inodes +270336\n", keelfs("volume", "set", cluster.url, "--capacity", "1GiB").stdout)
@@ -188,6 +192,7 @@ def test_all_accounts_are_right(document: Callable[..., Any], here: Path) -> Non
     assert found["accounts"] > 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("words", "why"),
     [
@@ -204,6 +209,7 @@ def test_wrong_words(here: Path, words: tuple[str, ...], why: str) -> None:
     assert why in done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
 def test_one_user_does_not_use_up_anothers_share_of_the_upload_limit(cluster: Cluster, here: Path, driver: str) -> None:
     """Each block takes minutes of the limit."""

@@ -86,6 +86,7 @@ URLS = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("url", URLS)
 def test_a_url_that_is_none(url: str, home: Path) -> None:
     done = keelfs("mount", url, home, check=False)
@@ -95,6 +96,7 @@ def test_a_url_that_is_none(url: str, home: Path) -> None:
     assert "geheim" not in message
 
 
+@pytest.mark.full
 def test_no_server(refused: Refused, home: Path) -> None:
     url = f"keel://127.0.0.1:{free_port_pair()}/v"
     refused(11, "Is the server running", "mount", url, home)
@@ -119,6 +121,7 @@ def test_the_admin_port_is_not_for_mounts(refused: Refused, cluster: Cluster, ho
     refused(1, "is not the port for clients of a KeelFS server. Use", "mount", f"keel://{host}:{int(port) + 1}/test", home)
 
 
+@pytest.mark.full
 def test_a_volume_that_does_not_exist(refused: Refused, cluster: Cluster, home: Path) -> None:
     url = f"keel://{cluster.address}/typo"
     refused(10, "no volume", "mount", url, home)
@@ -145,6 +148,7 @@ def test_what_is_on_no_mount(refused: Refused, cluster: Cluster, home: Path) -> 
 # --- mountpoints
 
 
+@pytest.mark.full
 def test_a_mountpoint_where_one_cannot_mount(refused: Refused, cluster: Cluster, home: Path) -> None:
     (home / "file").touch()
     (home / "full").mkdir()
@@ -171,6 +175,7 @@ def test_nonempty_says_that_it_is_meant(cluster: Cluster, home: Path) -> None:
     assert os.listdir(home / "full") == ["something"]
 
 
+@pytest.mark.full
 def test_a_mountpoint_whose_process_has_died(refused: Refused, cluster: Cluster) -> None:
     path = cluster.mount("dead")
     cluster.mounts.pop("dead").kill()
@@ -213,6 +218,7 @@ def test_option_values_that_make_no_sense(refused: Refused, cluster: Cluster, ho
     refused(2, "No such command", "mont")
 
 
+@pytest.mark.full
 def test_numbers_beyond_what_a_field_holds(refused: Refused, cluster: Cluster, home: Path) -> None:
     quota = ("quota", "set", cluster.mountpoint)
     for number in ("18446744073709551616", "9223372036854775808", "9" * 400, "8192P"):
@@ -225,6 +231,7 @@ def test_numbers_beyond_what_a_field_holds(refused: Refused, cluster: Cluster, h
     refused(10, "ENOENT", "file", "info", "\N{SUPERSCRIPT TWO}", "--url", cluster.url)
 
 
+@pytest.mark.full
 def test_a_volume_does_not_wait_for_itself(refused: Refused, cluster: Cluster, home: Path) -> None:
     """Its data, and the cache, are where no KeelFS mount is in the way."""
     (home / "link").symlink_to(cluster.mountpoint)
@@ -281,6 +288,7 @@ def test_a_flag_wins_over_the_environment_and_that_over_the_file(refused: Refuse
     assert keelfs("status", cluster.address, env={**file, "KEELFS_LISTEN": "127.0.0.1:3"}).returncode == 0
 
 
+@pytest.mark.full
 def test_format_refuses_what_no_volume_can_be(refused: Refused, cluster: Cluster, home: Path) -> None:
     new, store = f"keel://{cluster.address}/new", ("--store", f"file://{home}/objects")
     refused(1, "exists", "format", cluster.url, *store)
@@ -326,6 +334,7 @@ def test_info_of_a_missing_file(refused: Refused, cluster: Cluster, home: Path) 
 # --- the server
 
 
+@pytest.mark.full
 def test_addresses_on_which_no_server_can_listen(
     refused: Refused, server_refused: Callable[..., None], cluster: Cluster, home: Path
 ) -> None:
@@ -366,6 +375,7 @@ def test_a_local_user_without_a_certificate_gets_nothing(refused: Refused, clust
     refused(11, "may expect TLS", "mount", cluster.url, home, env=stranger)
 
 
+@pytest.mark.full
 @pytest.mark.needs("other-users")
 def test_a_user_without_permission(cluster: Cluster, home: Path, credentials: dict[str, str]) -> None:
     """Not root: neither its data directory nor its store nor its mountpoint is writable."""
@@ -408,6 +418,7 @@ def logs(data: Path) -> list[Path]:
     return sorted((data / "wal").glob("*.wal"))
 
 
+@pytest.mark.full
 def test_a_log_that_is_damaged_in_its_middle_is_refused_and_left_alone(
     server_refused: Callable[..., None], stopped: Path
 ) -> None:
@@ -428,6 +439,7 @@ def test_a_log_that_is_damaged_in_its_middle_is_refused_and_left_alone(
         assert len(os.listdir(again.mountpoint)) == 300
 
 
+@pytest.mark.full
 def test_a_state_that_is_none_is_refused(server_refused: Callable[..., None], stopped: Path) -> None:
     for victim, content in (("state/data.mdb", b"no database" * 1000), ("state/data.mdb", b""), ("identity.json", b"{")):
         path = stopped / victim

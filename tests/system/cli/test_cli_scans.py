@@ -40,6 +40,7 @@ def top(cluster):
     return top
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [("", ""), ("--name *.pt --larger 8K", "-name *.pt -size +8k"), ("--user root --group 0 --smaller 2", "-uid 0")],
@@ -76,6 +77,7 @@ def new_volume(cluster, name, *options):
     return cluster.mount(name, *options, url=url), url, store
 
 
+@pytest.mark.full
 def test_each_byte_goes_to_the_first_part_that_keeps_it(cluster):
     top, url, _ = new_volume(cluster, "parts")
     for name, size in (("live", 2), ("trash", 3), ("snapshots", 4)):
@@ -115,6 +117,7 @@ def work_in(directory, chance):
                     os.fsync(file.fileno())
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=15)
 def test_usage_accounts_for_the_bucket_after_a_random_workload(cluster, budget):
     """Only for seed 0 is it known that every part gets some bytes."""

@@ -21,6 +21,7 @@ from tests.kit.waiting import wait_for
 pytestmark = pytest.mark.usefixtures("real_children")  # `down` asks which mount is a child of `up`
 
 
+@pytest.mark.full
 def test_up(home: Path) -> None:
     said = keelfs("up", "--background", home / "data", home / "mnt").stderr
     assert "a restore needs the recovery key" in said  # only its log had that
@@ -52,6 +53,7 @@ def test_a_directory_of_something_else(home: Path) -> None:
     assert "is not a directory of" in done.stderr
 
 
+@pytest.mark.full
 def test_nothing_is_stopped_while_another_mount_is_in_use(home: Path) -> None:
     """Its programs would hang without the server."""
     keelfs("up", "--background", home / "data", home / "mnt")
@@ -99,6 +101,7 @@ def up_with_mount(home: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
             keelfs("down", home / "data", check=False)
 
 
+@pytest.mark.full
 def test_a_second_sigterm_does_not_cut_the_stop_short(home: Path) -> None:
     """A second `down` sends it. If `up` ended then, `down` would stop the server under a mount that still stores data."""
     with up_with_mount(home) as (up, mount):
@@ -117,6 +120,7 @@ def test_a_second_sigterm_does_not_cut_the_stop_short(home: Path) -> None:
         assert holder(home / "data/meta/state/keelfs.lock") is None
 
 
+@pytest.mark.full
 def test_a_mount_that_is_still_starting_is_stopped_too(home: Path) -> None:
     with up_with_mount(home) as (up, mount):
         up.terminate()

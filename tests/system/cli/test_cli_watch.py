@@ -8,6 +8,7 @@ from keelfs.base.exit_codes import ExitCode
 from tests.kit.real.cluster import keelfs
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("option", ["--history", "--all", "--after=3"])
 def test_range_refuses_the_options_that_it_would_ignore(option: str) -> None:
     done = keelfs("watch", "127.0.0.1:1", "--range", option, check=False)

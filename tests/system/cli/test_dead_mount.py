@@ -14,6 +14,7 @@ from keelfs.base.exit_codes import ExitCode
 from tests.kit.real.cluster import Cluster, keelfs
 
 
+@pytest.mark.full
 def test_umount_clears_away_a_killed_mount_that_is_in_use(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start_mounted()
@@ -46,6 +47,7 @@ def test_umount_does_not_wait_for_a_copy_in_another_namespace(tmp_path: Path) ->
         assert served.wait() == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("options", [(), ("--lazy",)])
 def test_umount_ends_while_the_server_is_away(tmp_path: Path, options: tuple[str, ...]) -> None:
     with Cluster(tmp_path) as cluster:
@@ -66,6 +68,7 @@ time.sleep(1000)
 """
 
 
+@pytest.mark.full
 def test_umount_reports_data_that_is_stored_only_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unmounting, "STALLED_S", 3.0)
     with Cluster(tmp_path) as cluster:

@@ -133,6 +133,7 @@ def commands_with_paths(command: Any, name: str = "") -> Iterator[str]:
         yield name
 
 
+@pytest.mark.full
 def test_every_command_with_a_path_as_its_owner_and_as_another_user(cluster: Cluster, alice: Path) -> None:
     tried = (*OWN, *REFUSED, "doctor @", "cluster certs show @")
     names = commands_with_paths(typer.main.get_command(make_app()))
@@ -158,6 +159,7 @@ def test_every_command_with_a_path_as_its_owner_and_as_another_user(cluster: Clu
     assert (alice / "set/secret").read_bytes() == (alice / "copy/secret").read_bytes() == b"contents" * 1000
 
 
+@pytest.mark.full
 def test_supplementary_groups_count_and_also_shut_out(here: Path) -> None:
     team = make_home(here / "team", User(0, BOB.groups[0]), 0o750)
     in_many = User(4199, 4199, (*range(9000, 9300), BOB.groups[0]))
@@ -175,6 +177,7 @@ def test_a_summary_and_a_watch_leave_out_the_closed_directories_of_others(alice:
     assert ("given" in seen, "hidden" in seen) == (True, False)
 
 
+@pytest.mark.full
 def test_removing_a_tree_spares_what_rm_could_not_remove(alice: Path, here: Path, home: Path) -> None:
     theirs = make_home(alice / "set/bob", BOB, 0o755)
     assert "Permission denied" in run(ALICE, "file remove @/set", alice)[1]
@@ -198,6 +201,7 @@ def test_an_empty_path_does_not_remove_the_current_directory(alice: Path, monkey
     assert (alice / "set/secret").exists()
 
 
+@pytest.mark.full
 def test_dots_after_a_link_do_not_remove_another_tree(alice: Path, here: Path) -> None:
     (alice / "link").symlink_to(make_home(here / "other", ALICE) / "set")
     assert "symbolic link" in run(ROOT, "file remove @/link/../set", alice)[1]
@@ -207,6 +211,7 @@ def test_dots_after_a_link_do_not_remove_another_tree(alice: Path, here: Path) -
     ok(ALICE, "file remove @/set/../set", alice)
 
 
+@pytest.mark.full
 def test_a_local_link_is_followed_but_not_for_a_removal(alice: Path, home: Path) -> None:
     home.chmod(0o755)
     (link := home / "link").symlink_to(alice)
@@ -217,12 +222,14 @@ def test_a_local_link_is_followed_but_not_for_a_removal(alice: Path, home: Path)
     assert (alice / "set/secret").exists()
 
 
+@pytest.mark.full
 def test_a_command_that_finds_nothing_behind_a_link_says_why(alice: Path) -> None:
     (alice / "link").symlink_to(".")
     for line in ("trash list @/", "trash restore @ secret-gone", "snapshot list @", "snapshot create @ v1"):
         assert "symbolic link" in run(ROOT, line, alice / "link")[1], line
 
 
+@pytest.mark.full
 def test_a_plain_user_follows_links_as_far_as_ls_does(alice: Path, here: Path) -> None:
     for name, owner in (("scratch", ALICE), ("bob", BOB)):
         (alice / name).symlink_to(make_home(here / name, owner))
@@ -239,6 +246,7 @@ def test_a_user_learns_that_the_trash_hides_a_colleagues_file(here: Path) -> Non
         assert "ask their owner" in run(BOB, line, project)[1], line
 
 
+@pytest.mark.full
 def test_the_trash_restores_a_path_as_listed_or_absolute(alice: Path) -> None:
     for path in (ok(ALICE, "trash list @", alice).split()[-1], "@/secret-gone"):
         assert run(ALICE, f"trash restore @/set {path}", alice)[0], "it is not below the target"
@@ -246,6 +254,7 @@ def test_the_trash_restores_a_path_as_listed_or_absolute(alice: Path) -> None:
         (alice / "secret-gone").unlink()
 
 
+@pytest.mark.full
 def test_the_administrator_limits_and_holds_snapshots(cluster: Cluster, here: Path) -> None:
     carol = make_home(here / "carol", CAROL)
     cluster.keelfs("volume", "set", here, "--user-snapshots", "1")
@@ -262,6 +271,7 @@ def test_the_administrator_limits_and_holds_snapshots(cluster: Cluster, here: Pa
     cluster.keelfs("fsck", here)
 
 
+@pytest.mark.full
 def test_a_users_quota_says_that_it_does_not_count_snapshots(cluster: Cluster, here: Path) -> None:
     notes = [cluster.keelfs("quota", "set", here, *whose, "--bytes", "1TiB").stderr for whose in (("--user", "4197"), ())]
     assert ["may create 16" in note for note in notes] == [True, False]
@@ -289,6 +299,7 @@ def answers(user: User, mount: MountTableEntry, *requests: pb.Request, path: byt
     return as_user(user, act)
 
 
+@pytest.mark.full
 def test_a_guessed_inode_number_does_not_replace_a_secret_name(here: Path, alice: Path) -> None:
     hidden = make_home(here / "bob", BOB, 0o755) / "set/secret"
     ino, mount = hidden.stat().st_ino, require_mount(here, "")
@@ -315,6 +326,7 @@ def test_a_program_chooses_neither_its_user_nor_its_requests(here: Path) -> None
     assert found == [errno.EACCES, errno.EPERM, errno.EPERM, errno.EINVAL, errno.EINVAL]
 
 
+@pytest.mark.full
 def test_root_in_a_container_stays_inside_its_bind_mount(here: Path, alice: Path, home: Path) -> None:
     with mounted(home, "--bind", alice):
         mount = require_mount(home, "")
@@ -328,6 +340,7 @@ def test_root_in_a_container_stays_inside_its_bind_mount(here: Path, alice: Path
         assert "was moved" in refusal
 
 
+@pytest.mark.full
 def test_a_read_only_bind_mount_allows_no_change(alice: Path, home: Path) -> None:
     with mounted(home, "--bind", "-o", "ro", alice):
         assert "secret-gone" in ok(ALICE, "trash list @", home)
@@ -336,6 +349,7 @@ def test_a_read_only_bind_mount_allows_no_change(alice: Path, home: Path) -> Non
     assert os.listdir(alice) == ["set"]
 
 
+@pytest.mark.full
 def test_a_mount_that_hides_a_directory_hides_it_from_commands(here: Path, alice: Path) -> None:
     other = make_home(here / "other", ALICE)
     with mounted(alice / "set", "-t", "tmpfs", "tmpfs"):
@@ -377,6 +391,7 @@ def test_a_read_only_mount_below_the_directory_allows_no_change(alice: Path) -> 
     assert os.listdir(alice / "set") == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_decoy", [False, True])
 def test_chroot_does_not_hide_a_mount_from_the_check(here: Path, alice: Path, home: Path, has_decoy: bool) -> None:
     """The decoy shows all of the directory, but the user cannot reach it."""
@@ -398,6 +413,7 @@ def test_chroot_does_not_hide_a_mount_from_the_check(here: Path, alice: Path, ho
         assert "cannot verify" in as_user(ROOT, act)
 
 
+@pytest.mark.full
 def test_the_mounts_of_the_callers_own_namespace_count(here: Path, alice: Path) -> None:
     def act() -> object:
         assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0
@@ -408,6 +424,7 @@ def test_the_mounts_of_the_callers_own_namespace_count(here: Path, alice: Path) 
     assert "hides" in as_user(ROOT, act)
 
 
+@pytest.mark.full
 def test_a_containers_root_copies_only_what_it_could_create(alice: Path) -> None:
     def in_container(line: str) -> str:
         words = ["setpriv", "--bounding-set", "-linux_immutable,-sys_admin", sys.executable, "-c", WITHOUT_RECORD]
@@ -449,12 +466,14 @@ def test_one_user_cannot_take_all_channels(alice: Path) -> None:
     ok(ALICE, "quota get @", alice)
 
 
+@pytest.mark.full
 def test_a_user_cannot_keep_a_snapshot_from_being_deleted(cluster: Cluster, here: Path) -> None:
     cluster.keelfs("snapshot", "create", here, "v0")
     mount = require_mount(here, "")
     assert "inside a snapshot" in answers(ALICE, mount, path=mount.in_volume(here / ".snapshots/v0"))
 
 
+@pytest.mark.full
 def test_a_guessed_snapshot_number_does_not_replace_a_secret_name(here: Path, alice: Path) -> None:
     ok(ALICE, "snapshot create @ v0", alice)
     mount = require_mount(here, "")
@@ -464,6 +483,7 @@ def test_a_guessed_snapshot_number_does_not_replace_a_secret_name(here: Path, al
     assert answers(BOB, mount, delete) == answers(ALICE, mount, delete) == [errno.ENOENT]
 
 
+@pytest.mark.full
 def test_a_program_does_not_get_past_the_kernels_own_checks(here: Path, alice: Path) -> None:
     """These are protected_hardlinks, and ETXTBSY for the truncation of a running program."""
     (alice / "link").symlink_to("/etc/shadow")
@@ -483,6 +503,7 @@ def test_a_restore_from_the_trash_says_what_it_leaves_out(alice: Path) -> None:
     assert os.listdir(alice / "set") == ["secret"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("line", ["trash restore . .", "watch . --history"])
 def test_root_of_a_rootless_namespace_is_also_told_what_is_left_out(alice: Path, line: str) -> None:
     python = ["unshare", "-Ur", sys.executable]
@@ -493,6 +514,7 @@ def test_root_of_a_rootless_namespace_is_also_told_what_is_left_out(alice: Path,
     assert (done.returncode, "leaves out" in done.stderr) == (0, True), done.stderr
 
 
+@pytest.mark.full
 def test_one_token_cannot_take_all_calls_of_its_name(cluster: Cluster, here: Path) -> None:
     def mount_with_token(name: str) -> MountTableEntry:
         (here / name).mkdir()
@@ -511,6 +533,7 @@ def test_one_token_cannot_take_all_calls_of_its_name(cluster: Cluster, here: Pat
 # --- other kinds of mounts ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_a_user_gets_no_more_than_the_mounts_token(cluster: Cluster, here: Path, alice: Path) -> None:
     url, token = f"{cluster.url}/{here.name}", cluster.home / "token"
     cluster.keelfs("token", "create", url, "--out", token)
@@ -524,6 +547,7 @@ def test_a_user_gets_no_more_than_the_mounts_token(cluster: Cluster, here: Path,
     cluster.unmount("pod")
 
 
+@pytest.mark.full
 def test_a_group_that_the_grant_does_not_list_still_shuts_out(cluster: Cluster, here: Path) -> None:
     team = make_home(make_home(here / "bob", BOB) / "set/team", User(0, BOB.groups[0]), 0o705)
     url, token = f"{cluster.url}/{here.name}", cluster.home / "groups.token"
@@ -535,6 +559,7 @@ def test_a_group_that_the_grant_does_not_list_still_shuts_out(cluster: Cluster, 
     cluster.unmount("groups")
 
 
+@pytest.mark.full
 def test_a_command_says_that_it_waits_for_the_servers(cluster: Cluster, alice: Path, tmp_path: Path) -> None:
     lines = [
         [sys.executable, "-c", WITHOUT_RECORD, *name.split(), alice]
@@ -550,11 +575,13 @@ def test_a_command_says_that_it_waits_for_the_servers(cluster: Cluster, alice: P
     assert {command.returncode for command in commands} == {0}
 
 
+@pytest.mark.full
 def test_an_administrator_turns_commands_off(cluster: Cluster) -> None:
     assert "takes no commands" in run(ALICE, "file summary @", cluster.mount("closed", "--no-user-commands"))[1]
     cluster.unmount("closed")
 
 
+@pytest.mark.full
 def test_commands_cross_a_junction(cluster: Cluster, alice: Path) -> None:
     cluster.keelfs("format", cluster.url_of("inner"), "--store", f"{cluster.store}.inner")
     cluster.keelfs("volume", "attach", "inner", alice / "data")
@@ -574,6 +601,7 @@ def test_commands_cross_a_junction(cluster: Cluster, alice: Path) -> None:
         cluster.keelfs("volume", "detach", alice / "data")
 
 
+@pytest.mark.full
 def test_commands_work_at_a_mirror(cluster: Cluster, here: Path, alice: Path) -> None:
     cluster.keelfs("file", "summary", here)  # the mount sends what it has done under a lease
     with cluster.mirror("far") as far:
@@ -585,6 +613,7 @@ def test_commands_work_at_a_mirror(cluster: Cluster, here: Path, alice: Path) ->
     assert (alice / "copy").stat().st_uid == ALICE.uid
 
 
+@pytest.mark.full
 def test_a_user_sees_its_own_quotas_and_no_others(cluster: Cluster, alice: Path) -> None:
     for whose in (["--default-user"], ["--user", ALICE.uid], ["--group", BOB.groups[0]], ["--group", ALICE.gid]):
         cluster.keelfs("quota", "set", alice, *whose, "--bytes", "5GiB")

@@ -24,6 +24,8 @@ from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
 from tests.system.client.server_process import Server
 
+pytestmark = pytest.mark.full
+
 
 @contextlib.asynccontextmanager
 async def mounted(server: Server, objects: Path) -> AsyncIterator[FileSystem]:

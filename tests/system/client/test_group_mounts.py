@@ -98,6 +98,7 @@ def test_a_written_file_is_read_without_the_store_and_no_fault_reaches_a_program
         assert "Traceback" not in "".join(map(cluster.log, ("one", "two", "reader", "writer", "hasty")))
 
 
+@pytest.mark.full
 def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) -> None:
     def copied_bytes() -> int:
         return int(json.loads(cluster.keelfs("compact", cluster.url, "--json").stdout)["copied_bytes"])

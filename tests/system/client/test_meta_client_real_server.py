@@ -16,6 +16,8 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.waiting import until
 from tests.system.client.server_process import Server
 
+pytestmark = pytest.mark.full
+
 ROUNDS = 3
 WORKERS = 24
 

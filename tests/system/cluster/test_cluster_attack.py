@@ -21,7 +21,7 @@ from tests.kit.waiting import wait_for
 from tests.system.cluster import cluster_bench as bench
 from tests.system.cluster.cluster_bench import Log, Worker
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
 PORTS = ("listen", "admin", "peer")
 GROWTH_BYTES = 48 << 20  # of a node's own memory, whatever it is sent

@@ -14,6 +14,8 @@ from keelfs.admin_client import AdminClient
 from keelfs.changes import Changes, Position
 from tests.kit.real.cluster import VOLUME, Cluster
 
+pytestmark = pytest.mark.full
+
 FILES = 120
 
 

@@ -22,6 +22,8 @@ from tests.kit.real import failing_apply
 from tests.kit.real.cluster import Cluster, Process
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 WAIVE = "keelfs cluster waive ([0-9]+) --data"
 
 

@@ -26,7 +26,7 @@ from tests.kit.waiting import wait_for
 from tests.system.cluster import cluster_bench as bench
 from tests.system.cluster.cluster_bench import Log, Worker, refused_start, replace
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
 #: A log that is soon shorter than an absence.
 SMALL = ("--log-segment", str(256 << 10), "--log-retain", "0", "--verify-interval", "0s")
@@ -209,7 +209,6 @@ def in_the_middle(cluster: Cluster) -> Path:
     return found[0]
 
 
-@pytest.mark.full
 def test_a_flipped_bit_in_what_came_of_an_image_is_found_and_it_is_taken_again(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()
@@ -227,7 +226,6 @@ def test_a_flipped_bit_in_what_came_of_an_image_is_found_and_it_is_taken_again(d
         cluster.healthy()
 
 
-@pytest.mark.full
 def test_an_image_that_went_bad_on_the_leaders_disk_is_made_again(damaged: Cluster) -> None:
     cluster = damaged
     cluster.nodes["n3"].stop()
@@ -278,7 +276,6 @@ def test_a_value_that_changed_by_itself_is_found_and_the_node_named(damaged: Clu
         replace(cluster, "n3")
 
 
-@pytest.mark.full
 def test_the_cluster_finds_it_by_itself_and_the_node_stops_for_good(damaged: Cluster) -> None:
     cluster = damaged
     before = {name: process.arguments for name, process in cluster.nodes.items()}

@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.lock_stage import Actor
 
 
+@pytest.mark.full
 def test_locks_and_waits_survive_the_loss_of_leaders(home: Path) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start()

@@ -27,6 +27,8 @@ from tests.kit.waiting import let_pass, wait_for
 from tests.system.cluster.direct_reader import DirectReader
 from tests.system.cluster.steady_writer import SteadyWriter
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(scope="module")
 def network(module_home: Path) -> Iterator[NetworkCluster]:
@@ -115,7 +117,6 @@ def test_a_leader_that_is_cut_off_is_replaced_and_tells_nothing_old(net: Network
 
 
 @pytest.mark.parametrize("deaf", [True, False], ids=["hears-nobody", "is-not-heard"])
-@pytest.mark.sampled(2)
 def test_a_leader_whose_network_works_in_one_direction_is_replaced(net: NetworkCluster, deaf: bool) -> None:
     old = net.leader()
     with SteadyWriter(mountpoint(net) / f"one-way-{deaf}") as writer:
@@ -127,7 +128,6 @@ def test_a_leader_whose_network_works_in_one_direction_is_replaced(net: NetworkC
         comes_back(net, old)
 
 
-@pytest.mark.full
 def test_a_follower_that_misses_only_the_leader_causes_no_election(net: NetworkCluster) -> None:
     leader = net.leader()
     away = others(net, leader)[0]
@@ -220,13 +220,11 @@ def under_load(cluster: NetworkCluster, seed: str, faults: Callable[[Load], None
     load.verify({}, lost=False)
 
 
-@pytest.mark.full
 @pytest.mark.budget(full_s=30)
 def test_a_flapping_link_loses_nothing(net: NetworkCluster, budget: Budget) -> None:
     under_load(net, f"flap/{budget.seed}", lambda load: flap(net, load, random.Random(budget.seed), budget.seconds))
 
 
-@pytest.mark.full
 @pytest.mark.rotating(3)
 @pytest.mark.parametrize("share", [0.05, 0.1, 0.2])
 def test_lost_packets_lose_nothing(net: NetworkCluster, budget: Budget, share: float) -> None:
@@ -238,7 +236,6 @@ def test_lost_packets_lose_nothing(net: NetworkCluster, budget: Budget, share: f
     under_load(net, f"loss-{share}/{budget.seed}", lose)
 
 
-@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_five_nodes_in_a_ring_go_on_without_endless_elections(home: Path) -> None:
     """Each hears its two neighbours only: with the leader that is a majority, and the other two cannot have one."""

@@ -16,6 +16,7 @@ from tests.system.cluster.cluster_bench import Worker, add_bulk, connect, index_
 from tests.system.cluster.steady_writer import SteadyWriter
 
 
+@pytest.mark.full
 def test_a_leader_that_stands_still_is_left(home: Path) -> None:
     """SIGSTOP: its connections stay open, and nothing says that it is gone. No error reaches the program."""
     with Cluster(home, 3) as cluster:

@@ -16,6 +16,7 @@ from tests.kit.real.crash_rounds import Rounds
 from tests.kit.real.tcp_proxy import Proxy
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=40)
 def test_acknowledged_changes_survive_kills(home: Path, budget: Budget) -> None:
     with Cluster(home) as cluster, Proxy(int(cluster.address.rpartition(":")[2])) as proxy:

@@ -17,12 +17,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from keelfs.admin_client import admin
 from keelfs.client.volume_url import parse_address
 from keelfs.config.target import admin_address
 from tests.kit.real.cluster import VOLUME, Cluster, Process, reach_through
 from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.waiting import let_pass, wait_for
+
+pytestmark = pytest.mark.full
 
 TTL_S = 4.0
 

@@ -18,6 +18,8 @@ from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.trees import sums
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 
 def write(top: Path, numbers: Iterable[int], chance: random.Random) -> None:
     for number in numbers:
@@ -102,7 +104,6 @@ def _load(home: Path, chance: random.Random, stop: threading.Event) -> None:
                 file.write(chance.randbytes(50_000))
 
 
-@pytest.mark.full
 def test_nothing_is_missing_after_many_kills(home: Path, budget: Budget) -> None:
     stop = threading.Event()
     with Cluster(home) as cluster, ThreadPoolExecutor(1) as threads:

@@ -27,7 +27,7 @@ from tests.kit.real.cluster import VOLUME, Cluster
 from tests.kit.real.moving import Echo, move, repeating
 from tests.kit.waiting import let_pass, wait_for
 
-pytestmark = pytest.mark.needs("fuse")
+pytestmark = [pytest.mark.full, pytest.mark.needs("fuse")]
 
 FIO = "fio --name=v --size=16m --bs=64k --rw=randwrite --verify=crc32c --verify_fatal=1 --fsync=16 --output-format=terse"
 GIT = (
@@ -77,7 +77,6 @@ def test_a_volume_moves_there_and_back_with_its_open_files_locks_and_snapshots(h
         wait_for(lambda: len(cluster.objects("*_1048576")) == before - 1, "the deletion of the unlinked file's object")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.rotating(2)
 def test_moves_under_fio_git_and_locks_cause_no_error(home: Path, budget: Budget, nodes: int) -> None:
@@ -115,7 +114,6 @@ def test_moves_under_fio_git_and_locks_cause_no_error(home: Path, budget: Budget
         require_sound(cluster)
 
 
-@pytest.mark.full
 @pytest.mark.budget(full_s=40)
 def test_a_move_survives_the_death_of_either_leader_at_any_moment(home: Path, budget: Budget) -> None:
     with Cluster(home, 3, groups=3) as cluster:
@@ -143,7 +141,6 @@ def _move(cluster: Cluster, group: int) -> tuple[object, ...]:
     return "volume", "move", cluster.url, "--group", group
 
 
-@pytest.mark.full
 def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_cannot(home: Path) -> None:
     with Cluster(home, groups=3) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--group", 1)
@@ -168,7 +165,6 @@ def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_canno
         require_sound(cluster)
 
 
-@pytest.mark.full
 def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
     with Cluster(home, groups=2) as cluster, contextlib.ExitStack() as stack:
         cluster.start("--group", 1, "--trash-days", 1)
@@ -217,7 +213,6 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         move(cluster, 2)
 
 
-@pytest.mark.full
 def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_after_its_promotion(home: Path) -> None:
     with Cluster(home, groups=2) as source, contextlib.ExitStack() as stack:
         source.start("--group", 1)
@@ -258,7 +253,6 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
         assert source.keelfs("gc", source.url, "--delete", check=False).returncode
 
 
-@pytest.mark.full
 def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volume_nor_takes_its_objects(home: Path) -> None:
     with Cluster(home, groups=2, plan=local_plan.make_cluster(home, 1, 3)) as cluster:
         cluster.start("--group", 2)

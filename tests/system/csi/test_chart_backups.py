@@ -132,6 +132,7 @@ def chart(home: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRe
             made.stop()
 
 
+@pytest.mark.full
 def test_the_job_sets_up_backups_with_a_key_that_is_in_the_secret_first(chart: Chart, monkeypatch: pytest.MonkeyPatch) -> None:
     real = AdminClient.set_backups
 

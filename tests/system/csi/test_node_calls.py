@@ -71,12 +71,14 @@ def scene(running: Scene) -> Iterator[Scene]:
     wait_for(lambda: not running.leftovers(), "the removal of everything", every_s=0.05)
 
 
+@pytest.mark.full
 def test_the_node_describes_itself(scene: Scene) -> None:
     info = scene.call("GetInfo")
     assert (info.node_id, dict(info.accessible_topology.segments)) == ("node1", {"zone": "north"})
     assert {one.rpc.type for one in scene.call("GetCapabilities").capabilities} == {1, 2, 4, 5, 6}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("method", "field"), [(method, field) for method, fields in REQUIRED.items() for field in fields])
 def test_a_missing_argument_is_refused(scene: Scene, method: str, field: str) -> None:
     with refused(INVALID):
@@ -102,6 +104,7 @@ def test_a_path_below_a_junction_is_refused_with_the_volume_and_path_to_set(scen
         scene.call("StageVolume", given={"directory": "", "path": f"{scene.name}/far/x/y"})
 
 
+@pytest.mark.full
 def test_calls_that_are_repeated_at_once_take_effect_once(scene: Scene) -> None:
     for method, mounts in zip(CYCLE, (1, 2, 1, 0), strict=True):
         errors: list[Any] = [call.exception() for call in [scene.begin(method) for _ in range(8)]]
@@ -152,6 +155,7 @@ def test_foreign_arguments_do_not_touch_a_published_volume(scene: Scene) -> None
     assert os.listdir(scene.shared / "b") == ["file"]
 
 
+@pytest.mark.full
 def test_pods_get_a_volume_in_parallel_and_each_in_its_own_way(scene: Scene) -> None:
     pods = [f"p{number}" for number in range(6)]
     scene.call("StageVolume", volume_capability=capability(mount_flags=["noexec,attr_cache=2s"]))
@@ -191,6 +195,7 @@ def test_a_link_in_a_shared_mount_cannot_bind_the_nodes_files(scene: Scene) -> N
     scene.call("UnstageVolume", "link")
 
 
+@pytest.mark.full
 def test_calls_are_cancelled_and_the_driver_is_killed_in_them(scene: Scene, budget: Budget) -> None:
     """The moments vary. Whichever they hit, the repeated call must succeed."""
     for seed in budget.seeds():

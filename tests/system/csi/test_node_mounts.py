@@ -24,6 +24,8 @@ from tests.kit.real.backed import SIZE, require_kernel
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture
 def scene(cluster: Cluster, home: Path) -> Iterator[Scene]:
@@ -66,7 +68,6 @@ def test_an_open_file_outlives_the_driver_and_then_the_mount_pod(scene: Scene) -
     assert (scene.shared / "a/log").read_bytes() == b"abcd"
 
 
-@pytest.mark.full
 def test_a_snapshot_has_its_own_mount_which_outlives_the_directory(scene: Scene) -> None:
     for name in ("read", "unread"):
         (scene.shared / "a" / name).write_text(name)
@@ -107,7 +108,6 @@ def test_the_node_plugin_warms_up_and_registers_the_copies_of_a_mount_pod(scene:
     scene.leave()
 
 
-@pytest.mark.full
 def test_a_failed_upgrade_leaves_the_old_pod_and_a_rule_for_the_node_mends_it(scene: Scene) -> None:
     with (scene.use() / "log").open("wb", buffering=0) as log:
         scene.configure(MISSING_IMAGE)
@@ -121,7 +121,6 @@ def test_a_failed_upgrade_leaves_the_old_pod_and_a_rule_for_the_node_mends_it(sc
     assert (scene.shared / "a/log").read_bytes() == b"ab"
 
 
-@pytest.mark.full
 def test_a_mount_without_any_descriptor_is_made_again_and_reaches_running_containers(scene: Scene) -> None:
     target = scene.use()
     scene.call("PublishVolume", "a", "p2", readonly=True)
@@ -141,7 +140,6 @@ def test_a_mount_without_any_descriptor_is_made_again_and_reaches_running_contai
     scene.leave("a", "p1", "p2")
 
 
-@pytest.mark.full
 def test_a_reboot_leaves_nothing_behind(scene: Scene) -> None:
     scene.use()
     scene.lose_power()
@@ -225,7 +223,6 @@ def test_a_mount_that_cannot_start_says_why_and_goes_when_nobody_asks_again(clus
             scene.call("StageVolume", "b")
 
 
-@pytest.mark.full
 def test_a_frozen_mount_is_reported_and_holds_up_no_call(cluster: Cluster, home: Path) -> None:
     with staging(cluster, home, usage_s=0.5) as scene:
         scene.use()
@@ -241,7 +238,6 @@ def test_a_frozen_mount_is_reported_and_holds_up_no_call(cluster: Cluster, home:
         scene.leave()
 
 
-@pytest.mark.full
 def test_a_grant_that_squashes_users_works_for_all_of_them(scene: Scene) -> None:
     scene.directory.chmod(0o755)  # the other user walks through it
     os.chown(scene.shared / "a", 500, 500)

@@ -20,7 +20,7 @@ from tests.kit.real.served_dashboard import dashboard, options_of, token_of
 from tests.kit.waiting import DEADLINE_S
 from tests.system.dashboard import scene as scenes
 
-pytestmark = pytest.mark.needs("chromium")
+pytestmark = [pytest.mark.full, pytest.mark.needs("chromium")]
 
 LAPTOP, PHONE = {"width": 1366, "height": 657}, {"width": 360, "height": 740}
 HOSTILE = b'<img src=x onerror=alert(1)>"&amp;%2e\x1b[2J\xe2\x80\xae\xff' + b"w" * 150
@@ -149,7 +149,6 @@ def test_logging_in_leads_to_the_wanted_page_and_logging_out_ends_it(tab):
     expect(tab.page).to_have_title("Log in · KeelFS")
 
 
-@pytest.mark.full
 def test_the_map_and_its_table_lead_into_directories(admin):
     admin.open("/")
     admin.follow("Space")
@@ -188,7 +187,6 @@ def test_sessions_are_searched_and_sorted_and_each_has_a_page(admin):
     expect(admin.row("Operations", "fsync")).to_be_visible()
 
 
-@pytest.mark.full
 def test_the_changelog_is_searched(admin):
     admin.open("/changelog")
     expect(admin.rows("Changes").filter(has_text=f"/{scenes.GROWING}/step-").first).to_be_visible()
@@ -200,7 +198,6 @@ def test_the_changelog_is_searched(admin):
     expect(admin.rows("Changes")).to_have_text([re.compile(r"/home/ada/draft\.txt\s*unlink.*admin", re.DOTALL)])
 
 
-@pytest.mark.full
 def test_a_tree_is_restored_from_the_trash(admin, scene):
     admin.open("/trash")
     expect(admin.row("Removed files", "/home/ada/draft.txt")).to_contain_text("1 MiB")
@@ -313,7 +310,6 @@ def test_hostile_names_are_only_text(admin, scene):
         thread.submit(runner.close).result()
 
 
-@pytest.mark.full
 def test_updates_keep_focus_text_and_position_and_can_be_paused(admin, scene):
     page = admin.page
     page.set_viewport_size({"width": 1366, "height": 400})
@@ -339,7 +335,6 @@ def test_updates_keep_focus_text_and_position_and_can_be_paused(admin, scene):
     admin.update()
 
 
-@pytest.mark.full
 def test_the_keyboard_is_enough(admin):
     page, keys = admin.page, admin.page.keyboard
     admin.open("/backups")
@@ -362,7 +357,6 @@ def test_the_keyboard_is_enough(admin):
     admin.shows("images/")
 
 
-@pytest.mark.full
 def test_pages_work_without_javascript(browser, scene):
     with browser.new_context(java_script_enabled=False) as context:
         tab = Tab(context.new_page(), scene).paste_token("admin", "/space?volume=test")
@@ -371,7 +365,6 @@ def test_pages_work_without_javascript(browser, scene):
         expect(tab.page.get_by_role("button", name="Pause updates")).to_be_hidden()
 
 
-@pytest.mark.full
 def test_mirrors_at_the_source_and_at_the_mirror(admin, scene):
     admin.open("/mirrors")
     admin.shows("This cluster has no mirrors")
@@ -388,7 +381,6 @@ def test_mirrors_at_the_source_and_at_the_mirror(admin, scene):
 
 
 @pytest.mark.parametrize("part", range(5))
-@pytest.mark.sampled(5)
 @pytest.mark.rotating(4)
 def test_every_page_suits_phones_screen_readers_and_the_dark(admin, part):
     page, axe = admin.page, Axe()

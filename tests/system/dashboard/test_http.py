@@ -68,6 +68,7 @@ def on_admin_port(cluster):
     return lambda: Visitor(origin, tls)
 
 
+@pytest.mark.full
 async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin):
     """The column sorts by both kinds."""
     client = await connect(cluster.url)
@@ -83,6 +84,7 @@ async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin
     assert re.search(r'data-label="Errors/s"[^>]*>\d', page.body)
 
 
+@pytest.mark.full
 async def test_only_a_hint_about_a_problem_makes_the_overview_degraded(home):
     async def overview_after(report, text):
         loop, frame = asyncio.get_running_loop(), pb.ClientFrame(report=report.SerializeToString())
@@ -105,12 +107,14 @@ async def test_only_a_hint_about_a_problem_makes_the_overview_degraded(home):
             await client.close()
 
 
+@pytest.mark.full
 def test_kubernetes_has_no_page_without_access_to_it(admin):
     assert "Kubernetes" not in admin.get("/").text
     wait_for(lambda: "could not" not in admin.get("/").text, "all sources")
     assert admin.get("/kubernetes").status == 404
 
 
+@pytest.mark.full
 def test_the_overview_says_that_kubernetes_cannot_be_read(cluster, tmp_path):
     with (
         stored_api(tmp_path) as api,
@@ -248,12 +252,14 @@ def all_pages(visitor, path):
         path = html.unescape("".join(re.findall(r'href="([^"]*)">Older<', reply.body)))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("path", "pattern"), [("/trash", r"/f(\d+) 20"), ("/changelog?search=UNLINK", r"/f(\d+) unlink")])
 def test_pages_of_a_list_have_every_row_once_and_the_newest_first(admin, path, pattern):
     found = [int(number) for text in all_pages(admin, path) for number in re.findall(pattern, text)]
     assert found == list(range(FILES - 1, 0, -1))
 
 
+@pytest.mark.full
 def test_the_admin_port_knows_the_address_of_a_browser(cluster, on_admin_port):
     for name, network, status in (("dash-near", "127.0.0.0/8", 303), ("dash-far", "10.0.0.0/8", 403)):
         cluster.keelfs("grant", "add", name, cluster.address, "--role", "operator", "--from", network)
@@ -274,6 +280,7 @@ def children(pid):
     return [int(one) for task in Path(f"/proc/{pid}/task").iterdir() for one in (task / "children").read_text().split()]
 
 
+@pytest.mark.full
 def test_a_dashboard_refuses_to_start_unsafely(cluster):
     assert "need HTTPS" in keelfs("cluster", "dashboard", cluster.address, "--listen", "0.0.0.0:0", check=False).stderr
     assert (
@@ -282,6 +289,7 @@ def test_a_dashboard_refuses_to_start_unsafely(cluster):
     )
 
 
+@pytest.mark.full
 def test_https_on_a_port_of_its_own(cluster):
     files = ("--https-cert", CERTS / "server.crt", "--https-key", CERTS / "server.key")
     with dashboard(cluster.home / "https.log", cluster.address, *files) as served:
@@ -289,6 +297,7 @@ def test_https_on_a_port_of_its_own(cluster):
         assert "Secure" in visitor.get(served.link.removeprefix(served.origin)).headers["Set-Cookie"]
 
 
+@pytest.mark.full
 def test_without_tls_there_is_no_login_and_the_dashboard_ends_with_its_server(home):
     with Cluster(home, options=["--insecure", "--dashboard"]) as plain:
         plain.start()

@@ -12,6 +12,8 @@ from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.waiting import wait_for
 from tests.system.ecosystem.container import GUIDE, UID
 
+pytestmark = pytest.mark.full
+
 _PROBE = """
 import os, sys, fsspec
 status = dict(line.split(":") for line in open("/proc/self/status"))
@@ -38,7 +40,6 @@ def no_refusal(team):
     assert refusals(team) == before, "a false alarm in the audit"
 
 
-@pytest.mark.full
 def test_pyarrow_and_safetensors_agree_with_a_mount(team):
     with no_refusal(team):
         team.exchange("pyarrow", "safetensors")
@@ -58,7 +59,6 @@ def test_an_ordinary_user_without_fuse_reaches_only_the_directory_of_the_grant(t
     wait_for(lambda: refusals(team), "a refusal in the log")
 
 
-@pytest.mark.full
 def test_a_transaction_survives_a_failover(team, monkeypatch):
     cluster, certs = team.cluster, team.cluster.plan.certs
     make_client(certs, "job")

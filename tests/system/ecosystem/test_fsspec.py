@@ -72,6 +72,7 @@ def names(folder):
     return sorted(str(path.relative_to(folder)) for path in folder.rglob("*"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["a b", "50%", "x=%2F", "a#b", "é", os.fsdecode(b"\xff")])
 def test_a_name_is_literal_and_survives_each_round_trip(keel, top, here, name):
     with fsspec.open(f"keel://{top}/{name}/{name}", "w") as file:
@@ -93,6 +94,7 @@ def test_arrow_does_not_mistake_a_host_name_for_a_scheme(top, cluster):
         fs.disconnect()
 
 
+@pytest.mark.full
 def test_each_side_sees_the_changes_of_the_other_at_once(keel, top, here):
     tags = set()
     for number in range(10):
@@ -160,6 +162,7 @@ def test_files_behave_as_pythons_own(keel, top, here):
     assert sink.getvalue() == b"1ne\ntwo\n"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("call", "paths", "number"),
     [
@@ -215,6 +218,7 @@ def test_a_move_to_another_volume_copies(keel, top, here, cluster):
     assert keel.ls(f"{cluster.address}/second") == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("source", "target", "options", "number", "files"),
     [
@@ -247,6 +251,7 @@ def write_all(fs, top):
     fs.cp_file(f"{top}/old", f"{top}/copied")
 
 
+@pytest.mark.full
 def test_a_transaction_shows_nothing_before_its_commit(keel, top, here):
     keel.pipe(f"{top}/old", b"old")
     with keel.transaction:
@@ -263,6 +268,7 @@ def _abort(fs, top):
         raise ZeroDivisionError
 
 
+@pytest.mark.full
 def test_an_aborted_transaction_leaves_nothing(keel, top, here, cluster):
     keel.pipe(f"{top}/old", b"old")
     before = blocks(cluster)
@@ -298,6 +304,7 @@ def test_a_transaction_refuses_to_change_a_file_in_place(keel, top):
         keel.open(f"{top}/file", "ab")
 
 
+@pytest.mark.full
 async def test_of_many_concurrent_creators_one_wins(keel, top, here):
     fs = fsspec.filesystem("keel", asynchronous=True)
     tries = [fs._pipe_file(f"{top}/a/b/lock", bytes([at]), mode="create") for at in range(16)]  # noqa: SLF001
@@ -326,12 +333,14 @@ def _fork_in_a_transaction(fs, top):
         assert in_child("fork", _answer, fs, f"{top}/file") == 0
 
 
+@pytest.mark.full
 def test_spawned_and_forked_children_use_the_file_system_but_not_its_transaction(keel, top):
     keel.pipe(f"{top}/file", b"hello")
     assert in_child("spawn", _fork_in_a_transaction, keel, top) == 0
     assert keel.cat(f"{top}/*") == {f"{top}/deferred": b"parent", f"{top}/file": b"hello!"}
 
 
+@pytest.mark.full
 def test_each_path_gets_the_grant_that_covers_it(top, here, cluster):
     certs = authority_in(cluster.home / "two-certs")
     make_client(certs, "two")
@@ -397,7 +406,8 @@ def _crash_in_the_commit(fs, top):
         fs.pipe(f"{top}/large", LARGE)
 
 
-@pytest.mark.parametrize("waits", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("waits", [False, True])
 def test_a_crash_leaves_only_whole_files(keel, cluster, waits):
     """Keep it last: for some seconds, changes wait for the dead client."""
     top, here = f"{cluster.address}/test/crash-{waits}", cluster.mountpoint / f"crash-{waits}"
@@ -434,6 +444,7 @@ LITERAL_CALLS = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("call", LITERAL_CALLS)
 def test_a_name_that_exists_is_never_a_pattern(keel, top, here, tmp_path, call):
     """A call does to a name with brackets what it does to a plain one."""

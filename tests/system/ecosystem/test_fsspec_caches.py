@@ -50,6 +50,7 @@ def fail_reads(patch, after=0):
     patch.setattr(KeelFileSystem, "blocksize", 1000)
 
 
+@pytest.mark.full
 @WRAPPERS
 def test_a_file_is_read_once(wrapper, top, tmp_path, monkeypatch):
     for _ in range(2):
@@ -58,6 +59,7 @@ def test_a_file_is_read_once(wrapper, top, tmp_path, monkeypatch):
         fail_reads(monkeypatch)
 
 
+@pytest.mark.full
 @WRAPPERS
 def test_globs_text_and_pickles(wrapper, top, here, tmp_path):
     options = {wrapper: {"cache_storage": str(tmp_path)}}
@@ -98,6 +100,7 @@ def test_a_transaction_of_simplecache(top, here, tmp_path):
     assert (here / "run/done").read_bytes() == b"data"
 
 
+@pytest.mark.full
 @WRAPPERS
 def test_a_failed_read_leaves_no_wrong_bytes_in_the_cache(wrapper, top, tmp_path, monkeypatch):
     fs = wrapped(wrapper, tmp_path)

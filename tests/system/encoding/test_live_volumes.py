@@ -28,6 +28,8 @@ from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 MIB = 1 << 20
 
 
@@ -117,7 +119,6 @@ def test_an_encrypted_volume_leaves_no_plaintext(server: Cluster, bucket: str) -
     assert places_with_marker(server, "secret", bucket, new_key(server, "secret")) == set()
 
 
-@pytest.mark.full
 @pytest.mark.skipif(not Path("/proc/sys/kernel/core_pattern").read_text().startswith("core"), reason="core files go elsewhere")
 def test_the_same_search_finds_the_data_of_a_plain_volume(home: Path, bucket: str) -> None:
     with Cluster(home, env=CREDENTIALS) as own:
@@ -216,7 +217,6 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     assert {MARKER in path.read_bytes() for path in server.objects("*_0_60000")} == {False}
 
 
-@pytest.mark.full
 def test_a_group_serves_an_encrypted_volume_without_its_key(server: Cluster) -> None:
     url, key, group = server.url_of("shared"), new_key(server, "shared"), ("--cache-group", "all", "--no-group-encryption")
     server.keelfs("format", url, "--store", server.store, "--compression", "zstd", *key)

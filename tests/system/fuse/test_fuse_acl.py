@@ -23,6 +23,8 @@ from tests.kit.real.users import BOB, USERS, as_user
 from tests.system.fuse.acl_cases import CASES, LISTS, Case, ask_as, has_lists, rights
 from tests.system.fuse.shell import sh
 
+pytestmark = pytest.mark.full
+
 GROUPS = sorted({case.name.split()[0] for case in CASES})
 
 
@@ -89,7 +91,6 @@ def test_there_are_cases_enough() -> None:
 
 
 @pytest.mark.parametrize("group", GROUPS)
-@pytest.mark.sampled(2)
 def test_the_same_as_on_a_local_file_system(here: Path, local: Path, group: str) -> None:
     compare(here, local, group)
 
@@ -103,7 +104,6 @@ def through_pyfuse3(module_home: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("group", [group for group in GROUPS if group != "birth"])  # those cases set a umask
-@pytest.mark.sampled(4)
 def test_the_pyfuse3_driver_differs_only_under_a_umask(through_pyfuse3: Path, local: Path, group: str) -> None:
     before = os.umask(0)
     try:

@@ -22,6 +22,8 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
 from tests.system.fuse.shell import sh
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(scope="module")
 def pair(module_home: Path) -> Iterator[Cluster]:
@@ -112,7 +114,6 @@ class Postgres:
 
 
 @needs_postgres
-@pytest.mark.full
 @pytest.mark.budget(full_s=10)
 def test_postgres_recovers_from_a_kill_with_everything_acknowledged(here: Path, home: Path, budget: Budget) -> None:
     """Transactions from four connections; the server is killed under them, recovers, and has every one that was acknowledged.
@@ -188,7 +189,6 @@ for n in range(100000):
 """
 
 
-@pytest.mark.full
 def test_sqlite_with_a_log_keeps_the_commits_of_four_killed_processes(here: Path) -> None:
     path = here / "data.db"
     database = sqlite3.connect(path)
@@ -220,7 +220,6 @@ GIT = "git -c user.name=t -c user.email=t@localhost -c core.checkStat=default"
 
 
 @pytest.mark.needs("git")
-@pytest.mark.full
 def test_git_works_from_two_mounts_in_turn(sides: tuple[Path, Path]) -> None:
     a, b = sides
     sh("git init -q -b main repo", a)

@@ -15,6 +15,8 @@ import pytest
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.inode_flags import IMMUTABLE, set_flags
 
+pytestmark = pytest.mark.full
+
 _SYS_STATX = 332
 _AT_FDCWD = -100
 _AT_SYMLINK_NOFOLLOW = 0x100

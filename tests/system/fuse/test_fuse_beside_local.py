@@ -456,6 +456,7 @@ def drive(cluster: Cluster, scratch: Path, budget: Budget) -> None:
     budget.run_machine(Machine, steps=100, examples=10)
 
 
+@pytest.mark.full
 def test_a_chown_without_ids_clears_set_id_bits_only_for_the_owner_and_root(cluster: Cluster, home: Path) -> None:
     sides = Sides((cluster.mountpoint, cluster.mountpoint), home)
     home.chmod(0o755)

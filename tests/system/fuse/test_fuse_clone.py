@@ -11,11 +11,15 @@ import stat
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from keelfs.base.exit_codes import ExitCode
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import ALICE
 from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.full
 
 
 def facts(top: Path) -> list[tuple[object, ...]]:

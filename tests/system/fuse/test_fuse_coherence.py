@@ -90,6 +90,7 @@ def turn(link: Path) -> None:
     link.symlink_to("b")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_change_elsewhere_is_seen_soon(pair: Pair, change: str) -> None:
     (pair.a / "f").write_bytes(b"contents")
@@ -125,6 +126,7 @@ def test_a_listing_is_cached_and_not_asked_for_again(cluster: Cluster, pair: Pai
     assert sorted(os.listdir(pair.b)) == names
 
 
+@pytest.mark.full
 def test_an_open_of_an_unchanged_file_sends_no_request(cluster: Cluster, here: Path) -> None:
     """With the server standing still, an open for reading succeeds."""
     file = here / "f"
@@ -147,6 +149,7 @@ def test_an_open_of_an_unchanged_file_sends_no_request(cluster: Cluster, here: P
         cluster.unmount("trusting")
 
 
+@pytest.mark.full
 def test_an_open_sees_each_change(cluster: Cluster, here: Path) -> None:
     """Close-to-open: no waiting, also where the kernel keeps everything."""
     mount = cluster.mount("strict", "--attr-cache", LONG, "--entry-cache", LONG)
@@ -194,6 +197,7 @@ print(*[asked(call, "f") for call in (os.stat, os.unlink, os.rmdir, os.mkdir)], 
     assert told == "[] 0\n" + " ".join(["ENOENT"] * 5) + "\n"
 
 
+@pytest.mark.full
 def test_a_read_that_waits_for_a_reconnect_gets_what_was_appended_before(cluster: Cluster, pair: Pair) -> None:
     """The reconnect's invalidation made the kernel ignore the new size, and the read stopped at the old end."""
     (pair.a / "log").write_bytes(b"old\n")

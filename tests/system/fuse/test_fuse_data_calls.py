@@ -53,6 +53,7 @@ def file_of(folder: Path, name: str, pages: int) -> int:
     return fd
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "calls",
     [
@@ -84,6 +85,7 @@ def test_ranges_like_ext4(here: Path, home: Path, calls: list[tuple[int, int, in
     both(here, home, run)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("mode", "offset", "length"),
     [(0, -1, 1), (0, 0, 0), (0, 0, -1), (PUNCH_HOLE, 0, 1), (PUNCH_HOLE | ZERO_RANGE | KEEP_SIZE, 0, 1), (128, 0, 1)],
@@ -141,6 +143,7 @@ def test_a_range_operation_clears_set_id_bits_unless_root_does_it(here: Path) ->
     assert stat.S_IMODE(path.stat().st_mode) == 0o777
 
 
+@pytest.mark.full
 def test_a_copy_moves_no_data(cluster: Cluster, here: Path) -> None:
     size = 9 << 20
     source, target = os.open(here / "a", os.O_CREAT | os.O_RDWR), os.open(here / "b", os.O_CREAT | os.O_RDWR)
@@ -161,6 +164,7 @@ def test_a_copy_moves_no_data(cluster: Cluster, here: Path) -> None:
     os.close(target)
 
 
+@pytest.mark.full
 def test_objects_go_with_their_last_owner(cluster: Cluster, here: Path) -> None:
     data = os.urandom(3 << 20)
     before = cluster.objects("*_*_*")
@@ -175,6 +179,7 @@ def test_objects_go_with_their_last_owner(cluster: Cluster, here: Path) -> None:
     wait_for(lambda: not cluster.objects("*_*_*") & made, "the objects are deleted")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("offset", "offset2", "length"),
     [(0, 0, 100), (10, 0, 10**6), (4 * PAGE, 0, 10), (10**6, 0, 10), (0, 10**6, 100), (PAGE, 0, 2 * PAGE)],
@@ -247,6 +252,7 @@ def test_files_without_a_name(here: Path, home: Path) -> None:
     both(here, home, run)
 
 
+@pytest.mark.full
 def test_a_file_without_a_name_goes_when_it_is_closed(cluster: Cluster, here: Path) -> None:
     before = cluster.objects("*_*_*")
     fd = os.open(here, os.O_TMPFILE | os.O_RDWR)
@@ -266,6 +272,7 @@ def second(cluster: Cluster) -> Iterator[Path]:
     cluster.unmount("second")
 
 
+@pytest.mark.full
 def test_what_one_mount_changes_the_other_sees(cluster: Cluster, here: Path, second: Path) -> None:
     """Its kernel's pages go, though the file stays open and nothing is written there."""
     there = second / here.relative_to(cluster.mountpoint) / "f"
@@ -343,6 +350,7 @@ def test_mappings(cluster: Cluster, here: Path, second: Path) -> None:
     os.close(fd)
 
 
+@pytest.mark.full
 def test_truncations_beside_writes(here: Path) -> None:
     """Nothing that was cut off comes back, whatever was under way."""
     fd = os.open(here / "f", os.O_CREAT | os.O_RDWR)

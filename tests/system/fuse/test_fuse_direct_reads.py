@@ -17,6 +17,8 @@ import pytest
 from keelfs.fuseclient.kernel.negotiation import linux_version
 from tests.kit.real.cluster import Cluster
 
+pytestmark = pytest.mark.full
+
 needs_6_6 = pytest.mark.skipif(linux_version(os.uname().release) < (6, 6), reason="needs Linux 6.6")
 #: io_setup, io_submit, io_getevents and io_destroy.
 AIO_CALLS = {"x86_64": (206, 209, 208, 207), "aarch64": (0, 2, 4, 1)}
@@ -77,7 +79,6 @@ def test_a_mount_whose_files_can_grow_refuses_the_option(cluster: Cluster, tmp_p
 
 
 @needs_6_6
-@pytest.mark.full
 def test_a_mount_of_a_snapshot_reads_only_large_files_directly(cluster: Cluster, here: Path) -> None:
     (here / "large").write_bytes(DATA)
     (here / "small").write_bytes(DATA[1:])

@@ -36,6 +36,7 @@ def test_the_directories_of_tests_are_leased_as_the_mode_says(cluster: Cluster, 
     assert bool(cluster.holder(here)) == (DURABILITY == "async")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("durability", ["dirsync", "sync"])
 def test_leases_end_and_come_back_while_a_mount_runs(cluster: Cluster, durability: str) -> None:
     url = new_volume(cluster, durability, "async")
@@ -58,6 +59,7 @@ def test_leases_end_and_come_back_while_a_mount_runs(cluster: Cluster, durabilit
     wait_for(gets_a_lease, "a lease")
 
 
+@pytest.mark.full
 def test_open_files_follow_the_setting_also_at_a_mirror(cluster: Cluster) -> None:
     url = new_volume(cluster, "open", "sync")
     reader = cluster.mount("reader", url=url)
@@ -105,6 +107,7 @@ def test_the_server_refuses_other_values(cluster: Cluster, value: object) -> Non
             client.create_volume("new", json.dumps({"store": cluster.store, "durability": value}), uid=0, gid=0, mode=0o755)
 
 
+@pytest.mark.full
 def test_what_was_closed_before_sync_of_the_mountpoint_survives_the_mount(cluster: Cluster) -> None:
     mount = cluster.mount("dies")
     (mount / "synced" / "below").mkdir(parents=True)

@@ -32,6 +32,8 @@ from tests.kit.real.inode_flags import (
 from tests.kit.real.users import User, refusal_to
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 
 class Subject:
     """A directory of its own with the file `f`, the directory `d` with entries in it, and one more file."""
@@ -174,7 +176,6 @@ def outcome(base: Path, flags: int, call: str) -> object:
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("flags", [0, IMMUTABLE, APPEND, NODUMP, IMMUTABLE | APPEND], ids=["none", "i", "a", "d", "ia"])
-@pytest.mark.sampled(3)
 def test_as_on_a_local_file_system(cluster: Cluster, here: Path, flags: int, call: str) -> None:
     local = cluster.home / f"local-{flags}-{call}"
     expected = outcome(local, flags, call)

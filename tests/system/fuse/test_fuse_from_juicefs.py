@@ -6,9 +6,12 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.kit.examples.blocks import ROOT
 
 
+@pytest.mark.full
 def test_the_guide_skips_control_files_and_keeps_holes(here: Path, tmp_path: Path) -> None:
     guide = (ROOT / "docs/guides/from-juicefs.md").read_text()
     first, last = (line for line in guide.splitlines() if line.startswith("rsync "))

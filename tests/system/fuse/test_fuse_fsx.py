@@ -21,7 +21,7 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.real.file_calls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, fallocate
 from tests.kit.waiting import wait_for
 
-pytestmark = pytest.mark.budget(full_s=6)
+pytestmark = [pytest.mark.full, pytest.mark.budget(full_s=6)]
 
 AREA = 300_000
 AWAY = 64 << 20  # added to every offset of half of the runs, less half the area: the calls lie around a chunk's end
@@ -219,7 +219,6 @@ def test_two_mounts_alternating(cluster: Cluster, here: Path, second: Path, base
         Fsx([here / "f", there / "f"], seed, base, reopen=True).run(250)
 
 
-@pytest.mark.full
 def test_in_a_volume_that_imposes_sync(synchronous: Cluster, budget: Budget) -> None:
     one, other, base = synchronous.mountpoint, synchronous.mount("second"), AWAY - AREA // 2
     for seed in budget.seeds():

@@ -65,6 +65,7 @@ def test_a_squash_grant_maps_everybody(cluster: Cluster) -> None:
     team.was_honest()
 
 
+@pytest.mark.full
 def test_only_listed_users_make_changes(cluster: Cluster) -> None:
     team = Team(cluster, "listed", "--users", "1000,1001", "--groups", "100")
     top = team.mount()
@@ -75,6 +76,7 @@ def test_only_listed_users_make_changes(cluster: Cluster) -> None:
     team.was_honest()
 
 
+@pytest.mark.full
 def test_an_append_only_grant_adds_and_changes_nothing(cluster: Cluster) -> None:
     team = Team(cluster, "logs", "--mode", "append-only")
     top, second = team.mount(), team.mount("2")
@@ -110,6 +112,7 @@ def test_a_log_takes_more_flushes_than_a_chunk_has_slices(cluster: Cluster, term
     team.was_honest()
 
 
+@pytest.mark.full
 def test_commands_use_the_credentials_of_the_mount(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     def said(code: int, *words: object) -> str:
         done = keelfs(*words, env=os.environ | {"HOME": str(certs)}, check=False)

@@ -22,6 +22,8 @@ from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.stores.object_servers import Bucket
 from tests.kit.waiting import DEADLINE_S, wait_for
 
+pytestmark = pytest.mark.full
+
 DATA = os.urandom(1 << 20)
 PROGRAMS = {
     "buffered": "os.read(opened(os.O_RDONLY), 4096)",

@@ -53,6 +53,7 @@ def access_of(path: Path) -> tuple[int, int, int]:
     return found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)
 
 
+@pytest.mark.full
 def test_users_of_a_container_own_their_files_also_after_a_takeover(pod: int, held: Held, here: Path, there: Path) -> None:
     def work() -> None:
         Path("new").write_bytes(b"text")
@@ -90,6 +91,7 @@ def test_a_former_owner_cannot_change_the_mode(pod: int, here: Path, there: Path
     assert access_of(here / "f") == (new_uid, user.gid, 0o600)
 
 
+@pytest.mark.full
 def test_a_user_namespace_makes_nobody_root(pod: int, here: Path, there: Path) -> None:
     (here / "f").touch()
     os.setxattr(here / "f", "trusted.secret", b"")
@@ -125,6 +127,7 @@ def test_squashing_is_refused(cluster: Cluster, tmp_path: Path) -> None:
     assert "idmap does not work with" in done.stderr
 
 
+@pytest.mark.full
 def test_commands_do_not_get_past_an_id_map(pod: int, there: Path) -> None:
     name = ChannelCall("0" * 32, "open").encode()
     for joins in (True, False):

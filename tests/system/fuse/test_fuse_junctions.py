@@ -89,6 +89,7 @@ def site(two_groups: Cluster) -> Site:
     return Site(two_groups, here)
 
 
+@pytest.mark.full
 def test_programs_work_across_junctions_as_across_mount_points(site: Site, tmp_path: Path) -> None:
     (site.here / "tree").mkdir()
     site.attach("tree/a")
@@ -112,6 +113,7 @@ def test_programs_work_across_junctions_as_across_mount_points(site: Site, tmp_p
     assert site.sh("find tree").stdout.split() == ["tree", "tree/a", "tree/a/b"]
 
 
+@pytest.mark.full
 def test_commands_that_stay_on_one_file_system_delete_nothing_in_an_attached_volume(site: Site) -> None:
     site.sh("mkdir project empty")
     site.attach("project/data")
@@ -165,6 +167,7 @@ def test_a_junction_is_like_a_mount_point(site: Site) -> None:
     assert (site.here / "empty/f").read_text() == "changed again"
 
 
+@pytest.mark.full
 def test_the_kernel_checks_the_permissions_of_the_attached_root(site: Site) -> None:
     name = site.attach("j")
     with keelfs.Volume(site.cluster.url_of(name)) as volume:
@@ -196,6 +199,7 @@ def test_cycles_twice_attached_and_destroyed_volumes_fail_only_their_junction(si
     assert os.listdir(site.here / "b") == ["new"]
 
 
+@pytest.mark.full
 def test_a_volume_that_hangs_blocks_only_calls_below_its_junction(site: Site) -> None:
     site.attach("j")
     with ThreadPoolExecutor() as pool, frozen(site.cluster.group_pid("n1", 2)):
@@ -224,6 +228,7 @@ def test_a_read_that_hangs_below_a_junction_blocks_no_lock_elsewhere(site: Site)
             os.kill(pid, signal.SIGCONT)
 
 
+@pytest.mark.full
 def test_commands_act_on_the_volume_of_their_path_and_say_where_they_stop(site: Site) -> None:
     name, run = site.attach("j", "--trash-days", 1), site.cluster.keelfs
     site.sh("mkdir j/d; echo 1 > j/d/f; echo 2 > j/gone; rm j/gone; echo 3 > f")
@@ -260,6 +265,7 @@ def test_commands_act_on_the_volume_of_their_path_and_say_where_they_stop(site: 
     assert (site.here / "j/d/f").exists()
 
 
+@pytest.mark.full
 def test_the_python_api_and_fsspec_cross_junctions(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(volumes, "OPEN_MAX", 1)
     first, second = site.attach("a"), site.attach("b")
@@ -298,6 +304,7 @@ def test_the_python_api_and_fsspec_cross_junctions(site: Site, monkeypatch: pyte
     files.disconnect()
 
 
+@pytest.mark.full
 @pytest.mark.leases
 def test_fsspec_removes_a_list_of_moved_files_after_their_copies(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     name, unsaved, unlink = site.attach("j"), [], Namespace.unlink
@@ -342,6 +349,7 @@ def test_other_kinds_of_mounts_cross_junctions(site: Site, options: tuple[object
     assert (site.here / "j/f").stat().st_uid == (65534 if "--squash" in options else 0)
 
 
+@pytest.mark.full
 def test_a_grant_and_a_token_reach_below_a_junction_only_if_they_say_so(site: Site) -> None:
     site.attach("j")
     token = site.cluster.home / "bob.token"

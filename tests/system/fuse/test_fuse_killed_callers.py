@@ -17,6 +17,8 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import DEADLINE_S, wait_for
 from tests.system.fuse import stuck_calls
 
+pytestmark = pytest.mark.full
+
 #: Exits by itself and waits in its last close, where no signal reaches it.
 EXITS = "write_and_exit"
 _UNKNOWN_IOCTL = 0x7A7A

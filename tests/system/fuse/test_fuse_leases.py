@@ -23,7 +23,7 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.waiting import DEADLINE_S, wait_for
 
-pytestmark = pytest.mark.leases
+pytestmark = [pytest.mark.full, pytest.mark.leases]
 
 
 @pytest.fixture(scope="module")

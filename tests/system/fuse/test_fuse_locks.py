@@ -19,6 +19,8 @@ from tests.kit.real.lock_stage import SIZE, Actor, Stage
 from tests.kit.waiting import DEADLINE_S, wait_for
 from tests.system.fuse.lock_cases import CASES
 
+pytestmark = pytest.mark.full
+
 
 class Stages(NamedTuple):
     local: Stage
@@ -57,7 +59,6 @@ def test_the_table_is_long_enough() -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.sampled(3)
 def test_a_case_is_as_on_a_local_file_system(stages: Stages, case: str) -> None:
     expected = stages.local.play(case)
     for name, stage in (("one mount", stages.one_mount), ("two mounts", stages.two_mounts)):
@@ -88,7 +89,6 @@ CLOSES: Final = [
 
 
 @pytest.mark.parametrize(("hold", "ask", "where"), CLOSES)
-@pytest.mark.sampled(4)
 @pytest.mark.rotating(3)
 def test_a_lock_is_free_as_soon_as_close_has_returned(
     here: Path, second: Path, actors: list[Actor], hold: str, ask: str, where: str
@@ -124,7 +124,6 @@ def test_a_file_that_was_opened_before_anybody_locked(cluster: Cluster, here: Pa
 
 
 @pytest.mark.parametrize("how", ["w", "ow", "flock"])
-@pytest.mark.sampled(3)
 def test_eight_processes_on_two_mounts_lose_no_count(here: Path, second: Path, actors: list[Actor], how: str) -> None:
     rounds = 20
     (here / "count").write_bytes(b"%020d" % 0)
@@ -137,7 +136,6 @@ def test_eight_processes_on_two_mounts_lose_no_count(here: Path, second: Path, a
     assert [int(way.read_bytes()) for way in ways] == [8 * rounds] * 2
 
 
-@pytest.mark.full
 def test_eight_processes_on_two_mounts_lose_no_line(here: Path, second: Path, actors: list[Actor]) -> None:
     """Each appends; no mount may write over what the other has added meanwhile."""
     (here / "lines").write_bytes(b"")
@@ -248,7 +246,6 @@ for number in range(25):
 """
 
 
-@pytest.mark.full
 def test_sqlite_with_four_processes_on_two_mounts(here: Path, second: Path) -> None:
     import sqlite3
 

@@ -17,6 +17,8 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.real.users import User, refusal_to
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 PAST_NS = 10**18
 
 
@@ -334,7 +336,6 @@ ROOTS_ALONE = {"mknod-device"}
 
 @pytest.mark.parametrize("call", SQUASHED)
 @pytest.mark.parametrize("who", ["root", "all"])
-@pytest.mark.sampled(5)
 @pytest.mark.rotating(2)
 def test_a_squashed_caller_may_do_what_anon_may_on_a_local_file_system(
     cluster: Cluster, here: Path, squashed: Callable[[str], Path], who: str, call: str

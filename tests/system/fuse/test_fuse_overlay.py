@@ -45,6 +45,7 @@ def contents(top: Path) -> dict[str, tuple[object, ...]]:
     return found
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("options", ["", ",redirect_dir=on,metacopy=on,index=on", ",userxattr"], ids=["plain", "all", "user"])
 def test_overlayfs_keeps_its_changes_here(cluster: Cluster, here: Path, options: str) -> None:
     lower = cluster.home / f"lower{options}".replace(",", "-").replace("=", "-")

@@ -16,6 +16,8 @@ import pytest
 
 from tests.system.fuse.posix_cases import MEMBER, OTHER, OWNER, ROOT, Actor, Case, Entry, differences, observe
 
+pytestmark = pytest.mark.full
+
 NOW = (1_700_000_000_000_000_001, 1_700_000_000_000_000_002)
 
 

@@ -32,6 +32,8 @@ from tests.system.fuse.posix_cases import (
     outcome_of,
 )
 
+pytestmark = pytest.mark.full
+
 ACTORS = (ROOT, OWNER, MEMBER, OTHER)
 NAME = "n" * 255
 
@@ -286,14 +288,12 @@ def test_every_call_on_every_shape_of_path(here: Path, home: Path) -> None:
 
 
 @pytest.mark.parametrize("part", range(4))
-@pytest.mark.sampled(4)
 def test_modes_decide_about_files_and_directories(here: Path, home: Path, part: int) -> None:
     shapes = list(_permissions())[part::4]
     compared(here, home, [one for shape, found, calls in shapes for one in cases_of(calls, shape, found)])
 
 
 @pytest.mark.parametrize("mode", [0o1777, 0o3777], ids=oct)
-@pytest.mark.sampled(2)
 def test_sticky_directories_protect_what_is_anothers(here: Path, home: Path, mode: int) -> None:
     asked = [(one, found) for shape, found, calls in _sticky(mode) for one in cases_of(calls, shape, found)]
     outcomes = compared(here, home, [one for one, _ in asked])

@@ -23,6 +23,8 @@ from tests.kit.real.inode_flags import APPEND, IMMUTABLE, NODUMP, get_flags, set
 from tests.kit.real.namespaces import NEW_USER, apart, forked
 from tests.kit.real.users import BOB, as_user
 
+pytestmark = pytest.mark.full
+
 SETFLAGS: Final = {"64-bit": 0x40086602, "32-bit": 0x40046602}
 NEW_PID: Final = 0x20000000
 

@@ -21,6 +21,8 @@ from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.waiting import wait_for
 from tests.system.fuse.shell import sh
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(scope="module")
 def source_tree(module_home: Path) -> Path:
@@ -101,7 +103,6 @@ def test_a_c_project_configures_and_builds(here: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["delete", "wal"])
-@pytest.mark.sampled(2)
 def test_sqlite_with_four_writers(here: Path, mode: str) -> None:
     path = here / "data.db"
     writers, rows = 4, 15
@@ -127,7 +128,6 @@ def test_sqlite_with_four_writers(here: Path, mode: str) -> None:
     database.close()
 
 
-@pytest.mark.full
 def test_venv_and_pip_install_from_a_local_wheel(here: Path) -> None:
     wheel = here / "hello_keel-1.0-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
@@ -150,7 +150,6 @@ FIO = {
 
 @pytest.mark.needs("fio")
 @pytest.mark.parametrize("how", FIO)
-@pytest.mark.sampled(2)
 def test_fio_verifies_its_data(here: Path, how: str) -> None:
     options = "--name=v --filename=data --verify=crc32c --do_verify=1 --verify_fatal=1 --verify_backlog=0 --randseed=7"
     engine = "" if "ioengine" in FIO[how] else "--ioengine=psync"
@@ -192,7 +191,6 @@ def test_dd_changes_the_middle_only(here: Path) -> None:
     assert (here / "file").read_bytes() == content
 
 
-@pytest.mark.full
 def test_find_sees_the_whole_tree(here: Path, source_tree: Path) -> None:
     sh('cp -a "$S" copy', here, S=str(source_tree))
     listing = 'find . -printf "%P %y %m %n %U %G %l\\n" | sort'
@@ -227,7 +225,7 @@ def test_an_open_file_that_is_unlinked_stays_readable(here: Path) -> None:
         assert os.fstat(file.fileno()).st_size == 3
 
 
-@pytest.mark.parametrize("count", [3000, pytest.param(10_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("count", [3000, 10_000])
 def test_many_files_listed_while_they_are_deleted(cluster: Cluster, here: Path, count: int) -> None:
     """What stays is listed, each name once, whatever goes meanwhile. The crowd is made and cleared away by a client without a
     mount, thousands at a time, since one directory of one mount takes one change at a time."""

@@ -18,6 +18,8 @@ import pytest
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.inode_flags import IMMUTABLE, set_flags
 
+pytestmark = pytest.mark.full
+
 OLD = b"a" * 6000
 
 

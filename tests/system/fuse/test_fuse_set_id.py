@@ -22,6 +22,8 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.real.file_calls import fallocate, name_file
 from tests.kit.real.users import BOB, as_user
 
+pytestmark = pytest.mark.full
+
 PROGRAM: Final = Path("/usr/bin/cat")
 #: cap_setuid and cap_dac_override, permitted and effective (VFS_CAP_REVISION_2).
 CAPABILITIES: Final = struct.pack("<IIIII", 0x02000001, 1 << 7 | 1 << 1, 0, 0, 0)

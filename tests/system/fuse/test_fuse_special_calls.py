@@ -22,6 +22,8 @@ from tests.kit.real.kernel_caches import forget_inodes
 from tests.kit.real.users import User, as_user
 from tests.kit.waiting import DEADLINE_S, wait_for
 
+pytestmark = pytest.mark.full
+
 LIBC = ctypes.CDLL(None, use_errno=True)
 AT_FDCWD = -100
 NOREPLACE, EXCHANGE, WHITEOUT = 1, 2, 4

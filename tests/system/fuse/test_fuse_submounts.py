@@ -27,6 +27,8 @@ from tests.kit.real.team import Team
 from tests.kit.real.users import User, refusal_to
 from tests.kit.waiting import let_pass, wait_for
 
+pytestmark = pytest.mark.full
+
 #: Runs in the directory, in a mount namespace of its own, until its input ends.
 SCRIPT = """
 mount -t tmpfs none deep/scratch && echo kept > deep/scratch/file
@@ -70,7 +72,6 @@ def lease(cluster: Cluster, directory: Path) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("--entry-cache", "1h"), ("--driver", "pyfuse3")], ids=["default", "long", "pyfuse3"])
-@pytest.mark.sampled(3)
 def test_they_outlast_leases_deleted_snapshots_and_reconnects(cluster: Cluster, here: Path, options: tuple[str, ...]) -> None:
     top = cluster.mount("pod", *options) / here.name
     (here / "other").mkdir()
@@ -89,7 +90,6 @@ def test_they_outlast_leases_deleted_snapshots_and_reconnects(cluster: Cluster, 
     cluster.unmount("pod")
 
 
-@pytest.mark.full
 def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "mount_patch", low_limits.__name__)
     top = cluster.mount("paused") / here.name
@@ -106,7 +106,6 @@ def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Pat
     cluster.unmount("paused")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("words", [("rmdir", "deep"), ("mv", "-T", "up", "deep")], ids=["rmdir", "rename"])
 def test_they_outlast_a_change_whose_caller_is_killed(cluster: Cluster, here: Path, words: tuple[str, ...]) -> None:
     """The caller got EINTR, so the kernel dropped the names, though the change then failed."""
@@ -137,7 +136,6 @@ def test_they_outlast_a_takeover(cluster: Cluster, here: Path) -> None:
 
 @pytest.mark.parametrize("reach", ["lookup", "listing"])
 @pytest.mark.parametrize("fault", ["reconnect", "takeover"])
-@pytest.mark.sampled(3)
 def test_an_inode_that_outlasts_a_fault_keeps_no_old_acl(cluster: Cluster, here: Path, fault: str, reach: str) -> None:
     """The kernel keeps its names and inodes for the sake of submounts. Under a new name, it went on using the cached ACL."""
     entries = [(acl.USER_OBJ, 6), (acl.USER, 4, 2000), (acl.GROUP_OBJ, 0), (acl.MASK, 4), (acl.OTHER, 0)]

@@ -16,6 +16,8 @@ from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.users import ALICE, BOB, as_user, refusal_to
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(scope="module")
 def mounts(module_home: Path) -> Iterator[tuple[Path, Path]]:

@@ -44,6 +44,7 @@ def in_trash(top: Path, prefix: str) -> list[str]:
     return ["?"]
 
 
+@pytest.mark.full
 def test_rotating_checkpoints_stay_within_the_budget_and_spare_other_trash(cluster: Cluster) -> None:
     top = cluster.mountpoint
     (top / "bystander").write_bytes(bytes(MIB))
@@ -61,6 +62,7 @@ def test_rotating_checkpoints_stay_within_the_budget_and_spare_other_trash(clust
     assert in_trash(top, "bystander") == ["bystander"]
 
 
+@pytest.mark.full
 def test_a_removed_open_file_has_no_links_and_outlasts_its_eviction(cluster: Cluster) -> None:
     top, other = cluster.mountpoint, cluster.mount("other")
     (top / "held").mkdir()
@@ -91,6 +93,7 @@ def test_removing_a_tree_frees_the_quotas_of_its_owners(cluster: Cluster) -> Non
     assert (top / "tree/sub/hers").stat().st_nlink == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["token", "certificate"])
 def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: str) -> None:
     team = Team(cluster, name)
@@ -112,6 +115,7 @@ def test_a_tenant_lists_and_restores_its_own_files_only(cluster: Cluster, name: 
     assert (top / "a/b/c/f").read_text() == "mine"
 
 
+@pytest.mark.full
 def test_a_full_volume_empties_its_trash_and_refuses_no_write(cluster: Cluster) -> None:
     top = cluster.mountpoint
     about = os.statvfs(top)

@@ -22,6 +22,8 @@ from tests.kit.real.users import User, as_user, refusal_to
 from tests.kit.waiting import wait_for
 from tests.system.fuse import logged_names
 
+pytestmark = pytest.mark.full
+
 ROUNDS = 30
 
 
@@ -296,7 +298,6 @@ def test_a_directory_that_another_mount_has_moved_can_be_renamed(
     cluster.unmount("renaming")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("lists", [False, True], ids=["lookup", "listing"])
 def test_a_path_through_two_moved_directories_works_while_a_rename_waits(cluster: Cluster, here: Path, lists: bool) -> None:
     """The kernel can move no name while a rename holds its lock, and it repeats a call only once. So `stat` gave ESTALE."""

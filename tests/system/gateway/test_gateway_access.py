@@ -11,7 +11,7 @@ import pytest
 from tests.kit.real.gateways import SECRET, Gateway, Keys, everything_in, keys_of, refused, upload_parts
 from tests.kit.waiting import wait_for
 
-pytestmark = pytest.mark.needs("fuse")
+pytestmark = [pytest.mark.full, pytest.mark.needs("fuse")]
 
 
 def status(gateway: Gateway, key: str, path: str = "/") -> int:

@@ -27,6 +27,7 @@ from tests.kit.waiting import wait_for
 pytestmark = pytest.mark.needs("fuse")
 
 
+@pytest.mark.full
 def test_killed_in_the_middle_of_a_multipart_upload_nothing_is_left(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start("--trash-days", 1)

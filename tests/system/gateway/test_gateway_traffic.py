@@ -65,6 +65,7 @@ def test_s3_requests_are_counted_and_logged_without_secrets(keys: Keys, folder: 
     assert [name for name in lines(log)[0] if f"`{name}`" not in reference] == []
 
 
+@pytest.mark.full
 @pytest.mark.needs("fuse")
 def test_webdav_goes_on_when_the_disk_of_its_log_is_full(keys: Keys, bucket: str) -> None:
     address = f"127.0.0.1:{free_port_pair()}"

@@ -94,6 +94,7 @@ def test_huge_and_expanding_input(gateway: Gateway, bucket: str) -> None:
     assert gateway.send("GET", HEALTH, {})[0] == 200
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=5)
 def test_nonsense_gives_no_internal_error(gateway: Gateway, s3: Any, folder: Path, bucket: str, budget: Budget) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"data")

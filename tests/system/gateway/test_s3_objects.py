@@ -32,6 +32,7 @@ def read(client: Any, bucket: str, key: str, **more: Any) -> bytes:
     return client.get_object(Bucket=bucket, Key=key, **more)["Body"].read()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("which", ["gateway", "secure"])
 def test_gateway_and_mount_see_each_other_at_once(
     which: str, request: pytest.FixtureRequest, folder: Path, bucket: str
@@ -115,6 +116,7 @@ def test_the_transfer_manager_uploads_copies_and_downloads_in_parts(s3: Any, fol
     assert back.getvalue() == data == (folder / "copy").read_bytes()
 
 
+@pytest.mark.full
 def test_a_wrong_digest_keeps_the_old_object(s3: Any, folder: Path, bucket: str) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"old")
     for name, size in {
@@ -131,6 +133,7 @@ def test_a_wrong_digest_keeps_the_old_object(s3: Any, folder: Path, bucket: str)
         s3.put_object(Bucket=bucket, Key="k", Body=b"123456789", **{name: base64.b64encode(bytes.fromhex(check)).decode()})
 
 
+@pytest.mark.full
 def test_conditional_writes(s3: Any, folder: Path, bucket: str) -> None:
     with refused("NoSuchKey"):
         s3.put_object(Bucket=bucket, Key="d/k", Body=b"", IfMatch='"x"')
@@ -151,6 +154,7 @@ def test_conditional_writes(s3: Any, folder: Path, bucket: str) -> None:
     assert (everything_in(folder), (folder / "k").read_bytes()) == (["k"], b"parts")
 
 
+@pytest.mark.full
 def test_two_gateways_lose_no_conditional_update(gateway: Gateway, secure: Gateway, folder: Path, bucket: str) -> None:
     def count(s3: Any) -> int:
         done = 0
@@ -258,6 +262,7 @@ def test_each_page_shows_the_directory_as_it_is_then(s3: Any, folder: Path, buck
     assert [one["Key"] for one in s3.list_objects_v2(Bucket=bucket, ContinuationToken=token)["Contents"]] == ["c", "d"]
 
 
+@pytest.mark.full
 def test_a_listing_goes_on_behind_more_hidden_names_than_a_page_of_the_servers_has(s3: Any, folder: Path, bucket: str) -> None:
     for name in ("a", "empty"):
         (folder / name).mkdir()

@@ -27,6 +27,7 @@ def part(s3: Any, bucket: str, key: str, number: int) -> tuple[int, str | None, 
     return *told[0], data
 
 
+@pytest.mark.full
 def test_each_part_of_an_upload_can_be_read_until_a_mount_changes_the_file(s3: Any, folder: Path, bucket: str) -> None:
     upload = upload_parts(s3, bucket, "k", DATA[:PART], b"unused", DATA[1:], b"end")
     del upload["MultipartUpload"]["Parts"][1]
@@ -66,6 +67,7 @@ def test_any_other_object_is_one_part(s3: Any, folder: Path, bucket: str) -> Non
             s3.get_object(Bucket=bucket, Key="k", **arguments)
 
 
+@pytest.mark.full
 def test_forged_parts_are_ignored(s3: Any, folder: Path, bucket: str) -> None:
     s3.put_object(Bucket=bucket, Key="k", Body=b"data")
     record = json.loads(os.getxattr(folder / "k", "user.s3"))
@@ -80,6 +82,7 @@ def test_the_parts_of_any_upload_leave_room_for_its_headers() -> None:
         assert len(json.dumps(parts_of((5 << 30) - at for at in range(count)), separators=(",", ":"))) < XATTR_VALUE_MAX // 2
 
 
+@pytest.mark.full
 def test_uploads_and_copies_cross_a_junction(keys: Keys, s3: Any, folder: Path, bucket: str) -> None:
     """The parts wait in the bucket's own volume, so they cannot be shared with the object."""
     cluster = keys.cluster

@@ -124,6 +124,7 @@ def test_refusals(dav: Gateway, ask: Any, folder: Path, bucket: str) -> None:
     assert (everything_in(folder), (folder / "k").read_bytes()) == (["k", "link"], b"old")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("method", ["MOVE", "COPY"])
 @pytest.mark.parametrize(
     ("sent", "name"), [("a;b", "a;b"), ("a%3Fb", "a?b"), ("a%09", "a\t"), ("a%2541", "a%41"), ("\xc3\xbc", "ü")]
@@ -164,6 +165,7 @@ def test_no_name_or_attribute_from_a_mount_spoils_a_listing(ask: Any, folder: Pa
     assert (status, len(ElementTree.fromstring(answer))) == (207, 7)
 
 
+@pytest.mark.full
 def test_simultaneous_changes_of_properties_are_all_kept(ask: Any, folder: Path) -> None:
     (folder / "k").touch()
     change = '<propertyupdate xmlns="DAV:"><set><prop><p{0} xmlns="x">kept</p{0}>tail</prop></set></propertyupdate>'

@@ -16,6 +16,8 @@ from jepsen import late_packets, network
 from jepsen.network import Lab
 from tests.kit.needs import require
 
+pytestmark = pytest.mark.full
+
 #: Answers what it is sent, and tells its sender how many packets have arrived, doubled ones too.
 ECHO = """
 import socket, sys

@@ -34,7 +34,7 @@ from tests.kit.real.zygote import zygote
 from tests.kit.stores.object_servers import Processes, free_port
 from tests.kit.waiting import wait_for
 
-pytestmark = pytest.mark.needs("fuse", "prometheus")
+pytestmark = [pytest.mark.full, pytest.mark.needs("fuse", "prometheus")]
 
 DISK_MIB = 400
 MOUNTS = ("a", "b")
@@ -175,7 +175,6 @@ def programs(site: Site) -> Iterator[list[OSError]]:
         thread.join()
 
 
-@pytest.mark.full
 def test_the_rules_on_series_of_real_scrapes(home: Path) -> None:
     """The site ends before promtool starts: while it is scraped, it takes more CPU time than promtool does."""
 
@@ -226,7 +225,6 @@ def test_a_disk_is_full(site: Site) -> None:
     assert site.fired() == ["KeelFSDiskFull"]
 
 
-@pytest.mark.full
 def test_the_store_fails(site: Site) -> None:
     """Its file system turns read-only, as after a disk error."""
     home = site.cluster.home
@@ -242,7 +240,6 @@ def test_the_store_fails(site: Site) -> None:
     assert site.fired() == ["KeelFSStoreErrors"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.rotating(2)
 def test_a_majority_dies(site: Site, count: int) -> None:
@@ -277,7 +274,6 @@ def test_every_query_of_the_board_has_data(site: Site) -> None:
     assert site.fired() == []
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "headings"),
     [

@@ -23,6 +23,8 @@ from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3, place
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 DATA = random.Random(1).randbytes(4 << 20)
 RECALL = "keelfs file recall"
 
@@ -95,7 +97,6 @@ def test_checks_count_archived_objects_and_find_no_damage(site: Cluster, s3: Str
     assert "GLACIER" in s3.bucket.classes().values()
 
 
-@pytest.mark.full
 def test_rehearsals_pass_and_exports_and_mirrors_say_what_they_skip(site: Cluster, s3: StrictS3) -> None:
     site.keelfs("backup", "verify", site.address)
     exported = site.keelfs("export", f"{site.url}/old", place(s3, "out"), check=False)
@@ -116,7 +117,6 @@ def test_prices_are_set_and_removed(site: Cluster) -> None:
     assert answer(site, "volume", "set", site.url, "--price", "STANDARD=")["settings"]["prices"] == {"GLACIER": 0.5}
 
 
-@pytest.mark.full
 def test_gateways_refuse_with_a_status(site: Cluster) -> None:
     (keys := Keys(site)).add("team")
     with Gateway(keys) as gateway, refused("InvalidObjectState"):
@@ -127,7 +127,6 @@ def test_gateways_refuse_with_a_status(site: Cluster) -> None:
         assert RECALL.encode() in body
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("options", [("--cache-group", "ours"), ("--passthrough", "64MiB")])
 def test_other_kinds_of_mounts(site: Cluster, options: tuple[str, ...]) -> None:
     names = [f"{options[0][2:]}{number}" for number in range(2)]

@@ -22,6 +22,8 @@ from tests.kit.stores.gate import Gate
 from tests.kit.stores.lake import MIB, Lake
 from tests.system.transfer.marks import only_minio
 
+pytestmark = pytest.mark.full
+
 Decide = Callable[..., Pinned | str]
 
 DATA = b"x" * MIB
@@ -79,7 +81,6 @@ def test_a_version_outlasts_its_key(decide: Decide, store: VolumeStore, lake: La
     assert store.sources.read(by_version.reference, 0, MIB)[0] == DATA
 
 
-@pytest.mark.full
 @only_minio
 def test_an_object_that_will_expire_is_copied(decide: Decide, lake: Lake) -> None:
     rule: Any = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": "open/"}, "Expiration": {"Days": 30}}

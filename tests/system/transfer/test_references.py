@@ -98,6 +98,7 @@ def test_a_small_read_fetches_only_its_segments(store: VolumeStore, lake: Lake, 
     assert asked == ["bytes=65636-131171", "bytes=983140-1048675", "bytes=100-1048675"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("length", [10, MIB])
 def test_a_reference_cannot_replace_an_encrypted_block(store: VolumeStore, lake: Lake, length: int) -> None:
     refer(store, lake)
@@ -121,6 +122,7 @@ def test_forged_references_cause_no_request(store: VolumeStore, settings: Volume
     assert asked == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("etag", ["*", "0" * 32])
 def test_a_forger_needs_the_etag(store: VolumeStore, lake: Lake, etag: str) -> None:
     refer(store, lake, etag=etag)
@@ -140,6 +142,7 @@ def test_a_replaced_or_deleted_object_is_an_error_that_names_it(store: VolumeSto
     assert not isinstance(error.value, ObjectMissing)
 
 
+@pytest.mark.full
 @only_moto
 @pytest.mark.parametrize(("header", "why"), [("If-Match", "has been replaced"), ("Range", "did not send bytes")])
 def test_a_server_that_ignores_a_header_gives_no_other_bytes(

@@ -137,6 +137,7 @@ def test_a_tree_goes_out_and_comes_back(site: Site, lake: Lake, top: Path) -> No
     assert files(site.run("import", lake.url("p"), back)) == {"unchanged": 3}
 
 
+@pytest.mark.full
 def test_small_files_share_objects(site: Site, lake: Lake, top: Path) -> None:
     wanted = {f"{number % 2}/{number}": LARGE[number : 5000 + 2000 * number] for number in range(20)}
     for name, data in wanted.items():
@@ -192,6 +193,7 @@ def test_no_key_leads_out_of_the_directory(site: Site, lake: Lake, top: Path) ->
     assert tree(top) == good | dict.fromkeys(("in", "outside", "in/link", "in/both", "in/folder"))
 
 
+@pytest.mark.full
 @only_moto
 def test_a_tenants_link_in_the_given_path_is_not_followed(site: Site, lake: Lake, top: Path) -> None:
     (top / "victim/data").mkdir(parents=True)
@@ -205,6 +207,7 @@ def test_a_tenants_link_in_the_given_path_is_not_followed(site: Site, lake: Lake
     assert not list(top.rglob("planted"))
 
 
+@pytest.mark.full
 @only_moto
 def test_export_copes_with_every_kind_of_file(site: Site, lake: Lake, top: Path) -> None:
     top.mkdir()
@@ -236,6 +239,7 @@ def test_export_since_a_snapshot_touches_only_what_has_changed(site: Site, lake:
     assert lake.sizes("") == {"p/same": 3, "p/d/written": 2, "p/there": 1, "p/retyped": 2}
 
 
+@pytest.mark.full
 @only_moto
 def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: Lake, top: Path) -> None:
     top /= "models--org--name"
@@ -273,6 +277,7 @@ def test_export_names_each_link_that_it_does_not_follow(site: Site, lake: Lake, 
     assert lake.sizes("p/") == {"file": 4, "inside": 4}
 
 
+@pytest.mark.full
 def test_a_killed_import_leaves_no_half_file(site: Site, lake: Lake, gate: Gate, top: Path) -> None:
     lake.put("p/done", b"done")
     lake.put("p/large", LARGE)
@@ -305,6 +310,7 @@ def total(reports: list[Any]) -> Counter[str]:
     return sum((Counter(files(one)) for one in reports), Counter())
 
 
+@pytest.mark.full
 @only_moto
 def test_an_import_in_three_parts_gives_the_tree_of_one_also_after_a_kill(
     site: Site, lake: Lake, gate: Gate, top: Path
@@ -414,6 +420,7 @@ def test_a_tenant_imports_below_its_directory_and_within_its_quota(site: Site, l
     site.run("import", lake.url("p"), f"{url}-other", "--token-file", token, code=12)
 
 
+@pytest.mark.full
 def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) -> None:
     lake.put("p/large", LARGE, mtime="1234.5")
     for name in ("removed", "cut"):

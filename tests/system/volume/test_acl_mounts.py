@@ -79,6 +79,7 @@ def exercise(a: Path, b: Path) -> None:
     assert of(a / "d/new") == of(b / "d/new") == LIST
 
 
+@pytest.mark.full
 def test_off_and_on_again(single: Cluster) -> None:
     """Mounts follow when they are mounted again; one that is there meanwhile does not fail."""
     a = single.home / "a"

@@ -17,6 +17,8 @@ from tests.kit.real.cluster import Cluster, answer
 from tests.kit.stores.object_servers import Bucket, Folder
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 
 def objects(store: Bucket | Folder) -> list[str]:
     """What is in the store, without its notes about the volume."""
@@ -34,7 +36,6 @@ def scatter(path: Path, pieces: int, seed: int = 0) -> bytes:
     return path.read_bytes()
 
 
-@pytest.mark.full  # tests/system/cli and the examples of docs/ do most of it
 def test_pieces_become_one(home: Path) -> None:
     store = Folder(home / "objects")
     with Cluster(home) as cluster:
@@ -118,7 +119,6 @@ def test_a_mount_compacts_what_it_wrote_while_others_read_and_write(home: Path) 
         assert (other / "f").read_bytes() == wanted
 
 
-@pytest.mark.full
 def test_compaction_that_is_killed_leaves_the_files_and_garbage(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()

@@ -21,6 +21,8 @@ from tests.kit.real.held_mounts import Held, children, mounted
 from tests.kit.real.team import Team
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 FILES = {"inline": b"small", "sub/packed": os.urandom(20_000), "sub/large": os.urandom(1_200_000)}
 #: Names, a missing name, attributes, listings, a link, pages and locks.
 EPOCH = "ls -R . && test ! -e sub/missing && cat link sub/* | cksum && flock -x inline true"
@@ -81,7 +83,6 @@ def test_a_second_epoch_needs_no_request_even_after_a_takeover(cluster: Cluster)
         assert errno_of((held.path / "inline").touch) == errno.EROFS
 
 
-@pytest.mark.full
 def test_caches_outlast_a_restart_of_the_server(cluster: Cluster) -> None:
     top = cluster.mount("restart", url=publish(cluster, "second"))
     first = epoch(top)
@@ -93,7 +94,6 @@ def test_caches_outlast_a_restart_of_the_server(cluster: Cluster) -> None:
     assert epoch_without(cluster.mounts["restart"].pid, top) == first
 
 
-@pytest.mark.full
 def test_readers_share_a_directory_with_more_files_than_the_table_has(cluster: Cluster) -> None:
     data, names = cluster.mountpoint / "many", [str(number) for number in range(FILES_MAX + 200)]
     data.mkdir()
@@ -109,7 +109,6 @@ def test_readers_share_a_directory_with_more_files_than_the_table_has(cluster: C
         assert list(pool.map(read, range(4))) == [names] * 4
 
 
-@pytest.mark.full
 def test_the_first_epoch_gets_the_files_of_a_directory_together(cluster: Cluster) -> None:
     data, contents = cluster.mountpoint / "ahead", {str(number): b"%d" % number * 300 * number for number in range(1, 30)}
     data.mkdir()
@@ -123,7 +122,6 @@ def test_the_first_epoch_gets_the_files_of_a_directory_together(cluster: Cluster
         assert pool.submit(lambda: {name: (top / name).read_bytes() for name in contents}).result(20) == contents
 
 
-@pytest.mark.full
 def test_warm_up_loads_the_metadata(cluster: Cluster) -> None:
     data, contents = cluster.mountpoint / "third", FILES["sub/packed"]
     data.mkdir()
@@ -136,7 +134,6 @@ def test_warm_up_loads_the_metadata(cluster: Cluster) -> None:
         assert pool.submit(lambda: {one.read_bytes() for one in top.iterdir()}).result(20) == {contents}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("how", ["squash", "users"])
 def test_opens_that_only_the_server_can_check_are_still_checked(cluster: Cluster, how: str) -> None:
     team = Team(cluster, how, *(("--users", "1000", "--groups", "1000") if how == "users" else ()))
@@ -147,7 +144,6 @@ def test_opens_that_only_the_server_can_check_are_still_checked(cluster: Cluster
     assert errno_of(lambda: os.close(os.open(top / "old", os.O_RDONLY))) == errno.EACCES
 
 
-@pytest.mark.full
 def test_a_revoked_grant_empties_the_caches(cluster: Cluster) -> None:
     team = Team(cluster, "revoked")
     cluster.keelfs("snapshot", "create", team.whole, "v1")
@@ -168,7 +164,6 @@ def has_ended(cluster: Cluster, name: str) -> None:
     cluster.kill_mount(name)
 
 
-@pytest.mark.full
 def test_a_snapshot_that_was_deleted_while_the_session_was_dormant_ends_the_mount(cluster: Cluster) -> None:
     assert read_all(cluster.mount("dormant", url=publish(cluster, "fourth"))) == FILES
     with stopped(cluster.mounts["dormant"].pid), keelfs.Volume(cluster.url) as volume:
@@ -177,7 +172,6 @@ def test_a_snapshot_that_was_deleted_while_the_session_was_dormant_ends_the_moun
     has_ended(cluster, "dormant")
 
 
-@pytest.mark.full
 def test_a_snapshot_that_was_deleted_at_the_source_ends_the_mount_at_a_mirror(cluster: Cluster) -> None:
     publish(cluster, "fifth")
     with cluster.mirror("mirror") as mirror:

@@ -19,6 +19,8 @@ from tests.kit.real.small_disk import fill, free_bytes
 from tests.kit.stores.object_servers import Bucket
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 MIB = 1 << 20
 MODEL = os.urandom(6 * MIB)
 
@@ -89,7 +91,6 @@ def test_the_cache_gives_way_on_a_disk_that_fills_and_says_so(site: Cluster) -> 
         subprocess.run(["umount", "-l", disk], check=True)
 
 
-@pytest.mark.full  # it waits for several timeouts
 def test_a_mount_reads_starts_and_ends_while_its_cache_disk_hangs(site: Cluster) -> None:
     disk = site.mount("disk", "--cache-size", 0, "--attr-cache", 0, "--entry-cache", 0) / "cache"
     early = site.mount("early", "--cache-dir", disk)

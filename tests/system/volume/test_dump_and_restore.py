@@ -29,6 +29,8 @@ from tests.kit.trees import fill
 from tests.kit.waiting import wait_for
 from tests.system.volume import made_dump
 
+pytestmark = pytest.mark.full
+
 
 def seen(root: Path) -> dict[str, Any]:
     """Every name below `root` with its checksum, mode, links and time."""
@@ -57,7 +59,6 @@ def keep_house(url: str) -> None:
     keelfs("fsck", url)
 
 
-@pytest.mark.full
 def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) -> None:
     store = f"file://{home}/objects"
     first, second = home / "first", home / "second"
@@ -230,7 +231,6 @@ def test_a_load_that_broke_off_goes_on_and_is_not_seen_before(home: Path) -> Non
         assert [first[key] for key in ("files", "names", "bytes")] == [second[key] for key in ("files", "names", "bytes")]
 
 
-@pytest.mark.full
 def test_giving_up_a_load_leaves_the_objects_that_it_was_to_adopt(home: Path) -> None:
     store, file, kept = f"file://{home}/objects", home / "dump", home / "objects/made/chunks/0/0/1_0_1"
     made_dump.write(file, 1, store)
@@ -249,7 +249,6 @@ def test_giving_up_a_load_leaves_the_objects_that_it_was_to_adopt(home: Path) ->
         assert kept.exists()
 
 
-@pytest.mark.full
 def test_a_dump_of_many_batches_is_loaded_and_dumped_again(home: Path) -> None:
     """bench/large_trees.py measures the time and the memory for a million files."""
     files, file = 20_000, home / "dump"
@@ -269,7 +268,6 @@ def test_a_dump_of_many_batches_is_loaded_and_dumped_again(home: Path) -> None:
         assert max(sizes) <= BATCH_NODES  # this bounds the memory
 
 
-@pytest.mark.full
 def test_a_load_and_a_restore_name_the_files_that_lack_data(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()

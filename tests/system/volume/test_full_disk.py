@@ -15,6 +15,8 @@ from tests.kit.real.offline import violations
 from tests.kit.real.small_disk import MIB, fill, free_bytes, small_disk, write_and_sync
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 
 def noise(size: int, seed: int = 0) -> bytes:
     return random.Random(seed).randbytes(size)

@@ -24,6 +24,8 @@ from tests.kit.real.tcp_proxy import Proxy
 from tests.kit.stores.object_servers import Bucket, Store
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 
 class Janitor:
     """Runs the two commands in turn, whatever happens to the cluster, until the context ends."""
@@ -122,7 +124,6 @@ def test_nothing_alive_is_deleted_and_nothing_is_left(home: Path, budget: Budget
     crash(home, budget)
 
 
-@pytest.mark.full
 def test_nothing_alive_is_deleted_while_the_store_comes_and_goes(home: Path, moto: int, budget: Budget) -> None:
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store:
         crash(home, budget, store, unsteady(proxy, budget.seed))

@@ -15,6 +15,8 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.real.cluster import Cluster, connect
 
+pytestmark = pytest.mark.full
+
 FILES = 5000
 PER_DIRECTORY = 1000
 CRED = pb.Cred(enforce=True)
@@ -52,7 +54,6 @@ async def clone_beside_creates(url: str) -> tuple[int, set[int]]:
     return answer.result().count, set(progress)
 
 
-@pytest.mark.full
 def test_others_are_served_between_the_steps_of_a_clone(home: Path) -> None:
     with Cluster(home) as running:
         running.start()

@@ -24,6 +24,8 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
 from tests.system.volume import slow_steps
 
+pytestmark = pytest.mark.full
+
 SIZES: Final = (1, 100, 5000, 200_000)
 WORKERS: Final = 8  # each spends most of its time in the delays
 
@@ -247,7 +249,6 @@ def test_every_change_shows_at_once_on_another_mount(mounts: list[Path], budget:
         change_and_look(mounts, seed, 100)
 
 
-@pytest.mark.full
 def test_changes_of_several_programs_show_at_once(mounts: list[Path], budget: Budget) -> None:
     with ThreadPoolExecutor(WORKERS) as workers:
         for seed in budget.seeds():

@@ -8,9 +8,13 @@ import os
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.full
 
 
 def cluster_at(home: Path, store: str) -> Cluster:

@@ -18,6 +18,8 @@ from tests.kit.real.cluster import Cluster, answer
 from tests.kit.real.spills import spill
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 BLOCKS = "*_0_*"
 
 
@@ -37,7 +39,6 @@ def contents_of(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
-@pytest.mark.full
 def test_more_spilled_data_than_a_frame_or_log_entry_holds(home: Path) -> None:
     with Cluster(home) as cluster, ExitStack() as stack:
         cluster.start("--block-size", "256KiB")

@@ -22,6 +22,8 @@ from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import NO_KEYS, StrictS3, place
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 FILES = {str(at): random.Random(at).randbytes(size) for at, size in enumerate([*[20_000] * 30, 5 << 20])}
 
 
@@ -69,7 +71,6 @@ def test_running_mounts_follow_and_new_ones_need_no_keys(home: Path, s3: StrictS
         assert not any("X-Amz-Signature" in cluster.log(name) for name in ("mnt", "new", "n1"))
 
 
-@pytest.mark.full
 def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictS3) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
@@ -104,7 +105,6 @@ def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictS3) -> None:
             keelfs(command, cluster.url)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("has_store", [False, True])
 @pytest.mark.rotating(2)
 def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictS3, has_store: bool) -> None:
@@ -130,7 +130,6 @@ def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictS3, has_store: bool
             assert all(is_complete(there / name) for name in "abc")
 
 
-@pytest.mark.full
 def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictS3) -> None:
     with Cluster(home, 3, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
@@ -146,7 +145,6 @@ def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictS3) -> None:
         wait_for(lambda: not blocks(place(s3)), "the leader to delete the objects")
 
 
-@pytest.mark.full
 def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: StrictS3) -> None:
     key = ("--key-file", home / "key")
     keelfs("volume", "key", "create", key[1])
@@ -161,7 +159,6 @@ def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: 
         assert not s3.presigned
 
 
-@pytest.mark.full
 def test_a_writer_sees_no_error_while_its_volume_moves_to_another_group_whose_leader_changes(home: Path, s3: StrictS3) -> None:
     with Cluster(home, 3, store=place(s3), groups=2) as cluster:
         cluster.start("--data-access", "presigned", "--group", 1)

@@ -46,6 +46,7 @@ def noise(size: int, seed: int = 0) -> bytes:
     return random.Random(seed).randbytes(size)
 
 
+@pytest.mark.full
 def test_a_url_with_several_nodes_can_be_mounted(pair: Cluster, lib: Path) -> None:
     url = pair.url.replace(pair.address, f"{pair.address},127.0.0.1:1")
     assert (pair.mount("several", "--driver", "pyfuse3", url=url) / lib.name).is_dir()
@@ -76,6 +77,7 @@ def test_files(lib: Path, raw: Path) -> None:
     assert (lib / "f").read_bytes() == (raw / "f").read_bytes() == b"short"
 
 
+@pytest.mark.full
 def test_names_and_attributes(lib: Path, raw: Path) -> None:
     (lib / "d/e").mkdir(parents=True)
     for number in range(500):
@@ -116,6 +118,7 @@ def test_a_file_without_a_name(lib: Path) -> None:
     assert os.listdir(lib) == []
 
 
+@pytest.mark.full
 def test_close_to_open_with_the_other_driver(lib: Path, raw: Path) -> None:
     (lib / "f").touch()
     wait_for((raw / "f").exists, "the file on the other mount")
@@ -127,6 +130,7 @@ def test_close_to_open_with_the_other_driver(lib: Path, raw: Path) -> None:
             assert (reader / "f").read_bytes() == data, turn
 
 
+@pytest.mark.full
 def test_the_end_stores_everything(pair: Cluster) -> None:
     """Last: by umount, and by SIGTERM."""
     (pair.home / "lib/last").write_bytes(noise(2_000_000, 1))

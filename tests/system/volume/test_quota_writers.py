@@ -26,6 +26,8 @@ from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
 from tests.kit.real.users import ALICE, as_user, become
 from tests.kit.waiting import let_pass, wait_for
 
+pytestmark = pytest.mark.full
+
 WRITERS = 16
 MIB = 1 << 20
 
@@ -111,7 +113,6 @@ def test_sixteen_writers_fill_a_directory_to_its_limit(pair: Cluster) -> None:
         run(client, VOLUME, [pair.home / "a", pair.home / "b"], 32 * MIB)
 
 
-@pytest.mark.full
 def test_a_limit_holds_through_the_loss_of_leaders(home: Path) -> None:
     """What was reserved is lost with the leader; clients ask again for what they hold."""
     with Cluster(home, 3) as cluster:
@@ -150,7 +151,6 @@ def add_files(folder: Path, count: int | None) -> int:
     return number + 1
 
 
-@pytest.mark.full
 @pytest.mark.skipif(DURABILITY != "async", reason="needs leases")
 def test_leaseholders_fill_the_quota_of_a_user_exactly_through_a_failover(home: Path) -> None:
     with Cluster(home, 3) as cluster:

@@ -82,8 +82,8 @@ def work_on(drill: Drill, root: Path, *, has_removed: bool) -> None:
     assert removed(drill, root) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["file", "s3"])
-@pytest.mark.sampled(2)
 def test_a_volume_with_everything_comes_back(kind: str, home: Path, request: pytest.FixtureRequest) -> None:
     store = Folder(home / "objects") if kind == "file" else Bucket(cast("int", request.getfixturevalue("moto")))
     with Cluster(home, store=store.url, env=store.env) as cluster:

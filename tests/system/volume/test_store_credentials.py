@@ -21,6 +21,8 @@ from tests.kit.stores.object_servers import CREDENTIALS, Bucket
 from tests.kit.stores.strict_s3 import StrictS3, place
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 
 def test_a_read_only_mount_needs_keys_that_read_and_no_more(moto: int, home: Path) -> None:
     with (
@@ -101,7 +103,6 @@ def test_two_spellings_of_one_bucket_are_one_place(moto: int, monkeypatch: pytes
                 assert ownership.same_place(store, other) is is_same
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("access", ["direct", "presigned"])
 def test_the_mount_helper_would_wait_for_a_store_that_is_down(home: Path, access: str) -> None:
     with ExitStack() as running:

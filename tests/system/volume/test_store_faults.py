@@ -78,7 +78,7 @@ DAMAGE: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.full
 def test_damaged_objects_are_errors_and_never_wrong_bytes(store: Store, home: Path) -> None:
     data = noise(3 * BLOCK)
     with volume_on(store, home) as cluster:
@@ -109,6 +109,7 @@ def test_damaged_objects_are_errors_and_never_wrong_bytes(store: Store, home: Pa
             assert path.read_bytes() == data, what
 
 
+@pytest.mark.full
 def test_a_damaged_block_in_the_disk_cache_is_healed_from_the_store(moto: int, home: Path) -> None:
     data = noise(3 * BLOCK + 500_000)
     with closing(Bucket(moto)) as store, volume_on(store, home) as cluster:
@@ -128,6 +129,7 @@ def test_a_damaged_block_in_the_disk_cache_is_healed_from_the_store(moto: int, h
         assert {path: path.read_bytes() for path in cached} == good
 
 
+@pytest.mark.full
 def test_a_cache_of_another_volume_is_not_believed(moto: int, home: Path) -> None:
     """The volume is destroyed and made anew on the same store: the keys come again, the bytes do not."""
     with closing(Bucket(moto)) as store, volume_on(store, home) as cluster:
@@ -144,7 +146,8 @@ def test_a_cache_of_another_volume_is_not_believed(moto: int, home: Path) -> Non
 # --- a store that is away
 
 
-@pytest.mark.parametrize("seconds", [4, pytest.param(27, marks=pytest.mark.full)])  # below a reader's deadline
+@pytest.mark.full
+@pytest.mark.parametrize("seconds", [4, 27])  # below a reader's deadline
 def test_writers_and_readers_wait_for_a_store_that_is_away(home: Path, moto: int, seconds: float) -> None:
     """The store goes away under writers and readers, and comes back."""
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store, volume_on(store, home) as cluster:
@@ -206,6 +209,7 @@ def test_after_the_deadline_reading_and_writing_are_errors_until_the_store_is_ba
         assert path.read_bytes() == new.read_bytes() == data
 
 
+@pytest.mark.full
 def test_unmounting_waits_until_a_store_that_was_away_has_everything(home: Path, moto: int) -> None:
     """Data that nobody has fsynced either: the process that wrote it is gone, the file was never closed in order."""
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store, volume_on(store, home) as cluster:
@@ -235,6 +239,7 @@ def test_unmounting_waits_until_a_store_that_was_away_has_everything(home: Path,
 # --- a store that refuses
 
 
+@pytest.mark.full
 def test_a_store_that_cannot_be_written_refuses_the_mount(home: Path) -> None:
     (home / "a file").write_bytes(b"")
     (home / "f").mkdir()
@@ -256,6 +261,7 @@ def test_a_store_that_cannot_be_written_refuses_the_mount(home: Path) -> None:
             assert not os.path.ismount(home / "mnt")
 
 
+@pytest.mark.full
 def test_a_cache_directory_that_is_none_refuses_the_mount(home: Path, moto: int) -> None:
     with closing(Bucket(moto)) as store, volume_on(store, home) as cluster:
         (home / "file").touch()

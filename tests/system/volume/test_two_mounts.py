@@ -22,6 +22,8 @@ import pytest
 from tests.kit.real.cluster import Cluster
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 #: Far below the kernel's minute, far above what a loaded machine needs.
 SOON_S = 20.0
 
@@ -260,7 +262,7 @@ def test_programs_follow_each_other(a: Path, b: Path) -> None:
     assert stat.S_ISREG((a / "counter").stat().st_mode)
 
 
-@pytest.mark.parametrize("size", [pytest.param(100, marks=pytest.mark.full), 20_000])
+@pytest.mark.parametrize("size", [100, 20_000])
 def test_a_read_that_loses_its_connection_ends_where_another_mount_has_cut_the_file(
     pair: Cluster, a: Path, b: Path, size: int
 ) -> None:

@@ -8,11 +8,14 @@ import shutil
 import threading
 from pathlib import Path
 
+import pytest
+
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.waiting import let_pass
 
 
+@pytest.mark.full
 def test_a_volume_moves_while_it_is_written_to(home: Path) -> None:
     written: dict[str, bytes] = {}
     stop = threading.Event()
@@ -66,6 +69,7 @@ def test_another_spelling_of_the_store_copies_nothing(home: Path) -> None:
         assert (cluster.mountpoint / "f").read_bytes() == b"x" * 100_000
 
 
+@pytest.mark.full
 def test_a_volume_takes_along_what_it_shares_with_another_one(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()

@@ -18,6 +18,8 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.stores.object_servers import RADOS_PROGRAMS, Bucket, Folder, Processes, Store, start_moto, start_radosgw
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 BLOCK = 1 << 20
 
 
@@ -206,7 +208,6 @@ def test_direct_io(volume: Cluster, folder: Path) -> None:
     assert reread(volume, path) == data
 
 
-@pytest.mark.sampled(2)
 def test_everything_is_there_after_a_remount_with_a_cold_cache(volume: Cluster) -> None:
     """With whatever other tests have left."""
     for size in (0, 100, BLOCK, 3 * BLOCK + 5):

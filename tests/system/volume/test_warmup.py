@@ -24,6 +24,8 @@ from tests.kit.stores.lake import Lake
 from tests.kit.stores.object_servers import Bucket
 from tests.kit.waiting import wait_for
 
+pytestmark = pytest.mark.full
+
 MIB = 1 << 20
 SIZES = {"models/large": 9 * MIB, "models/deep/small": 100_000, "models/inline": 10, "other": 9 * MIB, "pinned": 6 * MIB}
 MODELS = 9 * MIB + 100_000
@@ -123,7 +125,6 @@ def test_a_huge_sparse_file_costs_only_its_data(site: Cluster, r: Path) -> None:
     assert warmup(r / "sparse")["fetched_bytes"] == 10_000
 
 
-@pytest.mark.full  # a stall of 10 s would end the count of misses
 def test_a_reader_of_samples_gets_the_rest_of_the_directory(site: Cluster, r: Path) -> None:
     (site.mountpoint / "samples").mkdir()
     for number in range(MISSES_MIN + 8):
@@ -219,7 +220,6 @@ def test_the_parts_of_a_group_share_a_large_file_and_other_parts_get_whole_files
         assert sum("large" in dict(part) for part in parts) == sharers
 
 
-@pytest.mark.full
 def test_parts_on_different_mounts_and_paths_fill_their_group_with_imported_files(site: Cluster, moto: int) -> None:
     with closing(Lake(moto)) as lake:
         sizes = {"large": 17 * MIB} | {f"packed/{number}": 10_000 + number for number in range(9)}

@@ -7,7 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 
+
+@pytest.mark.full
 def test_the_child_of_an_isolated_program_ignores_pythonpath_too(tmp_path: Path) -> None:
     """The package's programs run with -I. Their children loaded the user's libraries instead of the bundled ones."""
     (tmp_path / "typer.py").write_text("raise SystemExit")

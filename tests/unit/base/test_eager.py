@@ -97,6 +97,7 @@ def _uses_of_the_task(*folders: Path) -> list[str]:
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
 
 
+@pytest.mark.full
 def test_operations_do_not_depend_on_their_task() -> None:
     """A line that no operation reaches is exempt with `noqa: TID251` and the reason."""
     top = Path(keelfs.__file__).parent

@@ -24,12 +24,14 @@ print("alive")
 """
 
 
+@pytest.mark.full
 def test_a_log_that_cannot_be_written_ends_nothing() -> None:
     with open("/dev/full", "w") as full:
         done = subprocess.run([sys.executable, "-c", TALKS], stdout=subprocess.PIPE, stderr=full, text=True, check=False)
     assert done.stdout == "alive\n"
 
 
+@pytest.mark.full
 def test_a_log_whose_reader_is_gone_ends_nothing() -> None:
     with subprocess.Popen(["true"], stdin=subprocess.PIPE) as reader:
         reader.wait()
@@ -54,6 +56,7 @@ print("structlog" in sys.modules)
     return done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("setup", "expected"),
     [

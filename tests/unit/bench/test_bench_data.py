@@ -42,6 +42,7 @@ for thread in threads:
 """
 
 
+@pytest.mark.full
 def test_only_the_time_under_the_lock_counts(tmp_path):
     lock = LockTime(tmp_path / "lock")
     pid, start_s = subprocess.check_output([sys.executable, "-Sc", TWO_THREADS], env=os.environ | lock.environment).split()

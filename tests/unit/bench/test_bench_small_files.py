@@ -30,6 +30,7 @@ def test_a_speed_misses_its_goal_from_below() -> None:
     assert (str(slow), str(fast)) == ("| work | 3 | 6 | **2.00** | ≥ 2.5 |", "| work | 2 | 6 | 3.00 | ≥ 2.5 |")
 
 
+@pytest.mark.full
 def test_the_chart_in_the_readme_shows_the_recorded_table(tmp_path: Path) -> None:
     small_files.draw(recording.recorded(small_files.TABLE), tmp_path / "speed.svg")
     shown = words(small_files.CHART)

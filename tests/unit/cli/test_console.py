@@ -101,6 +101,7 @@ def test_any_time_that_a_file_can_have_is_a_date(seconds: int, shown: str) -> No
     assert console.time_text(seconds * 10**9 + 5) == f"{shown}.000000005 UTC"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("options", [(), ("--json",)])
 def test_output_that_finds_no_room_is_said_to(options: tuple[str, ...], tmp_path: Path) -> None:
     make_ca(tmp_path)

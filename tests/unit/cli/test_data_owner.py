@@ -144,6 +144,7 @@ def test_a_link_that_appears_after_the_check_is_not_copied(home: Path, monkeypat
     assert (home / "node.json").is_symlink()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("data", ["{home}/a/n1", "a/n1", "{home}-link/a/n1"])
 @pytest.mark.parametrize("replaced", ["a/n1/state/file", "a/n1/state", "a/n1", "a"])
 @in_own_thread

@@ -5,10 +5,13 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[3]
 _LITERAL = re.compile(r"(exit_code(=| [=!]= |: int = )|\b(_exit|exit|Exit|SystemExit)\()\d")
 
 
+@pytest.mark.full
 def test_no_exit_code_is_a_literal() -> None:
     files = {path.resolve() for top in ("keelfs", "fuseclient", "metaserver", "raft") for path in (ROOT / top).rglob("*.py")}
     assert len(files) > 100

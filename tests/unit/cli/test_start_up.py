@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
 import typer
 from typer.testing import CliRunner
 
@@ -72,6 +73,7 @@ print(*sorted(sys.modules.keys() - before))
 """
 
 
+@pytest.mark.full
 def test_a_mount_loads_nothing_of_administration_or_of_the_server(tmp_path: Path) -> None:
     """The command runs up to the point where it would connect."""
     code = (
@@ -83,6 +85,7 @@ def test_a_mount_loads_nothing_of_administration_or_of_the_server(tmp_path: Path
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.full
 def test_a_command_for_volumes_loads_no_operations() -> None:
     """They would take a tenth of the second in which `volume list` has to show 10,000 volumes."""
     code = "import sys, keelfs.cli.commands.volume, keelfs.admin.node.all_groups; sys.exit('keelfs.core.entry' in sys.modules)"
@@ -99,6 +102,7 @@ def test_a_users_commands_load_no_heavy_libraries(tmp_path: Path) -> None:
     assert done.stderr.count("cannot ask the mount") == len(COMMANDS) - 3, done.stderr
 
 
+@pytest.mark.full
 def test_help_and_the_tab_key_import_no_command() -> None:
     done = subprocess.run([sys.executable, "-c", _RUN_LISTS], capture_output=True, text=True, check=True)
     *shown, imported = done.stdout.splitlines()
@@ -122,6 +126,7 @@ def test_a_listed_command_is_loaded_when_the_line_reaches_it() -> None:
         assert expected in CliRunner().invoke(make_app(words), words, env=variables).output
 
 
+@pytest.mark.full
 def test_the_tab_key_offers_what_the_real_commands_would() -> None:
     def offers(command: Any) -> tuple[object, ...]:
         ctx = typer.Context(command)

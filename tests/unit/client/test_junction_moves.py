@@ -90,6 +90,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         yield Tree(top.one, inner, worker)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("after_takeover", [False, True])
 async def test_any_thread_removes_the_source_only_after_the_copy(tree: Tree, after_takeover: bool) -> None:
     junctions = await tree.begin_move()

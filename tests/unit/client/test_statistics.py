@@ -68,6 +68,7 @@ def test_every_request_of_the_kernel_has_a_group() -> None:
     assert {request_name(route.opcode) for route in routes(0).values()} | {*MOUNT_OPERATIONS} == set(GROUPS)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("tapped", [False, True])
 def test_counts_and_slow_requests_are_exact_and_the_rest_is_a_fair_sample(tapped: bool) -> None:
     meter, seen, before = make_meter(), [], [0] * 17
@@ -225,6 +226,7 @@ async def test_a_name_that_is_in_doubt_still_gives_its_path() -> None:
     assert paths.of(2) == "/mnt/d"
 
 
+@pytest.mark.full
 async def test_a_profile_says_how_little_a_full_ring_covers() -> None:
     meter, batches, now_s = make_meter(), [], time.monotonic()
     for number in reversed(range(SAMPLES_MAX + 10_000)):

@@ -81,6 +81,7 @@ _host = st.one_of(
 )
 
 
+@pytest.mark.full
 @given(
     st.lists(st.builds(Address, _host, st.integers(1, 65535)), min_size=1, max_size=4, unique=True),
     st.from_regex(r"\A[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z"),

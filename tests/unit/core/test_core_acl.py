@@ -49,6 +49,7 @@ def is_valid(entries: Acl) -> bool:
     return True
 
 
+@pytest.mark.full
 @given(lists())
 def test_bytes_are_those_that_the_kernel_knows(entries: Acl) -> None:
     value = acl.encode(entries)
@@ -62,6 +63,7 @@ def test_any_bytes_are_a_list_or_a_refusal(value: bytes) -> None:
         acl.require_valid(acl.decode(value))
 
 
+@pytest.mark.full
 @given(lists() | ANY)
 def test_a_list_is_good_when_its_tags_are_in_order(entries: Acl) -> None:
     letters = "".join(LETTERS[one.tag] for one in entries)
@@ -89,6 +91,7 @@ def test_the_longest_list_is_a_page() -> None:
     assert 4088 < len(acl.encode(entries)) <= 4096
 
 
+@pytest.mark.full
 @given(lists(), MODES)
 def test_a_chmod_leaves_a_list_that_has_the_mode(entries: Acl, mode: int) -> None:
     after = acl.with_mode(entries, mode)
@@ -100,6 +103,7 @@ def test_a_chmod_leaves_a_list_that_has_the_mode(entries: Acl, mode: int) -> Non
         assert [one for one in after if one.tag == GROUP_OBJ] == [one for one in entries if one.tag == GROUP_OBJ]
 
 
+@pytest.mark.full
 @given(lists(), MODES)
 def test_what_is_inherited_is_no_more_than_both(entries: Acl, mode: int) -> None:
     got = acl.inherit(entries, 0o100000 | mode)
@@ -111,6 +115,7 @@ def test_what_is_inherited_is_no_more_than_both(entries: Acl, mode: int) -> None
         assert all(mine.perm & ~given.perm == 0 for mine, given in zip(got.access, entries, strict=True))
 
 
+@pytest.mark.full
 @given(lists(), PERM, st.integers(1, 5), st.sets(st.integers(1, 5)))
 def test_access_is_as_acl_5_has_it(entries: Acl, want: int, uid: int, groups: set[int]) -> None:
     """acl(5), said once more with sets of rights: that of the first user of that name, else a group's that has all."""

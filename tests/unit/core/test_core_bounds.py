@@ -42,6 +42,7 @@ def used(world: World) -> int:
     return reads.statfs(world.txn, world.volume).usage.bytes
 
 
+@pytest.mark.full
 def test_the_attributes_of_an_inode_have_a_limit_that_dumps_and_clones_can_carry() -> None:
     world = World()
     ino = create(world, b"f")
@@ -72,6 +73,7 @@ def test_long_targets_of_symbolic_links_are_charged() -> None:
     check_reload(world.txn)
 
 
+@pytest.mark.full
 def test_a_limit_of_bytes_implies_one_of_inodes() -> None:
     world = World('{"capacity_bytes": 40960}')
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
@@ -108,6 +110,7 @@ def test_inline_data_that_a_truncation_leaves_whole_is_charged() -> None:
     assert invariants.check(world.txn) == []
 
 
+@pytest.mark.full
 def test_tiny_extents_are_charged() -> None:
     world = World('{"capacity_bytes": 65536}')
     ino = create(world, b"f")
@@ -140,6 +143,7 @@ def test_a_commit_takes_few_chunks_if_they_are_full() -> None:
     ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["reap", "sweep", "destroy"])
 def test_a_step_of_deletion_is_bounded_however_many_large_files_it_meets(how: str) -> None:
     world = World()
@@ -190,6 +194,7 @@ def with_locks_and_results(world: World, files: int, results: int) -> None:
     world.apply(*[Item(world.session, 1 + n, 0, e.FinishDeletes(())) for n in range(results)])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("keep", [False, True])
 def test_a_session_with_very_many_locks_and_results_closes_in_steps(keep: bool) -> None:
     world = World()
@@ -216,6 +221,7 @@ def test_a_volume_is_destroyed_after_its_sessions_have_closed_in_steps() -> None
     assert (list(world.txn.scan(keys.SESSION)), invariants.check(world.txn)) == ([], [])
 
 
+@pytest.mark.full
 def test_one_acknowledgement_deletes_a_limited_number_of_results() -> None:
     world, count = World(), machine.FORGET_MAX + 500
     with_locks_and_results(world, 0, count)

@@ -61,6 +61,7 @@ RESULTS = st.one_of(
 ).map(lambda fields: Result(*fields))
 
 
+@pytest.mark.full
 @given(INODES)
 def test_inode(inode: Inode) -> None:
     value = codec.encode_inode(inode)
@@ -82,6 +83,7 @@ def test_an_inode_is_made_and_encoded_by_position() -> None:
     )
 
 
+@pytest.mark.full
 @given(RESULTS)
 def test_result(result: Result) -> None:
     assert codec.decode_result(codec.encode_result(result)) == result
@@ -93,6 +95,7 @@ def test_entry(ino: int, kind: int, cookie: int, name: bytes) -> None:
     assert codec.decode_listing(codec.encode_listing(ino, kind, name)) == (ino, kind, name)
 
 
+@pytest.mark.full
 @given(U32, U64, st.binary(max_size=40), TEXT, I64, st.booleans(), U64)
 def test_records(small: int, large: int, secret: bytes, text: str, time: int, flag: bool, seq: int) -> None:
     session = SessionRecord(large, small, seq, secret, text, time, 5)
@@ -128,6 +131,7 @@ DECODERS: dict[str, Callable[[bytes], Any]] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", DECODERS)
 @given(value=st.binary(max_size=130) | st.binary(max_size=130).map(lambda tail: b"\x01" + tail))
 def test_damage_is_one_kind_of_error(name: str, value: bytes) -> None:
@@ -148,6 +152,7 @@ def test_a_ledger_with_acls_neither_on_nor_off_is_damage() -> None:
         codec.decode_ledger(value[:1] + value[1:].replace(b"\1", b"\2"))
 
 
+@pytest.mark.full
 @given(RESULTS, st.data())
 def test_a_cut_result_is_damage(result: Result, data: st.DataObject) -> None:
     value = codec.encode_result(result)

@@ -88,6 +88,7 @@ def test_what_is_not_made_of_whole_extents_is_refused(ranges: tuple[tuple[int, i
     assert file.row == before
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 50), st.integers(0, 25)), max_size=4).map(tuple))
 def test_any_ranges_are_taken_or_refused(ranges: tuple[tuple[int, int], ...]) -> None:
     """With the right digest; whatever a client sends, nothing else is raised and the state stays sound."""

@@ -107,6 +107,7 @@ class Tree(World):
         assert not invariants.check(self.txn)
 
 
+@pytest.mark.full
 def test_no_operation_makes_a_tree_deeper_than_the_limit() -> None:
     tree = Tree('{"trash_days": 1}')
     levels = tree.chain(b"top", DEPTH_MAX - LEASED_LEVELS)
@@ -130,6 +131,7 @@ def test_no_operation_makes_a_tree_deeper_than_the_limit() -> None:
     assert not tree.move(place, label, tree.root, b"top")
 
 
+@pytest.mark.full
 def test_a_deep_tree_with_a_link_on_each_level_is_written_cloned_and_removed_in_small_steps() -> None:
     tree = Tree()
     file = tree.create(tree.root, b"f")
@@ -150,6 +152,7 @@ def test_a_deep_tree_with_a_link_on_each_level_is_written_cloned_and_removed_in_
     tree.check()
 
 
+@pytest.mark.full
 def test_a_tree_that_was_deep_once_can_move_down() -> None:
     tree = Tree()
     levels = tree.chain(b"top", 1200)
@@ -184,6 +187,7 @@ def test_each_name_counts_as_an_inode(capacity: int, quota: int, error: int) -> 
     tree.check()
 
 
+@pytest.mark.full
 def test_the_directories_beyond_one_walk_are_charged_in_steps_whatever_happens_meanwhile() -> None:
     tree = Tree()
     file, places = tree.spread(2600)

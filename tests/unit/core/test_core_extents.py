@@ -27,6 +27,7 @@ CHANGES = st.lists(
 )
 
 
+@pytest.mark.full
 @given(CHANGES)
 def test_splice_is_painting_bytes(changes: list[tuple[str, int, int, int, bool]]) -> None:
     value = extents.EMPTY

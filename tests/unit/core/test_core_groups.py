@@ -18,6 +18,7 @@ from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("key", keys.FIRST_NUMBER)
 @pytest.mark.budget(quick_s=0.2, full_s=1)
 def test_groups_never_give_the_same_number(key: bytes, budget: Budget) -> None:

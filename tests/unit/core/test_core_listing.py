@@ -12,6 +12,8 @@ from keelfs.core.entry import ROOT
 from tests.kit.budget import Budget
 from tests.kit.core.core_world import DictTxn, World
 
+pytestmark = pytest.mark.full
+
 NAMES = [b"n%d" % number for number in range(12)]
 CHANGE = st.tuples(
     st.sampled_from(["create", "unlink", "within", "away", "back", "swap"]), st.sampled_from(NAMES), st.sampled_from(NAMES)

@@ -49,6 +49,7 @@ class NaiveLocks:
                 self.held[owner][part] = type_
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=5)
 def test_ranges_are_what_a_table_says(budget: Budget) -> None:
     @settings(max_examples=100)
@@ -421,6 +422,7 @@ def test_a_circle_through_an_open_file_is_no_deadlock() -> None:
     assert world.lock(world.session, 1, ino=world.other, wait=True)[1].count == 1
 
 
+@pytest.mark.full
 @settings(max_examples=300)
 @given(st.dictionaries(st.integers(0, 5), st.lists(st.integers(0, 5), max_size=3), max_size=6), st.integers(0, 5))
 def test_circles_are_what_a_closure_says(graph: dict[int, list[int]], start: int) -> None:
@@ -532,6 +534,7 @@ REQUESTS = st.builds(
 )
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=5)
 def test_the_first_request_that_is_not_blocked_is_always_granted_next(budget: Budget) -> None:
     @given(st.lists(REQUESTS, max_size=8), st.lists(REQUESTS, max_size=8))

@@ -18,6 +18,7 @@ from tests.kit.state_in_memory import MemoryStore
 from tests.unit.core.mirrored_core import NUMBERS, Copy, Source, change
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=10)
 def test_the_state_is_the_sources_at_every_index(budget: Budget) -> None:
     """Deliveries begin up to three records too early, as after a leader that proposed and died."""

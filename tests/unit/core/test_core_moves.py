@@ -60,8 +60,9 @@ def abort(cluster: Cluster) -> None:
             group.departure.abort("the test wants it")
 
 
+@pytest.mark.full
 @pytest.mark.rotating(3)
-@pytest.mark.parametrize(("seed", "stride"), [(1, 5), *[pytest.param(seed, 1, marks=pytest.mark.full) for seed in (2, 3, 4)]])
+@pytest.mark.parametrize(("seed", "stride"), [(1, 5), *[(seed, 1) for seed in (2, 3, 4)]])
 @pytest.mark.parametrize("kind", ["source crashes", "target crashes", "abort"])
 async def test_a_fault_at_any_step_leaves_one_owner_with_all_data(kind: str, seed: int, stride: int) -> None:
     owners = set()
@@ -98,12 +99,14 @@ async def move_back_and_forth(seed: int) -> None:
     assert cluster.move_in(cluster.owner).moves == moved
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=15)
 async def test_a_volume_moves_back_and_forth_through_many_faults(budget: Budget) -> None:
     for seed in budget.seeds():
         await move_back_and_forth(seed)
 
 
+@pytest.mark.full
 async def test_the_target_drops_its_notes_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each step began at the first note, and passed over all deleted ones."""
     cluster, starts, scan = Cluster(3), list[bytes](), DictTxn.scan
@@ -402,6 +405,7 @@ async def test_versions_and_numbers_still_grow_after_a_move() -> None:
     assert succession.versions_ahead(cluster.groups[2].txn) < 1_001_000
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["vol", "other2"])
 async def test_a_mirror_of_one_volume_gets_the_same_bytes_across_moves(name: str) -> None:
     """It skips the entries of other volumes, and gets the counters from its source."""

@@ -72,6 +72,7 @@ def check_random_pages(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
             assert listed(world, ino, start, limit) == [one for one in places if one >= start], (start, limit)
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=5)
 def test_pages_equal_a_sorted_list(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in budget.seeds():

@@ -77,6 +77,7 @@ def test_a_rename_onto_the_same_file_returns_each_directory_once() -> None:
         assert result == e.Result(inode=script.inode("/f"), parent=script.inode("/"), parent2=parent2)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("move", "refused"),
     [

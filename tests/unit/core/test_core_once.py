@@ -49,6 +49,7 @@ def ops(draw: st.DrawFn) -> e.Op:
     )
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=5)
 def test_resent_items_change_nothing_and_get_the_first_result(budget: Budget) -> None:
     @given(st.lists(ops(), min_size=1, max_size=25), st.data())
@@ -70,6 +71,7 @@ def test_resent_items_change_nothing_and_get_the_first_result(budget: Budget) ->
     budget.run_property(check)
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=5)
 def test_how_items_are_cut_into_entries_does_not_matter_to_replay(budget: Budget) -> None:
     @given(st.lists(ops(), min_size=1, max_size=30))
@@ -189,6 +191,7 @@ def test_another_format_is_refused() -> None:
         machine.require_format(world.txn)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("flags", [e.RENAME_NOREPLACE, 0])
 def test_a_big_volume_is_taken_apart_in_steps_that_each_leave_a_sound_state(flags: int) -> None:
     world = World()

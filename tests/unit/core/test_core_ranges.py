@@ -298,6 +298,7 @@ def test_refusals_of_fallocate(mode: int, offset: int, length: int, number: int)
 PEBIBYTE = 1 << 50
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mode", [0, KEEP_SIZE, ZERO_RANGE, ZERO_RANGE | KEEP_SIZE])
 @pytest.mark.parametrize("size", [2 << 40, PEBIBYTE, FILE_SIZE_MAX - 5])
 def test_a_range_of_any_size_is_allocated_by_a_few_records(mode: int, size: int) -> None:

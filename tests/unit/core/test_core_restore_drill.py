@@ -128,6 +128,7 @@ def work_on(world: World, below: str, *, has_trash: bool) -> None:
         assert invariants.check(world.txn) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("on", COMBINATIONS, ids=lambda on: "+".join(sorted(on)) or "nothing")
 @pytest.mark.parametrize("path", ["", "d"], ids=["volume", "directory"])
 def test_a_restored_dump_is_complete_and_writable(path: str, on: frozenset[str]) -> None:

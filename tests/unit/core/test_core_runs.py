@@ -164,6 +164,7 @@ def state(world: World) -> dict[bytes, object]:
     return found
 
 
+@pytest.mark.full
 def test_a_run_does_what_its_single_changes_do(budget: Budget) -> None:
     outcomes, rounds = Counter[int](), 0
     for seed in budget.seeds(*range(80)):  # these reach each of the errors below
@@ -238,6 +239,7 @@ def test_a_run_with_many_modes_under_a_long_acl_is_too_much_work() -> None:
     assert len(world.do(run_of(*[replace(one, mode=0) for one in files])).parts) == 256
 
 
+@pytest.mark.full
 def test_a_run_of_removals_deep_in_a_tree_is_too_much_work() -> None:
     world = World()
     deepest = world.root

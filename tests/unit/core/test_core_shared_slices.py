@@ -84,6 +84,7 @@ def test_inline_bytes_are_for_the_start_of_a_file() -> None:
     assert commit(world, ino, e.NewSlice(1, 0, first + 1, 100, 0, 100, b"i" * 100)) == errno.EINVAL
 
 
+@pytest.mark.full
 @pytest.mark.budget(quick_s=0.2, full_s=1)
 def test_against_a_map_of_bytes(budget: Budget) -> None:
     """Random packs over a small range: every byte comes from where the last write put it, and what is freed is unreferenced."""

@@ -104,6 +104,7 @@ async def require_exact(seed: int, steps: int) -> int:
     return count
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=15)
 @pytest.mark.parametrize("is_vague", [False, True])
 async def test_a_diff_equals_a_comparison_of_copies(budget: Budget, is_vague: bool, monkeypatch: pytest.MonkeyPatch) -> None:

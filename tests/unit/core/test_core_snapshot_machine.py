@@ -174,6 +174,7 @@ def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[type]:
     return one.done
 
 
+@pytest.mark.full
 def test_each_snapshot_equals_a_copy_of_its_moment_whatever_the_operation() -> None:
     """The seeds are fixed, because together they must reach every operation."""
     done = sum([run(seed, 200) for seed in range(4)], Counter[type]())

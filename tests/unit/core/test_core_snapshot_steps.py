@@ -70,6 +70,7 @@ class Deep:
         ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("snapshots", [1, SIZE])
 def test_no_step_saves_more_than_a_few_keys(snapshots: int) -> None:
     deep = Deep(snapshots)
@@ -84,6 +85,7 @@ def test_no_step_saves_more_than_a_few_keys(snapshots: int) -> None:
         deep.store.take_back()
 
 
+@pytest.mark.full
 def test_many_snapshots_do_not_multiply_the_writes_of_a_deep_change(monkeypatch: pytest.MonkeyPatch) -> None:
     """They reach the store in one step."""
     monkeypatch.setattr("keelfs.core.snapshots.preserving._NOTES_MAX", SIZE)

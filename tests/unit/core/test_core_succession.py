@@ -108,6 +108,7 @@ def own(copy: Copy, op: Any, previous: int) -> MirrorRecord:
     return MirrorRecord(previous, copy.store.digest, b"", entry)
 
 
+@pytest.mark.full
 @settings(max_examples=40, deadline=None)
 @given(
     changes=st.lists(st.tuples(NUMBERS, NUMBERS, NUMBERS, st.integers(0, 1)), min_size=3, max_size=20),

@@ -179,6 +179,7 @@ def without_counters(state: State) -> State:
 NUMBERS = st.integers(0, 40)
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=10)
 def test_a_part_is_what_it_was_at_the_source(budget: Budget) -> None:
     @settings(max_examples=30)

@@ -42,6 +42,7 @@ async def scene(home: Path) -> AsyncIterator[Scene]:
         yield made
 
 
+@pytest.mark.full
 async def test_the_driver_says_what_it_is_and_offers(scene: Scene) -> None:
     identity = csi_pb2_grpc.IdentityStub(scene.channel)
     info = await identity.GetPluginInfo(csi.GetPluginInfoRequest())
@@ -155,6 +156,7 @@ async def test_a_wrong_creation_gets_its_code_and_leaves_nothing(scene: Scene) -
     await require_codes(scene, rows)
 
 
+@pytest.mark.full
 async def test_missing_wrong_and_foreign_arguments_get_their_codes_and_change_nothing(scene: Scene) -> None:
     rows = [(method, CALLS[method][0] | fields, code) for method, fields, code in WRONG]
     for method, (valid, key, unknown) in CALLS.items():
@@ -168,6 +170,7 @@ async def test_missing_wrong_and_foreign_arguments_get_their_codes_and_change_no
     await require_codes(scene, rows)
 
 
+@pytest.mark.full
 async def test_a_wrong_secret_gets_its_code_and_changes_nothing(scene: Scene) -> None:
     await scene.site.grant("squashed", path=b"k8s", quotas=True, users=(7,), groups=(7,), squash=True)
     await scene.site.grant("weak", path=b"k8s")
@@ -275,9 +278,9 @@ class Crashes:
         return step
 
 
+@pytest.mark.full
 @pytest.mark.rotating(4)
 @pytest.mark.parametrize(("name", "then"), CRASHES)
-@pytest.mark.sampled(3)
 async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
     scene: Scene, name: str, then: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -302,8 +305,8 @@ async def test_after_a_crash_at_any_step_the_call_can_be_repeated_or_undone(
     assert count > 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.sampled(3)
 async def test_a_call_outlives_its_caller_and_excludes_others_meanwhile(
     scene: Scene, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -333,9 +336,9 @@ async def test_a_call_outlives_its_caller_and_excludes_others_meanwhile(
     assert await scene.state() == start
 
 
+@pytest.mark.full
 @pytest.mark.rotating(2)
 @pytest.mark.parametrize("name", ["create", "restore", "expand", "delete", "snapshot", "delete a snapshot"])
-@pytest.mark.sampled(3)
 async def test_several_controllers_may_run_the_same_call_at_once(scene: Scene, name: str) -> None:
     step, start = steps(scene)[name], await scene.state()
     method, fields = step.call
@@ -372,6 +375,7 @@ async def test_after_a_crash_at_any_step_the_last_reader_still_takes_its_snapsho
     assert count > 5
 
 
+@pytest.mark.full
 async def test_a_reader_that_races_with_the_deletion_is_refused_and_leaves_nothing(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -401,6 +405,7 @@ async def test_a_reader_that_races_with_the_deletion_is_refused_and_leaves_nothi
     assert not [one for one in await scene.state() if "snapshot-a" in one or "pvc-b" in one]
 
 
+@pytest.mark.full
 async def test_of_claims_that_race_for_one_path_only_one_gets_it(scene: Scene) -> None:
     pattern, start = {"pathPattern": "${pvc.namespace}/${pvc.name}"}, await scene.state()
     codes = await asyncio.gather(*(outcome(scene.create(f"pvc-{number}", pattern)) for number in range(6)))
@@ -412,6 +417,7 @@ async def test_of_claims_that_race_for_one_path_only_one_gets_it(scene: Scene) -
     assert await scene.state() == start | made
 
 
+@pytest.mark.full
 async def test_slow_claims_of_one_namespace_leave_workers_for_the_others(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     begun, gate = [], asyncio.Event()
 

@@ -36,6 +36,7 @@ def warned(api: AsyncMock) -> list[tuple[str, str]]:
     return [(call.args[0]["metadata"]["namespace"], call.args[1]) for call in api.event.mock_calls]
 
 
+@pytest.mark.full
 async def test_an_unexpected_failure_with_one_secret_hides_no_other_claim(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "_quotas", AsyncMock(side_effect=[ValueError(), {}]))
     await health.check(api := api_with("first", "next"))

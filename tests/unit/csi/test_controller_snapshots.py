@@ -38,6 +38,7 @@ async def listed(scene: Scene, **fields: Any) -> list[csi.Snapshot]:
     return [entry.snapshot for entry in (await scene.call("ListSnapshots", **fields)).entries]
 
 
+@pytest.mark.full
 async def test_a_snapshot_without_room_is_refused_for_good_and_a_deletion_makes_room(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -53,6 +54,7 @@ async def test_a_snapshot_without_room_is_refused_for_good_and_a_deletion_makes_
     assert not await scene.snapshots()
 
 
+@pytest.mark.full
 async def test_a_failure_is_not_final_if_the_snapshot_exists(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the snapshotter would forget the snapshot, and the claim would pay for it for ever."""
     with monkeypatch.context() as patched:
@@ -63,6 +65,7 @@ async def test_a_failure_is_not_final_if_the_snapshot_exists(scene: Scene, monke
     assert await scene.snapshots() == {"s kubernetes"}
 
 
+@pytest.mark.full
 async def test_a_claim_of_the_restore_size_has_the_space_of_its_source(scene: Scene) -> None:
     await scene.site.grant("snapshotter", path=b"k8s", snapshots=True)
     assert (await cut(scene, "empty", secrets=scene.secret("snapshotter"))).size_bytes == MIB

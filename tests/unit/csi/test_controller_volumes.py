@@ -37,6 +37,7 @@ async def scene(home: Path) -> AsyncIterator[Scene]:
         yield made
 
 
+@pytest.mark.full
 async def test_a_new_directory_has_its_owner_mode_and_exact_quota(scene: Scene) -> None:
     given = {"directory": "k8s/new", "pathPattern": "${pvc.namespace}/${pvc.name}", "uid": "7", "gid": "8", "mode": "2770"}
     made = await scene.create("pvc-a", given | {"cache": "emptyDir", "inodes": "3"})
@@ -53,6 +54,7 @@ async def test_a_new_directory_has_its_owner_mode_and_exact_quota(scene: Scene) 
     assert (await scene.root.change(mkdir=pb.MkDir(parent=found.ino, name=b"fourth"))).errno == errno.EDQUOT
 
 
+@pytest.mark.full
 async def test_the_servers_know_the_claim_of_a_directory_and_a_clone_does_not_keep_it(scene: Scene) -> None:
     made = await scene.create("pvc-a")
     await scene.create("pvc-b", {names.CLAIM_NAME: "copy.1"}, **source(made.volume_id))
@@ -63,6 +65,7 @@ async def test_the_servers_know_the_claim_of_a_directory_and_a_clone_does_not_ke
     assert [told[one.attached.session] for one in mounts] == ["team/data", "team/copy.1", ""]
 
 
+@pytest.mark.full
 async def test_a_claim_gets_the_policy_of_its_own_class(scene: Scene) -> None:
     purge = {"policy": "remove unused=30d"}
     async with scene.site.admin.admin_stub() as stub:
@@ -78,6 +81,7 @@ async def test_a_claim_gets_the_policy_of_its_own_class(scene: Scene) -> None:
     assert [(one.path, one.policy) for one in found] == [(b"/k8s/pvc-a", purge["policy"])]
 
 
+@pytest.mark.full
 async def test_a_claim_has_a_limit_of_inodes_that_grows_with_it(scene: Scene) -> None:
     made = await scene.create("pvc-a")
     asked = admin_pb2.QuotaRequest(volume="vol", path=b"k8s/pvc-a")
@@ -87,6 +91,7 @@ async def test_a_claim_has_a_limit_of_inodes_that_grows_with_it(scene: Scene) ->
         assert (await stub.GetQuota(asked)).limits.inodes == 8192 + 1024
 
 
+@pytest.mark.full
 async def test_any_name_and_no_capacity_will_do(scene: Scene) -> None:
     made = await scene.create("../ünï code/" + "x" * 100, capacity_range=None)
     assert made.capacity_bytes == 0
@@ -104,6 +109,7 @@ async def test_every_access_mode_is_confirmed_but_no_block_volume(scene: Scene) 
     assert "block" in answer.message
 
 
+@pytest.mark.full
 async def test_a_class_may_keep_its_pods_where_the_caches_are(scene: Scene) -> None:
     a, b = (csi.Topology(segments={"zone": zone}) for zone in "ab")
     wanted = csi.TopologyRequirement(requisite=[a, b], preferred=[b, a])
@@ -157,6 +163,7 @@ async def test_a_clone_beyond_the_limit_of_the_class_leaves_nothing(scene: Scene
     await scene.create("pvc-b", **reading("vol/k8s@s"))
 
 
+@pytest.mark.full
 async def test_read_only_claims_mount_their_snapshot_and_the_last_user_takes_it_along(scene: Scene) -> None:
     start, made = await scene.state(), await scene.create("pvc-a")
     await scene.fill("k8s/pvc-a/file", 8192)
@@ -196,6 +203,7 @@ async def test_read_only_claims_mount_their_snapshot_and_the_last_user_takes_it_
     assert {one for one in await scene.state() if not one.startswith((".trash", "k8s/other"))} == start - {".trash"}
 
 
+@pytest.mark.full
 async def test_a_refused_snapshot_names_the_remedy_and_leaves_nothing(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     cut = {"name": "s", "source_volume_id": (await scene.create("pvc-a")).volume_id}
     await scene.mkdir("k8s/pvc-a/.snapshots")
@@ -210,6 +218,7 @@ async def test_a_refused_snapshot_names_the_remedy_and_leaves_nothing(scene: Sce
     assert await scene.state() == before
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("reclaim", "is_kept"), [("trash", True), ("remove", False)])
 async def test_reclaim_decides_whether_the_trash_keeps_the_data(scene: Scene, reclaim: str, is_kept: bool) -> None:
     admin = scene.secret("admin")
@@ -222,6 +231,7 @@ async def test_reclaim_decides_whether_the_trash_keeps_the_data(scene: Scene, re
     assert len([path for path in await scene.paths(".trash") if path.endswith("/file")]) == is_kept
 
 
+@pytest.mark.full
 async def test_a_directory_that_has_taken_the_place_of_a_claim_is_left_alone(scene: Scene) -> None:
     made = await scene.create("pvc-a")
     await scene.move("k8s/pvc-a", "k8s/moved")
@@ -234,6 +244,7 @@ async def test_a_directory_that_has_taken_the_place_of_a_claim_is_left_alone(sce
     assert {"k8s/pvc-a", "k8s/moved"} <= await scene.state()
 
 
+@pytest.mark.full
 async def test_a_directory_that_takes_the_place_during_the_deletion_is_left_alone(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -257,6 +268,7 @@ async def test_a_symbolic_link_in_the_path_is_not_followed(scene: Scene) -> None
         await scene.create("pvc-a", {"pathPattern": "${pvc.namespace}/${pvc.name}"})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("path", "note"), [("k8s/pvc-a", claims.MARK), ("k8s/.csi/volumes/pvc-a", catalog.MADE)])
 async def test_a_claim_is_recognized_after_a_pod_has_changed_its_mark_or_a_backup_its_inode(
     scene: Scene, path: str, note: bytes
@@ -286,6 +298,7 @@ async def test_a_volume_of_its_own_goes_with_its_objects_but_not_while_it_is_mou
     assert await scene.state() == start
 
 
+@pytest.mark.full
 async def test_a_volume_of_its_own_keeps_its_objects_while_a_backup_lists_it(
     scene: Scene, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -316,6 +329,7 @@ async def test_a_volume_of_its_own_keeps_its_objects_while_a_backup_lists_it(
     assert (await scene.state(), is_listed()) == (start, False)
 
 
+@pytest.mark.full
 async def test_a_volume_of_its_own_is_encrypted_with_the_first_key_of_the_secret(scene: Scene) -> None:
     keys = [bytes([number]) * 32 for number in (1, 2)]
     admin = scene.secret("admin") | {VOLUME_KEY: "\n".join(key.hex() for key in keys)}
@@ -327,6 +341,7 @@ async def test_a_volume_of_its_own_is_encrypted_with_the_first_key_of_the_secret
     assert encryption.unwrap(keys[:1], "the first key")
 
 
+@pytest.mark.full
 async def test_a_foreign_volume_of_the_same_name_is_neither_used_nor_destroyed(scene: Scene) -> None:
     store, admin = f"file://{scene.store}", scene.secret("admin")
     await scene.site.admin.make_volume("csi-pvc-a", store=store)

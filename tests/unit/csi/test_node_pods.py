@@ -85,6 +85,7 @@ async def test_a_mount_pod_gets_the_slot_of_the_placeholder(node: FullNode) -> N
     assert (node.asked, node.reconciler.trouble, [pod["status"] for pod in node.pods.values()]) == (1, None, [{}])
 
 
+@pytest.mark.full
 async def test_without_a_placeholder_a_mount_pod_keeps_its_place_in_the_queue_and_says_why(node: FullNode) -> None:
     node.has_placeholder = False
     await node.run(2)

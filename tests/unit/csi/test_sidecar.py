@@ -74,6 +74,7 @@ def secrets_of(found):
 # --- admission
 
 
+@pytest.mark.full
 async def test_the_charts_variables_and_volumes_reach_only_the_container_that_uses_the_store(api, monkeypatch):
     variable, volume = {"name": "HTTPS_PROXY", "value": "http://proxy"}, {"name": "ca", "configMap": {"name": "ca"}}
     additions = ContainerOptions(env=[variable], volumes=[volume], volumeMounts=[{"name": "ca", "mountPath": "/ca"}])
@@ -153,6 +154,7 @@ def amounts(found, name):
     return [one["resources"][side].get(name) for one in sidecars[1:3] for side in ("requests", "limits")]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("requests", "limits", "cpu", "memory"),
     [
@@ -243,6 +245,7 @@ async def test_claims_beyond_the_limit_are_not_skipped_silently(server, api, mon
     assert "only the first 1 claims" in (await review(api, pod("app", "data", "more")))["warnings"][0]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("change", "why"), [({"hostUsers": False}, "user namespace"), ({"initContainers": [{"name": "keelfs-mounter"}]}, "rename")]
 )
@@ -283,6 +286,7 @@ async def app(api):
     return await admitted(api, pod("app", "data"))
 
 
+@pytest.mark.full
 async def test_a_token_covers_only_the_claim_and_no_key_leaves_the_driver(server, renewal, app):
     data = await renewal.round(app)
     limits = [tokens.parse(data[key]).limit for key in ("token", "read-only-token")]
@@ -313,6 +317,7 @@ async def test_the_key_of_a_volume_reaches_only_the_namespaces_that_its_secret_n
     assert (await renewal.round(app, after_s=TTL_S / 2))[VOLUME_KEY] == second + first
 
 
+@pytest.mark.full
 async def test_a_token_is_renewed_early_with_the_same_label_and_only_while_a_pod_uses_it(renewal, app):
     first = await renewal.round(app)
     assert await renewal.round(app, after_s=TTL_S / 4) == first
@@ -322,6 +327,7 @@ async def test_a_token_is_renewed_early_with_the_same_label_and_only_while_a_pod
     assert await renewal.round(after_s=TTL_S) == second
 
 
+@pytest.mark.full
 async def test_a_new_pod_brings_a_deleted_secret_back(server, api, renewal, app):
     await renewal.round(app)
     server.put(server.all("secrets")[-1], change="DELETED")
@@ -334,12 +340,14 @@ async def test_the_tokens_cover_the_attached_volumes_of_a_static_volume(server, 
     assert {tokens.parse(data[key]).attached for key in ("token", "read-only-token")} == {("corpus", "models")}
 
 
+@pytest.mark.full
 async def test_a_read_only_volume_gives_no_writable_token(server, renewal, app):
     server.all("persistentvolumes")[0]["spec"]["csi"]["readOnly"] = True
     data = await renewal.round(app)
     assert (tokens.parse(data["token"]).limit.mode, data["options"]) == ("read-only", "ro")
 
 
+@pytest.mark.full
 async def test_a_claim_that_names_the_volume_of_another_tenant_gets_no_token(server, renewal, app):
     own, _ = bound("data")
     own["spec"]["volumeName"] = "pv-victim-data"

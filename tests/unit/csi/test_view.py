@@ -205,6 +205,7 @@ HEALTHY = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.key)
 def test_each_rule_explains_the_pod_that_suffers(rule):
     made = survey(*CASES[rule.key], limits=LIMITS.get(rule.key, ()))

@@ -201,6 +201,7 @@ def test_costs_are_spread_over_time():
     assert [pace.charge(answers.BURST_S), pace.charge(1)] == [0, 1]
 
 
+@pytest.mark.full
 @given(st.lists(st.sampled_from([0, 1, 1, 3, 70, 400]), max_size=40), st.sampled_from(["", "item0"]))
 def test_a_search_finds_each_change_once_however_large_the_entries_are(sizes, text):
     clock = Clock()

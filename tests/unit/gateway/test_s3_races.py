@@ -14,6 +14,7 @@ from keelfs.gateway.webdav.changes import always
 from tests.kit.servers.local_volume import local_volume
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("after", ["make_directory", "attribute"])
 async def test_a_directorys_key_outlasts_a_key_below_it_that_is_put_or_deleted_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, after: str

@@ -65,6 +65,7 @@ def listed(seed: int) -> tuple[list[Operation], list[str]]:
     return Run(seed).history(300, directory.choose, directory.apply), sorted(directory.names)
 
 
+@pytest.mark.full
 @MANY
 @given(SEEDS)
 def test_sets(seed: int) -> None:

@@ -39,6 +39,7 @@ def test_a_flipped_bit_of_a_log_is_found_out(tmp_path: Path, seed: int) -> None:
         recover(RealDisk(), str(tmp_path / "wal"), owner)
 
 
+@pytest.mark.full
 def test_a_write_that_landed_in_part_is_cut_off_and_nothing_else(tmp_path: Path) -> None:
     disk, landed = RealDisk(), 0
     for seed in range(30):

@@ -88,6 +88,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
     return sorted(made, key=lambda operation: operation.called)
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=5)
 def test_it_agrees_with_trying_all_orders(budget: Budget) -> None:
     @settings(max_examples=100)
@@ -103,6 +104,7 @@ def test_it_agrees_with_trying_all_orders(budget: Budget) -> None:
     budget.run_property(check)
 
 
+@pytest.mark.full
 @settings(max_examples=25)
 @given(st.integers(0, 2**32), st.integers(2, 8), st.sampled_from([0.0, 0.05, 0.2]))
 def test_what_a_correct_object_did_is_accepted(seed: int, processes: int, lost: float) -> None:
@@ -111,6 +113,7 @@ def test_what_a_correct_object_did_is_accepted(seed: int, processes: int, lost: 
     assert linearizable.check(history, Register()) == []
 
 
+@pytest.mark.full
 @settings(max_examples=25)
 @given(st.integers(0, 2**32))
 def test_a_stale_read_is_found_and_its_window_is_small(seed: int) -> None:
@@ -156,6 +159,7 @@ def test_memory_is_bounded() -> None:
         linearizable.check([*together, read(3, 101, 102)], Register(), configurations_max=1000)
 
 
+@pytest.mark.full
 def test_an_entry_is_in_one_place() -> None:
     class Directories:
         place = "a"

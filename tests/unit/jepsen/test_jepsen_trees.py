@@ -51,6 +51,7 @@ def random_changes(seed: int, count: int) -> list[Change]:
     return made
 
 
+@pytest.mark.full
 @settings(max_examples=20)
 @given(st.integers(0, 2**32))
 def test_a_look_shows_the_last_state_or_a_prefix(seed: int) -> None:
@@ -144,6 +145,7 @@ def test_a_valid_change_that_is_refused_is_found() -> None:
         assert trees.check([*history(MADE), replace(refused, result="error: ENOTCONN")], coherent=coherent) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shared", ["", "shared"])
 def test_the_calls_do_what_the_checker_expects(tmp_path: Path, shared: str) -> None:
     """On a local file system, looks after every change are coherent."""

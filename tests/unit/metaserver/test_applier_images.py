@@ -64,6 +64,7 @@ async def test_a_capture_is_the_state_of_its_index_whatever_follows(node: Node) 
         next(capture.chunks())
 
 
+@pytest.mark.full
 async def test_captures_and_marks_during_checkpoints_are_exact(layered: Node) -> None:
     """Entries, checkpoints, captures and marks all at once: each view is exactly the state at its index."""
     node = layered
@@ -269,6 +270,7 @@ async def test_installing_ends_a_full_disk(layered: Node, other: Node, monkeypat
     assert (layered.store.is_clean, pairs_of(layered.store)) == (True, other.model)
 
 
+@pytest.mark.full
 async def test_views_end_when_the_state_is_replaced(layered: Node, other: Node) -> None:
     layered.apply(600)
     await layered.checkpointer.checkpoint_now()
@@ -457,6 +459,7 @@ async def test_a_cancelled_install_leaves_nothing_and_another_one_follows(layere
     assert not (tmp_path / "state" / "data.mdb.incoming").exists()
 
 
+@pytest.mark.full
 async def test_a_store_may_be_closed_while_a_capture_is_read(layered: Node) -> None:
     layered.write([(b"I%06d" % n, bytes(100)) for n in range(20_000)])
     await layered.checkpointer.checkpoint_now()

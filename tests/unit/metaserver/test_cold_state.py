@@ -188,6 +188,7 @@ async def test_equal_listings_share_one_prefetch(tmp_path: Path, disk: Disk) -> 
         assert disk.reads == before + 1
 
 
+@pytest.mark.full
 @in_loop
 async def test_threads_take_the_page_faults(tmp_path: Path) -> None:
     async with cold(tmp_path) as (harness, peer, directories):
@@ -248,6 +249,7 @@ async def test_nobody_sees_half_of_an_entry_that_waits(tmp_path: Path, disk: Dis
         assert [key for key, _ in store.scan(keys.dentries(peer.root))].count(keys.dentry(peer.root, b"new")) == 1
 
 
+@pytest.mark.full
 @in_loop
 async def test_nodes_agree_whichever_of_them_has_waited(tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     async with grown(tmp_path, ("n1", "n2")) as nodes:

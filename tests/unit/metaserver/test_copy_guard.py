@@ -42,6 +42,7 @@ def _file_system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(copy_guard, "_birth_ns", lambda _: 0)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("_file_system")
 async def test_a_copy_starts_only_after_the_command_in_the_message(tmp_path: Path) -> None:
     await start(tmp_path / "data")
@@ -86,6 +87,7 @@ async def test_a_damaged_record_counts_as_a_copy(tmp_path: Path) -> None:
     await refusal(tmp_path)
 
 
+@pytest.mark.full
 async def test_a_copy_of_a_restored_directory_that_has_never_run_is_refused(tmp_path: Path) -> None:
     bucket = Bucket(tmp_path / "bucket")
     async with bucket.served(tmp_path / "lost") as site:

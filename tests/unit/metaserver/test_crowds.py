@@ -74,6 +74,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Harness]:
         yield harness
 
 
+@pytest.mark.full
 async def test_kept_pages_are_shared_and_follow_every_change(served: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     writer, reader = await served.peer(), await served.peer()
     root, pages = writer.root, served.server.leader_state.pages
@@ -103,6 +104,7 @@ async def test_kept_pages_are_shared_and_follow_every_change(served: Harness, mo
     assert not len(pages)
 
 
+@pytest.mark.full
 async def test_mounts_that_read_in_step_get_several_pages_at_once(served: Harness) -> None:
     peer = await served.peer()
     await fill(peer, peer.root)
@@ -114,6 +116,7 @@ async def test_mounts_that_read_in_step_get_several_pages_at_once(served: Harnes
     assert counts == [PAGE, PAGE, 2 * PAGE]
 
 
+@pytest.mark.full
 async def test_a_kept_page_hides_a_directory_that_is_leased_later(served: Harness) -> None:
     writer, reader = await served.peer(), await served.peer()
     inner = ino_of(await writer.change(mkdir=pb.MkDir(parent=writer.root, name=b"d", mode=0o755)))
@@ -128,6 +131,7 @@ async def test_a_kept_page_hides_a_directory_that_is_leased_later(served: Harnes
     assert [bool((await listed(one, one.root))[0][0].attr) for one in (reader, holder, reader)] == [False, True, False]
 
 
+@pytest.mark.full
 async def test_a_kept_page_respects_grants(tmp_path: Path) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
@@ -193,6 +197,7 @@ async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) ->
     assert (any(debts[:4]), sum(debts) > 50) == (False, True)
 
 
+@pytest.mark.full
 async def test_sessions_that_take_turns_are_all_reviewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervision, "REVIEWS_PER_TURN", 2)
     monkeypatch.setattr(supervision, "REVIEW_S", 0.01)
@@ -221,6 +226,7 @@ async def test_no_session_expires_while_others_are_still_returning(tmp_path: Pat
         await until(lambda: table.get(second.session) is None)
 
 
+@pytest.mark.full
 async def test_only_a_small_resume_with_the_right_secret_may_exceed_the_limit_on_attaches(tmp_path: Path, monkeypatch) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume()

@@ -112,6 +112,7 @@ async def test_the_note_of_an_earlier_server_does_not_mislead_the_clients_of_a_t
         assert not (await ask(site, lambda client: client.status())).sessions
 
 
+@pytest.mark.full
 async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Path) -> None:
     async with original(tmp_path) as site:
         await site.peer()
@@ -129,6 +130,7 @@ async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Pa
     require_distinct(*used)
 
 
+@pytest.mark.full
 async def test_an_adoption_skips_the_numbers_of_the_former_owner_without_any_luck(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,6 +44,7 @@ async def refusal(directory: Path) -> str:
     return str(refused.value)
 
 
+@pytest.mark.full
 async def test_the_format_is_raised_only_when_every_member_supports_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "NEWEST", OLD)
     async with grown(tmp_path) as nodes:

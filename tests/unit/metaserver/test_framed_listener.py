@@ -267,6 +267,7 @@ async def test_a_client_that_leaves_while_it_attaches_leaves_no_stream_behind() 
 # --- holding back ---
 
 
+@pytest.mark.full
 async def test_while_the_service_is_busy_nothing_more_is_read() -> None:
     async with listening() as port:
         raw = await port.attached()
@@ -357,6 +358,7 @@ async def test_a_length_beyond_the_limit_ends_a_stream_before_anything_is_alloca
         assert "8388608" in end.detail
 
 
+@pytest.mark.full
 async def test_the_largest_frame_is_taken() -> None:
     async with listening() as port:
         raw = await port.attached()

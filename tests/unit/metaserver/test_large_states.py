@@ -70,6 +70,7 @@ async def test_a_store_may_be_closed_while_it_is_copied(layered: Node) -> None:
         list(chunks)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "name", ["no file", "no LMDB file", "a page is missing", "no changes", "a newer format", "an older format"]
 )
@@ -183,6 +184,7 @@ async def test_ranges_cover_every_key_once(layered: Node, monkeypatch: pytest.Mo
     assert not after
 
 
+@pytest.mark.full
 async def test_the_log_restores_a_checkpoint_that_the_disk_has_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data, names = tmp_path / "state" / "data.mdb", [b"%0250d" % number for number in range(100)]
     monkeypatch.setattr("keelfs.metaserver.store.checkpointer.Alarm", Mock())  # only the stop writes one

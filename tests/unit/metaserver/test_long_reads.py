@@ -25,6 +25,7 @@ from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_full", [False, True])
 async def test_a_dump_has_a_snapshot_while_it_runs_if_one_can_be_created(tmp_path, is_full: bool) -> None:
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
@@ -100,6 +101,7 @@ def test_spools_share_no_file_and_only_a_server_removes_them_at_its_start(tmp_pa
         assert len(list(tmp_path.glob("spool*"))) == left
 
 
+@pytest.mark.full
 async def test_a_search_fails_without_its_spool_and_the_node_goes_on(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     def is_full(path, cost_bytes):
         raise OSError(errno.ENOSPC, "full")

@@ -65,6 +65,7 @@ def largest_entry(scene, made):
     return max(Counter([reads.getattr(scene.store, ino).version for ino in made]).values())
 
 
+@pytest.mark.full
 async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
     root = scene.volume.root
     bottom = await scene.chain(root, 400)
@@ -76,6 +77,7 @@ async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
     assert (deep > 100, shallow) == (True, 0)
 
 
+@pytest.mark.full
 async def test_a_lone_change_counts_as_soon_as_others_follow_it(scene):
     root = scene.volume.root
     bottom = await scene.chain(root, 400)
@@ -90,6 +92,7 @@ async def test_a_lone_change_counts_as_soon_as_others_follow_it(scene):
     assert lone == 1 < following < 60
 
 
+@pytest.mark.full
 async def test_the_steps_of_a_run_count_with_their_directories(scene):
     bottom = await scene.chain(scene.volume.root, 400)
     shallow, deep = [
@@ -120,6 +123,7 @@ async def test_runs_in_a_deep_directory_count_for_their_accounts_and_for_each_st
     assert further(ops.Run((file,) * 200, (0,) * 200)) < 2 * further(file)
 
 
+@pytest.mark.full
 async def test_a_step_that_removes_a_name_counts_the_directory_of_the_last_one(scene):
     """A file with a backlog charges that directory when it is the only one left."""
     file, [place] = await scene.spread(1)
@@ -130,6 +134,7 @@ async def test_a_step_that_removes_a_name_counts_the_directory_of_the_last_one(s
         assert as_step >= alone > 200
 
 
+@pytest.mark.full
 async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
     def entries(parent):
         sources = [ops.Entry(1, 0, (item(op),)) for op in creates(parent, 100)]

@@ -85,6 +85,7 @@ async def test_one_node_that_moves_needs_no_help_and_all_need_one_command_that_s
         assert len(await digests(nodes)) == 1
 
 
+@pytest.mark.full
 async def test_a_mount_and_a_mirror_outlive_all_nodes_that_they_were_given(tmp_path):
     async with grown(tmp_path, ("n1", "n2")) as (old, new), contextlib.AsyncExitStack() as stack:
         copied(old.harness, tmp_path / "mirror")

@@ -286,6 +286,7 @@ async def test_a_deep_tree_has_no_path_and_does_not_block_the_loop(tmp_path, mon
         assert turns > len(chain)
 
 
+@pytest.mark.full
 async def test_statfs_shows_only_the_quotas_of_users_as_whom_the_grant_can_write(tmp_path):
     async with secured(tmp_path) as site:
         await site.admin.make_volume()

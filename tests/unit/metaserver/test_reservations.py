@@ -97,6 +97,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.full
 @given(STEPS)
 @settings(deadline=None, max_examples=60)
 def test_what_is_covered_always_fits(steps: list[tuple[str, int, int, int]]) -> None:

@@ -123,6 +123,7 @@ def test_each_class_has_its_price_and_its_minimum_size(tree):
     assert sum(costs) == pytest.approx(0.004 / 8192)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pass_owners", [2, 1000])
 def test_each_byte_of_a_shared_slice_counts_once(tree, monkeypatch, pass_owners):
     monkeypatch.setattr(bucket, "PASS_OWNERS", pass_owners)
@@ -167,6 +168,7 @@ def running(monkeypatch):
     return orders
 
 
+@pytest.mark.full
 async def test_scans_wait_in_turn_and_one_user_cannot_take_all_turns(tmp_path, running, monkeypatch):
     monkeypatch.setattr(scan_admin, "SILENCE_S", 0.02)
     async with secured(tmp_path) as site, contextlib.AsyncExitStack() as stack:
@@ -184,6 +186,7 @@ async def test_scans_wait_in_turn_and_one_user_cannot_take_all_turns(tmp_path, r
         await until(lambda: not running)
 
 
+@pytest.mark.full
 async def test_a_slow_reader_loses_its_process_and_still_gets_every_file(tmp_path, running, monkeypatch):
     monkeypatch.setattr(scan_admin, "PATIENCE_S", 0.1)
     async with local_volume(tmp_path) as volume:

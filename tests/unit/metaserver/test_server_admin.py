@@ -60,6 +60,7 @@ async def test_settings_that_can_be_changed(tmp_path):
         assert await refused(none) == (Code.NOT_FOUND, "no-volume", errno.ENOENT)
 
 
+@pytest.mark.full
 async def test_a_volume_in_use_is_destroyed_only_by_force(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
@@ -156,6 +157,7 @@ async def test_health_and_reflection_are_on_the_admin_port(tmp_path):
         call.cancel()
 
 
+@pytest.mark.full
 async def test_the_slices_that_are_needed(tmp_path):
     """Used, queued for deletion, and leased: all as of one moment; inline ones have no objects and are not told."""
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:

@@ -147,6 +147,7 @@ async def test_only_steps_that_stay_in_one_directory_are_allowed(tmp_path: Path)
             assert (answer.errno, "cannot be a step" in answer.detail) == (errno.EINVAL, True)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("way", ["in one run", "in two requests", "through another directory"])
 async def test_a_late_rename_does_not_hide_a_conflict_from_the_removal_after_it(tmp_path: Path, way: str) -> None:
     """Invariant L4. When the leader checks the removal, the file does not have its new name yet."""

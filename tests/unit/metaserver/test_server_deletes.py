@@ -109,6 +109,7 @@ def test_an_idle_log_holds_nothing_back_for_ever():
     assert numbers(deletes.assign(7, 1, 10)) == [1]
 
 
+@pytest.mark.full
 def test_the_memory_of_the_logs_progress_is_bounded():
     queue = Queue()
     deletes = queue.deletes()

@@ -228,6 +228,7 @@ async def run(steps, watches_max, trash_days=0):
             reader.check()
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=15)
 def test_no_stream_keeps_stale_metadata(budget: Budget) -> None:
     @settings(max_examples=100)

@@ -78,6 +78,7 @@ async def test_attached_and_notifications_tell_where_the_nodes_are(tmp_path):
         assert [list(note.members.addresses) for note in peer.notes] == [[nodes["n1"].listen]]
 
 
+@pytest.mark.full
 async def test_health_says_who_serves_clients(tmp_path):
     async def serving(harness):
         async with grpc.aio.insecure_channel(harness.admin) as channel:
@@ -121,6 +122,7 @@ async def test_a_resent_change_has_its_first_result(tmp_path):
         assert ino_of(await back.change(seq=peer.seq, create=create)) == ino_of(first)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("keep", [True, False])
 async def test_an_op_of_unknown_fate_ends_the_stream_and_happens_once(tmp_path, keep):
     async with cluster(tmp_path) as nodes:
@@ -154,6 +156,7 @@ async def test_a_node_that_leads_again_applies_the_entries_of_its_log(tmp_path):
         assert not (await back.change(seq=1, create=create)).errno
 
 
+@pytest.mark.full
 async def test_quick_changes_of_role_leave_one_working_leadership(tmp_path):
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
@@ -198,6 +201,7 @@ async def test_an_attach_that_waits_while_leadership_goes_is_refused(tmp_path):
         assert (await stranger.ending())[:2] == (End.UNAVAILABLE, "not-leader")
 
 
+@pytest.mark.full
 async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_them(tmp_path, monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 0.2)  # a grace period shorter than a session's life
     async with cluster(tmp_path, session_ttl_s=3.0) as nodes:
@@ -219,6 +223,7 @@ async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_t
         await until(lambda: leader_state.background.orphans.count == 0)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("leader", ["n1", "n2"])
 async def test_an_attach_that_its_client_has_given_up_frees_no_open_file(tmp_path, leader):
     async with cluster(tmp_path) as nodes:
@@ -334,6 +339,7 @@ async def test_changes_without_a_majority_end_the_stream_in_time_and_happen_once
         assert nodes.leader_state("n1").tables.open_files.held(ino)
 
 
+@pytest.mark.full
 async def test_a_session_whose_opener_gave_up_is_in_the_table_and_expires(tmp_path):
     async with cluster(tmp_path, wait_max_s=1.0, session_ttl_s=3.0) as nodes:
         leader_state = nodes.leader_state("n1")

@@ -182,6 +182,7 @@ async def ask(peer: Mount, operation: dict[str, Any]) -> pb.Response:
     return await (peer.read(**operation) if is_read else peer.change(**operation))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("what", MUST_RECALL)
 async def test_a_request_that_reaches_the_directory_waits_until_it_is_returned(held: Scene, what: str) -> None:
     held.mine.frozen = True
@@ -195,6 +196,7 @@ async def test_a_request_that_reaches_the_directory_waits_until_it_is_returned(h
     assert not len(held.table)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("what", MUST_NOT)
 async def test_a_request_beside_the_directory_recalls_nothing(held: Scene, what: str) -> None:
     await ask(held.theirs, MUST_NOT[what](held))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,6 +19,7 @@ from tests.kit.waiting import until
 from tests.unit.metaserver.instant_log import Bench, settle
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from(["add", "release", "drop", "replace"]), st.integers(1, 3), st.integers(1, 4))))
 def test_holds_are_a_set_of_pairs(steps):
     model, freed = set(), []

@@ -64,6 +64,7 @@ def refusal(process):
     return code, line
 
 
+@pytest.mark.full
 def test_a_port_that_is_taken(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -72,6 +73,7 @@ def test_a_port_that_is_taken(tmp_path):
     assert f"cannot listen on {address}" in line
 
 
+@pytest.mark.full
 def test_a_data_directory_that_is_a_file(tmp_path):
     (tmp_path / "f").write_bytes(b"")
     code, line = refusal(Process(tmp_path / "f"))
@@ -79,6 +81,7 @@ def test_a_data_directory_that_is_a_file(tmp_path):
     assert str(tmp_path / "f") in line
 
 
+@pytest.mark.full
 def test_a_damaged_store(tmp_path):
     first = Process(tmp_path)
     assert first.end() == 0
@@ -104,6 +107,7 @@ async def test_a_second_signal_does_not_cut_the_stop_short(tmp_path):
         store.close()
 
 
+@pytest.mark.full
 @pytest.mark.asyncio(loop_scope="session")
 async def test_acknowledged_changes_survive_kill_9(tmp_path):
     first = await asyncio.to_thread(Process, tmp_path)
@@ -132,6 +136,7 @@ async def test_acknowledged_changes_survive_kill_9(tmp_path):
     assert await asyncio.to_thread(second.end) == 0
 
 
+@pytest.mark.full
 @pytest.mark.asyncio(loop_scope="session")
 async def test_idle_connections_use_up_no_descriptors_that_the_node_needs(tmp_path):
     process = await asyncio.to_thread(Process, tmp_path, "--log-segment", str(64 << 10), descriptors=600)

@@ -25,6 +25,7 @@ from tests.unit.metaserver.raft_nodes import digests, grown
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
 
+@pytest.mark.full
 async def test_a_session_outlives_its_leader_and_every_op_happens_once(tmp_path):
     async with grown(tmp_path) as nodes:
         first, others = nodes[0], nodes[1:]
@@ -53,6 +54,7 @@ async def test_a_session_outlives_its_leader_and_every_op_happens_once(tmp_path)
         assert not [path for path in (first.data / "images").rglob("*") if path.is_file()]
 
 
+@pytest.mark.full
 async def test_a_directory_does_not_start_under_another_name(tmp_path):
     async with grown(tmp_path, ("n1",)) as (node,):
         await node.stop()
@@ -62,6 +64,7 @@ async def test_a_directory_does_not_start_under_another_name(tmp_path):
             await node.start()
 
 
+@pytest.mark.full
 async def test_who_has_no_certificate_of_the_cluster_is_not_served(tmp_path):
     async with grown(tmp_path, ("n1",)) as (node,):
         make_ca(tmp_path / "other")
@@ -89,6 +92,7 @@ async def test_a_removed_node_loses_the_grant_that_it_had_for_mirrors(tmp_path):
         assert not grant_table.of_name(first.server.store, "node:n2")
 
 
+@pytest.mark.full
 async def test_a_request_that_has_stalled_a_leader_is_not_carried_to_the_next_one(tmp_path, monkeypatch):
     tried = make_endless(monkeypatch)
     async with grown(tmp_path) as nodes:

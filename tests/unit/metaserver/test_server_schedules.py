@@ -180,6 +180,7 @@ async def test_a_new_leader_creates_what_the_old_one_had_begun_exactly_once(tmp_
         assert (await new.later())[0] == first
 
 
+@pytest.mark.full
 async def test_a_mirror_leaves_schedules_and_backups_to_its_source_until_it_is_promoted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -260,6 +260,7 @@ async def test_when_the_table_is_full_abandoned_sessions_make_room():
         await opened(bench, sessions)
 
 
+@pytest.mark.full
 async def test_a_thousand_abandoned_sessions_do_not_block_new_ones():
     bench = Bench()
     sessions = await table(bench, sessions_max=100, is_needed=lambda one: False)

@@ -39,6 +39,7 @@ async def test_attach_to_a_subdirectory_roots_the_session_there(tmp_path):
         assert (await harness.peer(subdir=b"sub")).root == ino_of(made)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("fields", "code", "reason"),
     [
@@ -80,6 +81,7 @@ async def test_a_replaced_stream_learns_whether_another_process_has_the_session(
         assert (await first.ending())[:2] == (End.ABORTED, reason)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("process", "search", "resumes"), [(7, 1, True), (7, 2, True), (6, 9, True), (7, 2, False)])
 async def test_an_attach_that_arrives_late_takes_nothing_from_its_client(tmp_path, process, search, resumes):
     """It would end the stream and close the open files. A first attach would open a second session."""
@@ -143,6 +145,7 @@ async def test_inline_slices_come_back_with_open(tmp_path):
         assert list(read.extents) == list(opened.extents)
 
 
+@pytest.mark.full
 async def test_large_listing_comes_in_frames_that_fit(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
@@ -218,6 +221,7 @@ async def test_a_closed_session_holds_nothing(tmp_path):
         await _gone(a, ino)
 
 
+@pytest.mark.full
 async def test_after_a_restart_nothing_is_reaped_until_all_are_back(tmp_path):
     async with serving(tmp_path) as harness:
         a, b = await harness.peer(), await harness.peer()

@@ -56,6 +56,7 @@ async def read(peer: Peer, inodes: list[int]) -> None:
     assert not uses.unreported
 
 
+@pytest.mark.full
 async def test_shuffled_epochs_log_each_file_once(tmp_path: Path, logged: list[bytes]) -> None:
     count, nodes = 2000, 10
     async with serving(tmp_path, session_ttl_s=3600) as harness:  # these peers do not renew their sessions

@@ -225,6 +225,7 @@ def test_every_message_has_an_operation():
     assert of_clients <= set(cache_interest.INVALIDATIONS)
 
 
+@pytest.mark.full
 @given(client_ops())
 def test_a_request_decodes_to_its_op(sample):
     kind, request, op = sample
@@ -233,6 +234,7 @@ def test_a_request_decodes_to_its_op(sample):
     assert wire.CHANGES[kind].decode(getattr(again, kind)) == op
 
 
+@pytest.mark.full
 @settings(max_examples=50)
 @given(st.lists(st.tuples(U64, U64, U64, client_ops() | SERVICE_OPS), max_size=5), I64)
 def test_a_log_entry_replays_as_it_was_proposed(samples, now_ns):

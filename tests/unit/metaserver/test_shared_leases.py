@@ -108,6 +108,7 @@ async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(t
         assert not (await waiting).errno
 
 
+@pytest.mark.full
 async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_some_are_silent(tmp_path, clock):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     async with serving(tmp_path) as harness:

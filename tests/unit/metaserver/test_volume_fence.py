@@ -134,6 +134,7 @@ async def fill(other: Peer, own: Peer) -> There:
     return There(other.root, file, link, deleted, own.root, own_file, other.attached.volume_id, snapshot)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", [*FOREIGN, *HARMLESS])
 async def test_another_volume_is_out_of_reach(tmp_path: Path, kind: str) -> None:
     async with serving(tmp_path, delete_delay_s=0.0) as harness:
@@ -160,6 +161,7 @@ async def test_another_volume_is_out_of_reach(tmp_path: Path, kind: str) -> None
         )
 
 
+@pytest.mark.full
 async def test_a_session_holds_open_only_inodes_of_its_volume(tmp_path: Path) -> None:
     async with serving(tmp_path) as harness:
         await harness.make_volume("other")
@@ -195,6 +197,7 @@ async def test_a_session_has_a_limited_number_of_open_files(tmp_path: Path, monk
         assert not (await peer.read(open=pb.Open(ino=peer.root))).errno
 
 
+@pytest.mark.full
 async def test_a_session_has_a_limited_number_of_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.session.lock_counts.LOCKED_MAX", 8)
     async with serving(tmp_path) as harness:

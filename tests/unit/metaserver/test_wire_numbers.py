@@ -58,6 +58,7 @@ def _fill(rng: random.Random, message: Any, inodes: list[int]) -> None:
                 setattr(message, field.name, value)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", wire.CHANGES)
 def test_every_number_has_an_answer(kind: str) -> None:
     rng = random.Random(kind)

@@ -27,6 +27,7 @@ def _payload(size: int) -> bytes:
     return (b"%d;" % size * (size // 2 + 1))[:size]
 
 
+@pytest.mark.full
 @given(sizes)
 def test_round_trip(size: int) -> None:
     payload = _payload(size)
@@ -36,6 +37,7 @@ def test_round_trip(size: int) -> None:
     assert block.decode(data, _block(size)) == payload
 
 
+@pytest.mark.full
 @given(sizes, st.data())
 def test_ranges_are_proved_alone(size: int, draw: st.DataObject) -> None:
     payload = _payload(size)
@@ -50,6 +52,7 @@ def test_ranges_are_proved_alone(size: int, draw: st.DataObject) -> None:
             block.verify(trailer, first - 1, count, data[start : start + length])
 
 
+@pytest.mark.full
 @given(sizes, st.data())
 def test_no_flipped_bit_is_missed(size: int, draw: st.DataObject) -> None:
     data = bytearray(bytes(block.encode(_payload(size), _block(size))))
@@ -59,6 +62,7 @@ def test_no_flipped_bit_is_missed(size: int, draw: st.DataObject) -> None:
         block.decode(bytes(data), _block(size))
 
 
+@pytest.mark.full
 @given(sizes, st.integers(-5, 5).filter(bool))
 def test_another_size_is_refused(size: int, by: int) -> None:
     data = bytes(block.encode(_payload(size), _block(size)))

@@ -279,6 +279,7 @@ async def test_compression_may_begin_under_a_mount_but_encryption_may_not(tmp_pa
         assert not await refusal(compression="lz4")
 
 
+@pytest.mark.full
 @pytest.mark.skipif(not Path("/proc/sys/kernel/core_pattern").read_text().startswith("core"), reason="core files go elsewhere")
 def test_a_process_with_a_key_leaves_no_core_file(tmp_path: Path) -> None:
     program = """if True:

@@ -10,6 +10,7 @@ from keelfs.objects.layout import block_ranges, block_size, chunk_ranges, extent
 from keelfs.objects.slices import CHUNK_BYTES, SliceExtent
 
 
+@pytest.mark.full
 @given(st.integers(0, 5 * CHUNK_BYTES), st.integers(0, 3 * CHUNK_BYTES))
 def test_chunk_ranges_cover_the_range(offset: int, size: int) -> None:
     at = offset
@@ -20,6 +21,7 @@ def test_chunk_ranges_cover_the_range(offset: int, size: int) -> None:
     assert at == offset + size
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 50), st.integers(1, 20)), max_size=8), st.integers(0, 300), st.integers(1, 300))
 def test_extent_ranges_cover_the_range(steps: list[tuple[int, int]], pos: int, length: int) -> None:
     extents, at = [], 0
@@ -37,6 +39,7 @@ def test_extent_ranges_cover_the_range(steps: list[tuple[int, int]], pos: int, l
     assert seen == pos + length
 
 
+@pytest.mark.full
 @given(st.integers(1, 10_000), st.integers(1, 999), st.data())
 def test_block_ranges_cover_the_range(size: int, block_bytes: int, data: st.DataObject) -> None:
     off = data.draw(st.integers(0, size))

@@ -55,6 +55,7 @@ def _s3_store(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> ObjectStore:
     return open_store(f"s3://{bucket}/some/prefix?endpoint={endpoint}&region=us-east-1&path_style=1")
 
 
+@pytest.mark.full
 def test_a_stored_object_can_be_read(store: ObjectStore) -> None:
     store.put("v/chunks/0/1/1_0_11", [b"hello", bytearray(b" "), memoryview(b"world")])
     assert store.get("v/chunks/0/1/1_0_11") == b"hello world"
@@ -99,12 +100,14 @@ def test_putting_again_is_harmless(store: ObjectStore) -> None:
     assert store.get("v/x") == b"same"
 
 
+@pytest.mark.full
 def test_large_object(store: ObjectStore) -> None:
     data = bytes(range(256)) * (1 << 14)
     store.put("v/large", [memoryview(data), b"end"])
     assert store.get("v/large") == data + b"end"
 
 
+@pytest.mark.full
 def test_delete(store: ObjectStore) -> None:
     keys = [f"v/chunks/0/0/{n}_0_1" for n in range(5)]
     for key in keys:
@@ -119,6 +122,7 @@ def test_delete(store: ObjectStore) -> None:
     assert store.get(keys[0]) == b"back"
 
 
+@pytest.mark.full
 def test_list_in_key_order(store: ObjectStore) -> None:
     keys = ["a/b", "a/b-c", "a/b/c", "a/b0", "a.b/c", "ab", "b/a/z", "b/a1"]
     for key in [key for key in keys if key != "a/b"]:
@@ -139,6 +143,7 @@ def test_probe_leaves_nothing(store: ObjectStore) -> None:
     assert list(store.list("")) == []
 
 
+@pytest.mark.full
 def test_many_threads(store: ObjectStore) -> None:
     def work(number: int) -> None:
         key = f"v/chunks/0/{number % 3}/{number}"

@@ -137,6 +137,7 @@ def test_memory_is_bounded() -> None:
     assert sizes == [KEPT, KEPT, DIFFERING_KEPT]
 
 
+@pytest.mark.full
 @given(
     st.dictionaries(st.sampled_from(["n2", "n3", "n4", "n5"]), st.integers(1, 40), max_size=2),
     st.lists(st.tuples(st.sampled_from(["n2", "n3", "n4", "n5"]), st.integers(1, 40)), max_size=80),

@@ -63,6 +63,7 @@ def interrupted(after: int) -> Iterator[Iterator[int]]:
         yield count
 
 
+@pytest.mark.full
 def test_repeating_an_interrupted_step_completes_it(tmp_path: Path) -> None:
     for after in itertools.count():
         directory = tmp_path / str(after)
@@ -92,6 +93,7 @@ def test_a_certificate_is_accepted_until_it_expires(tmp_path: Path) -> None:
     assert not contexts.accepts(contexts.standing().own)
 
 
+@pytest.mark.full
 @on_both_loops
 async def test_a_node_of_the_dropped_ca_is_disconnected_and_the_others_reconnect(tmp_path: Path) -> None:
     ours = tmp_path / "ours"

@@ -72,6 +72,7 @@ async def test_a_follower_refuses_with_the_leaders_address(cluster: Cluster) -> 
     assert follower.up.leader() == cluster.leader().member
 
 
+@pytest.mark.full
 async def test_a_read_barrier_at_a_follower_waits_for_what_was_acknowledged_before(cluster: Cluster) -> None:
     follower = next(node for node in cluster.nodes.values() if node is not cluster.leader())
     for number in range(50):
@@ -80,6 +81,7 @@ async def test_a_read_barrier_at_a_follower_waits_for_what_was_acknowledged_befo
         assert len(follower.machine.items) >= count
 
 
+@pytest.mark.full
 @needs_timeouts
 async def test_the_death_of_a_leader_loses_nothing_and_doubles_nothing(cluster: Cluster) -> None:
     for number in range(20):
@@ -106,6 +108,7 @@ async def test_leadership_is_handed_over_and_nobody_else_is_asked(cluster: Clust
         await cluster.leader().up.transfer("nobody")
 
 
+@pytest.mark.full
 @needs_timeouts
 async def test_all_nodes_stop_and_come_back(cluster: Cluster) -> None:
     for number in range(30):
@@ -215,6 +218,7 @@ async def test_a_saved_image_is_complete(cluster: Cluster) -> None:
         assert b"9" in b"".join(reader.chunks())
 
 
+@pytest.mark.full
 async def test_proposals_beyond_the_queue_are_refused_and_the_others_answered(cluster: Cluster) -> None:
     leader = cluster.leader()
     payload = bytes(8 << 20)
@@ -226,6 +230,7 @@ async def test_proposals_beyond_the_queue_are_refused_and_the_others_answered(cl
     assert [outcome for outcome in outcomes if isinstance(outcome, int)] == list(range(1, 13 - len(refused)))
 
 
+@pytest.mark.full
 async def test_every_call_has_one_answer_while_a_thread_syncs(tmp_path: Path) -> None:
     """On a slow disk the node's inputs wait for the end of each sync, in their order."""
     cluster = Cluster(tmp_path, FixedPolicy(inline=False), PATIENT)
@@ -311,6 +316,7 @@ async def test_without_a_majority_nothing_is_acknowledged_and_leadership_ends(cl
     await until(lambda: leader.leading == [True, False], "it has told its owner")
 
 
+@pytest.mark.full
 async def test_a_state_machine_that_is_overloaded_is_given_no_more_than_a_bounded_amount(cluster: Cluster) -> None:
     leader = cluster.leader()
     slow = next(node for node in cluster.nodes.values() if node is not leader)
@@ -325,6 +331,7 @@ async def test_a_state_machine_that_is_overloaded_is_given_no_more_than_a_bounde
     await cluster.even()
 
 
+@pytest.mark.full
 @needs_timeouts
 async def test_a_node_whose_state_machine_breaks_falls_silent_and_the_others_elect(cluster: Cluster) -> None:
     leader = cluster.leader()

@@ -165,6 +165,7 @@ def test_a_running_server_keeps_others_off() -> None:
     raft_log.close()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("state_index", "state_term"), [(0, 1), (40, 6)])
 def test_power_may_fail_at_any_change_while_a_cluster_is_founded(state_index: int, state_term: int) -> None:
     """Founded again afterwards, or founded already: the same cluster."""
@@ -177,6 +178,7 @@ def test_power_may_fail_at_any_change_while_a_cluster_is_founded(state_index: in
     assert again
 
 
+@pytest.mark.full
 def test_a_single_nodes_log_survives_a_power_loss_while_a_cluster_is_founded() -> None:
     def make() -> FaultyDisk:
         disk = FaultyDisk()
@@ -241,6 +243,7 @@ def test_a_node_that_joined_and_lost_its_log_or_its_vote_stays_down() -> None:
         opened(origin, 20, identity=identity)
 
 
+@pytest.mark.full
 def test_power_may_fail_at_any_change_while_a_directory_is_prepared() -> None:
     for what, disk in power_losses(FaultyDisk, join):
         identity = join(disk)

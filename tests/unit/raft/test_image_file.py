@@ -29,6 +29,8 @@ from keelfs.raft.membership import Member, Membership
 from tests.kit.budget import Budget
 from tests.kit.servers.faulty_disk import Fault, FaultyDisk, PowerLoss
 
+pytestmark = pytest.mark.full
+
 MEMBERS = tuple(
     Member(f"n{n}", f"00000000-0000-4000-8000-00000000000{n}", f"10.0.0.{n}:1", f"10.0.0.{n}:2", f"10.0.0.{n}:3", n < 3)
     for n in (1, 2, 3)

@@ -92,6 +92,7 @@ async def test_the_answer_is_what_apply_returned_for_that_entry(node: Node) -> N
     assert node.replicator.status().index_applied == index
 
 
+@pytest.mark.full
 async def test_proposals_are_applied_and_answered_in_the_order_of_the_calls(node: Node) -> None:
     answered: list[bytes] = []
     futures = []
@@ -129,6 +130,7 @@ async def test_a_read_barrier_before_the_start_gets_stopped(kind: str, tmp_path:
         await REPLICATORS[kind](tmp_path / "raft", Recorder()).read_barrier()
 
 
+@pytest.mark.full
 async def test_an_entry_that_is_too_large_is_refused_and_leaves_nothing(node: Node) -> None:
     before = node.replicator.status().index_last
     with pytest.raises(Refused) as refused:

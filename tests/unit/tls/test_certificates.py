@@ -32,6 +32,8 @@ from keelfs.tls.certificates import (
 )
 from keelfs.tls.contexts import TlsFiles
 
+pytestmark = pytest.mark.full
+
 NOW = 1_900_000_000.0
 
 

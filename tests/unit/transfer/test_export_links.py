@@ -13,6 +13,7 @@ from keelfs.transfer.tree import TransferTree
 from tests.kit.servers.local_volume import local_volume
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("above", "owner", "is_followed"), [(b"models--a--b", 0, True), (b"models--a--b", 1000, False), (b"tenants", 0, False)]
 )

@@ -31,6 +31,8 @@ from keelfs.transfer.report import FAILURES_KEPT, Outcome, Skipped, TransferOpti
 from keelfs.transfer.tree import TransferTree
 from tests.kit.core.core_world import World
 
+pytestmark = pytest.mark.full
+
 
 @pytest.mark.parametrize("key", ["", "/a", "a/", "a//b", ".", "a/./b", "..", "../a", "a/..", "a\0b", "é" * 128])
 def test_a_key_that_is_no_path_is_refused(key: str) -> None:

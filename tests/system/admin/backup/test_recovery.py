@@ -151,8 +151,8 @@ def test_a_damaged_log_takes_only_its_own_raft_group_back(home: Path, damaged: i
             write(home / name / "more", OLD)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["until", "old copy"])
-@pytest.mark.sampled(2)
 def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> None:
     with quick(home) as cluster:
         root = cluster.start_mounted()
@@ -195,6 +195,7 @@ def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> Non
         assert how == "old copy" or not cluster.objects("*_0_*")  # a copy does not know that it has skipped their numbers
 
 
+@pytest.mark.full
 def test_a_store_that_is_away_stops_nothing_and_loses_no_data(home: Path) -> None:
     with quick(home) as cluster:
         root, store = cluster.start_mounted(), home / "backups"
@@ -218,6 +219,7 @@ def test_a_store_that_is_away_stops_nothing_and_loses_no_data(home: Path) -> Non
         assert (ended.returncode, f"its backups go to file://{store}" in ended.stderr) == (1, True)
 
 
+@pytest.mark.full
 def test_a_restore_asks_which_cluster_is_meant_and_names_the_missing_key(home: Path) -> None:
     (home / "drill").mkdir()
     with quick(home) as real, quick(home / "drill") as drill:
@@ -240,6 +242,7 @@ def test_a_restore_asks_which_cluster_is_meant_and_names_the_missing_key(home: P
         assert (real.mount("mnt") / "state").read_bytes() == b"June"
 
 
+@pytest.mark.full
 def test_damage_is_reported_by_a_rehearsal_and_by_a_restore_and_a_new_base_heals_it(home: Path) -> None:
     with quick(home) as cluster:
         root = cluster.start_mounted()
@@ -259,6 +262,7 @@ def test_damage_is_reported_by_a_rehearsal_and_by_a_restore_and_a_new_base_heals
         assert "is missing" in keelfs("backup", "verify", cluster.address, check=False).stderr
 
 
+@pytest.mark.full
 def test_a_cluster_that_comes_back_after_its_restore_leaves_the_backups_alone(home: Path) -> None:
     (home / "new").mkdir()
     with quick(home) as old, quick(home / "new", store=old.store) as new:

@@ -24,6 +24,7 @@ def fsck(cluster: Cluster, node: str, options: FsckOptions) -> Findings:
         return run(LiveCluster(client, cluster.connect), options, silent, print)
 
 
+@pytest.mark.full
 def test_three_nodes(home: Path) -> None:
     with Cluster(home, 3, ("--verify-interval", "0s")) as cluster:
         cluster.start()

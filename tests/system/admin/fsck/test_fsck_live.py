@@ -6,12 +6,16 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from keelfs.admin.fsck.run import FsckOptions
 from keelfs.cli.commands.fsck import _check_cluster, volume_of
 from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.waiting import wait_for
 from tests.system.admin.fsck.damage import damage
 from tests.system.admin.fsck.writers import Writers
+
+pytestmark = pytest.mark.full
 
 ROUNDS = 2
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from keelfs.base.exit_codes import FsckExitCode
 from tests.kit.real.cluster import Cluster
 
 
+@pytest.mark.full
 def test_a_check_resumes_with_its_copy_when_the_store_is_back_but_not_in_another_store(home: Path) -> None:
     with Cluster(home) as cluster:
         top = cluster.start_mounted("-o", "sync")

@@ -243,6 +243,7 @@ def test_set_id_bits_fall_with_the_change_itself(mnt: LiveMount, tmp_path: Path)
     assert stat.S_IMODE((mnt.path / "write").stat().st_mode) == 0o6777
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("adaptive", [False, True])
 def test_a_large_listing_is_whole_and_brings_attributes(live: Callable[..., LiveMount], adaptive: bool) -> None:
     mnt = live(ttl_s=60, options=DriverOptions(adaptive_readdirplus=adaptive))
@@ -262,6 +263,7 @@ def test_a_large_listing_is_whole_and_brings_attributes(live: Callable[..., Live
     assert looked_up == 0 if not adaptive else looked_up < 1000, "stat after readdirplus should ask nothing"
 
 
+@pytest.mark.full
 def test_forget_accounting_reaches_zero(live: Callable[..., LiveMount]) -> None:
     mnt = live(ttl_s=60)
     for k in range(300):
@@ -435,6 +437,7 @@ def test_an_unexpected_failure_is_eio_and_only_that(mnt: LiveMount, caplog: pyte
     assert file.exists()
 
 
+@pytest.mark.full
 def test_many_threads(mnt: LiveMount) -> None:
     def work(k: int) -> int:
         base = mnt.path / f"t{k}"

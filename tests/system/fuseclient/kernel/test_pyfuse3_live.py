@@ -129,6 +129,7 @@ def test_a_notification_through_libfuse(served: Served) -> None:
     wait_for(lambda: (served.path / "appeared").exists(), "the name was invalidated")
 
 
+@pytest.mark.full
 @pytest.mark.needs("fuse")
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 def test_an_unmount_from_outside_ends_it(tmp_path: Path, loop: str) -> None:
@@ -141,6 +142,7 @@ def test_an_unmount_from_outside_ends_it(tmp_path: Path, loop: str) -> None:
     assert served.process.returncode == 0
 
 
+@pytest.mark.full
 @pytest.mark.needs("fuse")
 def test_a_bad_mountpoint_is_refused_before_libfuse_sees_it(tmp_path: Path) -> None:
     pytest.importorskip("pyfuse3")
@@ -150,6 +152,7 @@ def test_a_bad_mountpoint_is_refused_before_libfuse_sees_it(tmp_path: Path) -> N
     served.process.communicate()
 
 
+@pytest.mark.full
 def test_without_pyfuse3_the_error_says_what_to_install() -> None:
     program = (
         "import sys; sys.modules['pyfuse3'] = None\n"

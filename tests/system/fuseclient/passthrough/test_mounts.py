@@ -80,6 +80,7 @@ def test_a_file_that_was_read_is_read_again_without_the_mount(model: Model):
     assert os.pread(model.open(os.O_RDONLY | os.O_DIRECT), 11, 3) == model.data[3:14]
 
 
+@pytest.mark.full
 def test_safetensors_load_and_programs_run(cluster, fast):
     tensors = {"weight": np.arange(2 * MIB, dtype=np.float32)}
     save_file(tensors, cluster.mountpoint / "model.safetensors")
@@ -93,6 +94,7 @@ def test_safetensors_load_and_programs_run(cluster, fast):
     assert read_bytes(fast.path) == before
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("where", ["here", "there"])
 def test_an_open_descriptor_shows_each_change_when_it_returns(model: Model, home, where):
     fd, expected = model.backed(), home / "expected"
@@ -116,6 +118,7 @@ def test_a_write_shows_before_it_is_stored_and_survives_a_change_elsewhere(model
     assert model.there.read_bytes() == model.data[:10] + b"herethere" + model.data[19:]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("where", ["here", "there"])
 def test_a_mapping_follows_changes_after_its_descriptor_is_closed(model: Model, where):
     with only_mapped(open_backed(model.mount.path, model.here), mmap.PROT_READ) as mapping:
@@ -154,6 +157,7 @@ def test_a_removed_file_stays_readable_and_then_frees_its_copy(model: Model):
     wait_for(lambda: name not in copies_of(model.mount.path), "the copy to be removed")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_open", [False, True])
 def test_a_copy_that_another_program_has_damaged_is_not_used(model: Model, is_open):
     fd = open_backed(model.mount.path, model.here)
@@ -202,6 +206,7 @@ def test_no_mapping_can_overwrite_an_append_only_file(model: Model):
     assert os.pread(fd, 10, SIZE) == b"more"
 
 
+@pytest.mark.full
 def test_writes_through_a_mapping_without_a_descriptor_are_stored_after_a_takeover(model: Model):
     fd = open_backed(model.mount.path, model.here)
     with only_mapped(os.open(model.here, os.O_RDWR), mmap.PROT_READ | mmap.PROT_WRITE) as mapping:
@@ -254,6 +259,7 @@ def test_warmed_files_evict_each_other_but_no_copy_in_use(cluster):
     assert copies_of(small) == set()
 
 
+@pytest.mark.full
 def test_a_copy_in_use_grows_only_within_the_limit_and_still_follows_the_rest(cluster):
     for name in ("log", "idle"):
         (cluster.mountpoint / name).write_bytes(bytes(SIZE))
@@ -283,6 +289,7 @@ def test_a_copy_in_use_grows_only_within_the_limit_and_still_follows_the_rest(cl
     cluster.unmount("tight")
 
 
+@pytest.mark.full
 def test_an_encrypted_volume_gets_no_copies(cluster, home):
     url, key = cluster.url_of("secret"), home / "key"
     cluster.keelfs("volume", "key", "create", key)
@@ -325,6 +332,7 @@ def test_a_cache_on_overlayfs_cannot_be_used_and_the_mount_serves_as_usual(clust
     assert list((home / "cache" / "copies").iterdir()) == []
 
 
+@pytest.mark.full
 def test_a_cache_disk_that_hangs_does_not_stop_the_mount(cluster, model: Model):
     """The event loop created the copy. Another mount plays the disk."""
     disk = cluster.mount("disk", "--attr-cache", "0", "--entry-cache", "0")

@@ -126,6 +126,7 @@ def test_the_worker_replaces_a_killed_holder(cluster: Cluster) -> None:
     assert (mount.status.state, mount_table.mounted_at(str(mount.path))) == (HolderState.ENDED, None)
 
 
+@pytest.mark.full
 def test_other_commands_work_after_a_takeover(cluster: Cluster) -> None:
     mount, port = Held(cluster, "observed"), free_port_pair()
     address = f"127.0.0.1:{port}"
@@ -153,6 +154,7 @@ def test_data_is_stored_if_the_worker_dies_after_the_unmount(cluster: Cluster) -
     assert (cluster.mountpoint / "last" / "f").read_bytes() == b"x" * 10_000
 
 
+@pytest.mark.full
 def test_a_request_that_kills_every_worker_fails_alone(cluster: Cluster) -> None:
     mount = Mortal(cluster, "poisoned")
     with mounted(mount), unsaved(mount):
@@ -300,6 +302,7 @@ def test_unprivileged_holders_follow_each_other(node: Node) -> None:
     assert (last.wait(), mount.status.state) == (0, HolderState.ENDED)
 
 
+@pytest.mark.full
 def test_the_state_of_an_earlier_mount_is_ignored(node: Node) -> None:
     """As after a reboot."""
     with node.mounted():

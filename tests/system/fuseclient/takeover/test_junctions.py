@@ -29,6 +29,8 @@ from tests.kit.waiting import let_pass, wait_for
 from tests.system.fuseclient.takeover.kill_points import CASES, PACKED, Case, batch, die_at_steps, refused_batch
 from tests.system.fuseclient.takeover.programs import work_while_killed
 
+pytestmark = pytest.mark.full
+
 LIBC = ctypes.CDLL(None)  # the module mmap keeps a descriptor, whose close would wait
 LIBC.mmap.restype = ctypes.c_void_p
 
@@ -95,7 +97,6 @@ def test_a_user_crosses_a_junction_while_its_volume_is_taken_over(held: Held) ->
         assert reader.communicate()[0] == b"open to all"
 
 
-@pytest.mark.full
 def test_a_volume_that_is_away_delays_only_its_own_calls(held: Held) -> None:
     cluster, name = held.cluster, attach(held.cluster)
     written, closed = (os.open(held.path / name / one, os.O_CREAT | os.O_RDWR) for one in "ab")
@@ -116,7 +117,6 @@ def test_a_volume_that_is_away_delays_only_its_own_calls(held: Held) -> None:
     wait_for(lambda: not is_locked(cluster.mountpoint / name / "b"), "the release")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("dies_again", [False, True])
 def test_a_mapped_file_is_closed_while_its_volume_is_away(held: Held, dies_again: bool) -> None:
     """The kernel sends only RELEASE for it, and never again."""
@@ -134,7 +134,6 @@ def test_a_mapped_file_is_closed_while_its_volume_is_away(held: Held, dies_again
     wait_for(lambda: not is_locked(cluster.mountpoint / name / "f"), "the release")
 
 
-@pytest.mark.full
 @pytest.mark.leases
 def test_an_unmount_right_after_a_takeover_stores_the_changes(two_groups: Cluster) -> None:
     name = attach(two_groups)
@@ -152,7 +151,6 @@ def test_an_unmount_right_after_a_takeover_stores_the_changes(two_groups: Cluste
         two_groups.mount(mount.name, "--state-dir", mount.state)
 
 
-@pytest.mark.full
 def test_a_volume_is_destroyed_and_another_detached_during_the_pause(held: Held) -> None:
     cluster = held.cluster
     gone, detached = attach(cluster), attach(cluster)
@@ -173,7 +171,6 @@ def test_a_volume_is_destroyed_and_another_detached_during_the_pause(held: Held)
     assert (held.path / "again/f").read_bytes() == PACKED
 
 
-@pytest.mark.full
 def test_a_url_through_a_junction_is_resumed_after_a_detach(two_groups: Cluster) -> None:
     name = attach(two_groups)
     with mounted(mount := Held(two_groups, "through"), url=f"{two_groups.url}/{name}"):
@@ -184,7 +181,6 @@ def test_a_url_through_a_junction_is_resumed_after_a_detach(two_groups: Cluster)
         assert (mount.path / "f").read_bytes() == PACKED
 
 
-@pytest.mark.full
 def test_lost_records_are_reported_in_attached_volumes(two_groups: Cluster) -> None:
     name = attach(two_groups)
     with mounted(mount := Held(two_groups, "damaged")):
@@ -209,7 +205,6 @@ def open_max(two_groups: Cluster, monkeypatch: pytest.MonkeyPatch) -> int:
     return low_limits.OPEN_VOLUMES_MAX
 
 
-@pytest.mark.full
 def test_idle_volumes_leave_the_records(open_max: int, held: Held) -> None:
     names = [attach(held.cluster) for _ in range(open_max + 3)]
     for turn in range(2):
@@ -231,14 +226,12 @@ def mortal(two_groups: Cluster, request: pytest.FixtureRequest) -> Iterator[tupl
     require_clean(two_groups, name)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("case", [*CASES, batch, refused_batch], ids=lambda case: case.__name__)
 @pytest.mark.rotating(7)
 def test_two_deaths_at_every_step_below_a_junction(mortal: tuple[Mortal, str], case: Case) -> None:
     die_at_steps(mortal[0], case, itertools.count(1), twice=True, below=mortal[1])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("first_step", range(1, 5))
 @pytest.mark.rotating(4)
 def test_death_at_every_step_of_the_first_crossing(two_groups: Cluster, first_step: int) -> None:
@@ -255,7 +248,6 @@ def test_death_at_every_step_of_the_first_crossing(two_groups: Cluster, first_st
             return
 
 
-@pytest.mark.full
 @pytest.mark.budget(full_s=10)
 def test_programs_run_below_a_junction_while_workers_are_killed_and_the_volume_moves(held: Held, budget: Budget) -> None:
     cluster, name = held.cluster, attach(held.cluster)

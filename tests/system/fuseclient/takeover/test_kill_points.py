@@ -24,6 +24,8 @@ from tests.system.fuseclient.takeover.kill_points import (
     refused_batch,
 )
 
+pytestmark = pytest.mark.full
+
 
 def stream(here: Path, there: Path) -> Iterator[None]:
     """Tiny files that fill several batches and packs."""
@@ -49,7 +51,6 @@ def test_death_at_every_sixth_step(mortal: Mortal, case: Case) -> None:
     die_at_steps(mortal, case, itertools.count(1 + CASES.index(case) % 6, 6), twice=False)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("twice", [False, True], ids=["once", "twice"])
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
 @pytest.mark.rotating(11)
@@ -57,14 +58,12 @@ def test_death_at_every_step(mortal: Mortal, case: Case, twice: bool) -> None:
     die_at_steps(mortal, case, itertools.count(1), twice=twice)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("case", [batch, refused_batch], ids=lambda case: case.__name__)
 @pytest.mark.rotating(4)
 def test_death_at_every_step_of_a_batch(mortal: Mortal, case: Case) -> None:
     die_at_steps(mortal, case, itertools.count(1), twice=False)
 
 
-@pytest.mark.full
 @pytest.mark.budget(full_s=10)
 def test_death_in_a_stream_of_tiny_files(cluster: Cluster, budget: Budget) -> None:
     with mounted(mount := Mortal(cluster, "stream")):
@@ -73,7 +72,6 @@ def test_death_in_a_stream_of_tiny_files(cluster: Cluster, budget: Budget) -> No
     require_clean(cluster)
 
 
-@pytest.mark.full
 def test_death_at_a_mirror(cluster: Cluster) -> None:
     with cluster.mirror("site") as mirror:
         mirror.server.start()

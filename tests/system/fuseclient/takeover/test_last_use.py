@@ -7,9 +7,13 @@ import os
 from datetime import UTC, datetime
 from pathlib import Path
 
+import pytest
+
 import keelfs
 from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Held, attach, mounted
+
+pytestmark = pytest.mark.full
 
 
 def read_among(cluster: Cluster, directory: str, volume: str = "") -> set[str]:

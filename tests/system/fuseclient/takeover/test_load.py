@@ -11,18 +11,16 @@ from tests.kit.real.cluster import Cluster
 from tests.kit.real.held_mounts import Held, mounted, require_clean
 from tests.system.fuseclient.takeover.programs import work_while_killed
 
-pytestmark = pytest.mark.budget(full_s=10)
+pytestmark = [pytest.mark.full, pytest.mark.budget(full_s=10)]
 
 
 @pytest.mark.parametrize("durability", ["async", "sync"])
-@pytest.mark.sampled(2)
 def test_programs_run_while_workers_are_killed(cluster: Cluster, durability: str, budget: Budget) -> None:
     with mounted(mount := Held(cluster, f"killed-{durability}"), "-o", durability):
         work_while_killed(mount, budget)
     require_clean(cluster)
 
 
-@pytest.mark.full
 def test_programs_run_while_workers_and_the_leader_are_killed(home: Path, budget: Budget) -> None:
     with Cluster(home, 3, ("--session-ttl", "120s")) as cluster:
         cluster.start_mounted()

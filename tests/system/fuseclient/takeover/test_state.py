@@ -34,6 +34,7 @@ def is_eio(error: OSError) -> bool:
     return error.errno == errno.EIO
 
 
+@pytest.mark.full
 def test_a_removed_file_and_a_listing_go_on(held: Held) -> None:
     here = held.path / "listed"
     here.mkdir()
@@ -68,6 +69,7 @@ def test_a_wait_for_a_lock_goes_on(held: Held) -> None:
         fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+@pytest.mark.full
 def test_a_slow_request_is_not_blamed_for_the_deaths_of_workers(held: Held) -> None:
     cluster = held.cluster
     (cluster.mountpoint / "slow").write_bytes(b"x" * 100_002)
@@ -90,6 +92,7 @@ def test_a_slow_request_is_not_blamed_for_the_deaths_of_workers(held: Held) -> N
             os.close(fd)
 
 
+@pytest.mark.full
 def test_the_kernel_drops_pages_of_files_that_it_had_before(home: Path) -> None:
     """In a cluster of its own: the crashes of other tests can cost their certificate the right to cache."""
     with Cluster(home) as cluster:
@@ -106,6 +109,7 @@ def test_the_kernel_drops_pages_of_files_that_it_had_before(home: Path) -> None:
                 assert os.pread(file.fileno(), 3, 0) == b"new"
 
 
+@pytest.mark.full
 def test_the_records_stay_small_while_much_is_written(held: Held) -> None:
     block, largest = os.urandom(1 << 20), 0
     with (held.path / "large").open("wb", buffering=0) as file:
@@ -142,6 +146,7 @@ def test_long_writes_go_on_through_crashes_and_upgrades(cluster: Cluster) -> Non
             assert not file.read()
 
 
+@pytest.mark.full
 def test_a_worker_that_cannot_finish_dying_is_replaced(held: Held) -> None:
     """Its thread waits in the kernel to drop a page, which a read has locked that only the next worker can answer."""
     cluster = held.cluster

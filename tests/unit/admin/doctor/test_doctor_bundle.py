@@ -49,6 +49,7 @@ def test_a_known_secret_is_removed_in_each_of_its_forms():
     assert Redactor(found).text('a/b"c a%2Fb%22c a/b\\"c p@ss') == " ".join(["[redacted]"] * 4)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("word", ["a", "token", "://a:", "eyJ", "secret='\\", "-----BEGIN ", "-----BEGIN PRIVATE KEY-----"])
 def test_hostile_text_does_not_stall_the_patterns(word):
     """A quadratic pattern would run into pytest's time limit."""

@@ -37,6 +37,7 @@ def move(scene: Scene, bucket: Bucket) -> None:
     editor.close()
 
 
+@pytest.mark.full
 def test_a_bucket(bucket: Bucket, tmp_path: Path) -> None:
     scene = build(tmp_path)
     move(scene, bucket)

@@ -55,6 +55,7 @@ def test_there_are_more_than_thirty(before: dict[str, tuple[int, object]]) -> No
     assert {path for one in ALL.values() for path in (*one.lost, *one.moved)} < before.keys()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ALL)
 def test_a_corruption_is_found_and_repaired(scene: Scene, before: dict[str, tuple[int, object]], name: str) -> None:
     one = ALL[name]

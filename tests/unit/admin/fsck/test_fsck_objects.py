@@ -45,6 +45,7 @@ FAULTS: dict[str, tuple[str, bool, Callable[[Path], object]]] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", FAULTS)
 @pytest.mark.parametrize("index", [0, 2])
 def test_a_fault_is_found_and_names_the_file(scene: Scene, name: str, index: int) -> None:
@@ -79,6 +80,7 @@ def test_the_parts_of_a_deep_check_read_every_object_once(scene: Scene) -> None:
     assert [found for one in parts for found in one.found] == whole.found != []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("forgery", ["other bytes", "a reference"])
 def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_path: Path, forgery: str) -> None:
     paths = [path_of(scene, index) for index in range(3)]

@@ -36,6 +36,7 @@ def test_parts_of_one_or_three_keys_find_the_same(scene: Scene, name: str) -> No
     assert found_in(scene, Workspace(1)) == found_in(scene, Workspace(3)) == found_in(scene, Workspace()) != []
 
 
+@pytest.mark.full
 def test_several_processes_find_the_same(scene: Scene) -> None:
     edit(scene, *list(ALL.values())[::3])
     assert found_in(scene, TemporaryFiles(Processes(3), 8)) == found_in(scene, Workspace()) != []

@@ -84,9 +84,9 @@ async def use(scene: Scene) -> None:
         assert not ended.done()
 
 
+@pytest.mark.full
 @pytest.mark.rotating(8)
 @pytest.mark.parametrize("name", ALL)
-@pytest.mark.sampled(5)
 def test_a_damaged_volume_is_no_harm_to_the_other(scene: Scene, name: str) -> None:
     edit(scene, ALL[name])
     asyncio.run(use(scene))

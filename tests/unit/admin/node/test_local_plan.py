@@ -47,6 +47,7 @@ def test_a_single_server_keeps_its_address(tmp_path: Path) -> None:
     assert local_plan.plan(tmp_path, 1) == local_plan.load(tmp_path) == made
 
 
+@pytest.mark.full
 def test_a_single_server_and_a_cluster_leave_each_others_directories_alone(tmp_path: Path) -> None:
     """`up` took a stopped cluster's objects for those of a lost volume, and advised to delete them."""
     cluster, single = tmp_path / "cluster", tmp_path / "single"

@@ -112,6 +112,7 @@ def state_of(directory: Path) -> tuple[int, list[tuple[bytes, bytes]]]:
         store.close()
 
 
+@pytest.mark.full
 def test_an_image_is_restored_into_a_new_cluster(tmp_path: Path, image: Path) -> None:
     read: list[int] = []
     node_directory.restore(image, tmp_path / "d", N1, read.append)
@@ -127,6 +128,7 @@ def test_an_image_is_restored_into_a_new_cluster(tmp_path: Path, image: Path) ->
     assert not (tmp_path / "d" / node_directory.UNFINISHED_NAME).exists()
 
 
+@pytest.mark.full
 def test_it_is_restored_into_an_empty_directory_only(tmp_path: Path, image: Path) -> None:
     (tmp_path / "d").mkdir()
     (tmp_path / "d" / "something").touch()
@@ -139,6 +141,7 @@ def test_it_is_restored_into_an_empty_directory_only(tmp_path: Path, image: Path
         node_directory.restore(image, tmp_path / "d", N1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("where", [10, 60, 700, -20])
 def test_a_damaged_image_is_not_restored(tmp_path: Path, image: Path, where: int) -> None:
     data = bytearray(image.read_bytes())
@@ -160,6 +163,7 @@ def test_an_image_that_is_cut_short_is_not_restored(tmp_path: Path, image: Path)
     assert not node_directory.is_node(tmp_path / "d")
 
 
+@pytest.mark.full
 def test_a_restore_that_was_killed_is_done_again(tmp_path: Path, image: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Killed(BaseException):
         pass

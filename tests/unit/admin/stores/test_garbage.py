@@ -115,6 +115,7 @@ def test_uploads_that_broke_off(tmp_path: Path) -> None:
     assert store.get(object_key("v", 1, 0, 5)) == b"12345"
 
 
+@pytest.mark.full
 @given(st.sets(st.integers(0, 1 << 64) | st.integers(0, 1 << 18)), st.lists(st.integers(0, 1 << 18)))
 def test_a_set_of_slices_is_a_set(numbers: set[int], others: list[int]) -> None:
     made = SliceSet(numbers)
@@ -122,6 +123,7 @@ def test_a_set_of_slices_is_a_set(numbers: set[int], others: list[int]) -> None:
     assert [number in made for number in others] == [number in numbers for number in others]
 
 
+@pytest.mark.full
 @given(st.integers(1, 2**48 - 1), st.integers(0, 1023), st.integers(1, 64 << 20))
 def test_a_name_gives_its_slice(slice_id: int, index: int, size: int) -> None:
     key = object_key("v", slice_id, index, size)
@@ -163,6 +165,7 @@ def test_shared_data_of_a_loaded_volume_is_no_garbage(tmp_path: Path) -> None:
     assert list(garbage.remove(store, "v", found.leaked, metadata)) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("processes", [1, 2])
 def test_ranges_of_keys_find_what_one_listing_finds(tmp_path: Path, processes: int) -> None:
     store, used = LocalDir(tmp_path / "objects"), [1, 1_100_000, 2_100_000, 10_100_000]

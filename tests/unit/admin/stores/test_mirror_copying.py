@@ -439,6 +439,7 @@ def test_objects_stay_while_a_group_is_down(mirror: Mirror, monkeypatch: pytest.
     assert mirror.kept("w") == [2]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("at_once")
 def test_garbage_is_not_held_in_memory(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     def listed(_: LocalDir, prefix: str) -> Iterator[ObjectInfo]:

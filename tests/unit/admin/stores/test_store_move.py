@@ -29,6 +29,7 @@ from keelfs.protos import activity_pb2, admin_pb2
 from tests.kit.servers.local_volume import LocalVolume, local_volume
 
 
+@pytest.mark.full
 async def test_a_compaction_and_a_writer_that_outlast_a_move_go_on_in_the_new_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,6 +75,7 @@ async def stores_of(volume: LocalVolume) -> list[str]:
     return [url.rpartition("/")[2] for url in store_urls(await asyncio.to_thread(volume.admin.volume, "vol"))]
 
 
+@pytest.mark.full
 async def test_a_store_whose_old_address_is_gone_is_followed_but_an_incomplete_copy_is_not(tmp_path: Path) -> None:
     async with local_volume(tmp_path) as volume:
         tree = Tree(await volume.client())
@@ -92,6 +94,7 @@ async def test_a_store_whose_old_address_is_gone_is_followed_but_an_incomplete_c
         assert len(list((tmp_path / "new").rglob("*_10000"))) == 3
 
 
+@pytest.mark.full
 async def test_the_right_address_mends_a_move_that_was_begun_with_a_wrong_one(tmp_path: Path) -> None:
     async with local_volume(tmp_path) as volume:
         tree = Tree(await volume.client())
@@ -105,6 +108,7 @@ async def test_the_right_address_mends_a_move_that_was_begun_with_a_wrong_one(tm
         assert len(list((tmp_path / "new").rglob("*_10000"))) == 2
 
 
+@pytest.mark.full
 async def test_objects_that_a_copy_shares_are_not_called_unused_after_a_move(tmp_path: Path) -> None:
     async with local_volume(tmp_path) as volume:
         assert "no longer used" in await set_store(volume, tmp_path / "second")

@@ -83,6 +83,7 @@ def denied() -> ClientError:
     return ClientError("another authority's certificate", exit_code=ExitCode.DENIED)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("what", "by_itself", "asked"),
     [

@@ -227,6 +227,7 @@ def test_files_from_the_future_are_evicted_first(site: Site) -> None:
     assert site.held() == "bc"
 
 
+@pytest.mark.full
 def test_sampling_finds_the_old_files_among_many_directories(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.client.blocks.disk.space._SAMPLES_AT_FIRST", 64)
     site.plant(40, 10)
@@ -243,6 +244,7 @@ def test_sampling_finds_the_old_files_among_many_directories(site: Site, monkeyp
 # one limit
 
 
+@pytest.mark.full
 def test_processes_share_one_limit_whatever_their_volumes(site: Site) -> None:
     disks = [site.open(10, f"volume {number % 2}") for number in range(4)]
 

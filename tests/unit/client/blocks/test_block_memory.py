@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -27,6 +28,7 @@ def test_a_fragment_answers_for_its_bytes_until_a_longer_one_replaces_it() -> No
     assert memory.take(fragment, 15, 50) == DATA[15:20], "a reader may still hold it"
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 20), st.integers(1, 10)), max_size=12))
 def test_every_byte_of_runs_that_overlap_is_found(spans: list[tuple[int, int]]) -> None:
     memory = BlockMemory(12_000)
@@ -78,6 +80,7 @@ def test_requests_that_hang_leave_a_quarter_to_cached_reads() -> None:
     assert kept(memory) == [2, 3, 4]
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 39), st.booleans(), st.integers(0, 100), st.integers(0, 900)), max_size=80))
 def test_the_limit_holds_and_the_count_is_true(steps: list[tuple[int, bool, int, int]]) -> None:
     memory = BlockMemory(1200)

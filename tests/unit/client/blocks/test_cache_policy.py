@@ -54,6 +54,7 @@ def data_set(name: str, share: float) -> list[str]:
     return [f"{name}{number}" for number in range(round(share * BLOCKS))]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("pace_s", "passes"), [(0.05, 1), (0.05, 2), (5, 2)])
 @pytest.mark.parametrize("demand", [OfferReason.READ, OfferReason.PREFETCHED, OfferReason.WRITTEN])
 def test_a_scan_or_checkpoint_does_not_evict_the_working_set(pace_s: float, passes: int, demand: OfferReason) -> None:
@@ -103,6 +104,7 @@ def test_a_data_set_a_little_above_the_limit_gets_most_hits_in_each_epoch(pace_s
     assert min(epochs(pace_s, 1.1, is_shuffled=True)) >= 0.8
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pace_s", [0.05, 5])
 @pytest.mark.parametrize("is_shuffled", [False, True])
 def test_half_of_a_data_set_of_twice_the_limit_stays(pace_s: float, is_shuffled: bool) -> None:

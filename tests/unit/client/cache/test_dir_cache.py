@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import stat
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,6 +26,7 @@ def attr(ino: int, version: int = 1, size: int = 0, mode: int = stat.S_IFREG | 0
     return Attr(ATTR.pack(ino, size, 0, 0, 0, 0, 0, 0, 0, mode, 1, 0, 0, 0, 4096, 0, 0, 0, version, version, 0, 0))
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, 200)), max_size=400), st.integers(1, 300), st.integers(1, 50))
 def test_a_listing_is_its_entries_in_cookie_order(steps: list[tuple[bool, int]], start: int, limit: int) -> None:
     """Entries are added and removed in any order of cookies; holes are closed now and then."""
@@ -117,6 +119,7 @@ def test_a_directory_that_is_asked_about_stays() -> None:
     assert cache.get(1) is asked
 
 
+@pytest.mark.full
 @given(st.sets(st.binary(min_size=1, max_size=20), max_size=300), st.sets(st.binary(min_size=1, max_size=20), max_size=300))
 def test_a_filter_never_denies_a_name(names: set[bytes], later: set[bytes]) -> None:
     made = NameFilter(names)
@@ -125,6 +128,7 @@ def test_a_filter_never_denies_a_name(names: set[bytes], later: set[bytes]) -> N
     assert all(name in made for name in names | later)
 
 
+@pytest.mark.full
 def test_a_filter_that_grows_is_still_good() -> None:
     made = NameFilter()
     for n in range(300_000):

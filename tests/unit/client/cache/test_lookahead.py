@@ -121,6 +121,7 @@ async def test_a_small_file_in_memory_needs_no_reader_until_it_changes(both: Sce
     assert b"".join(await answer(fs.io.read(other, fh, 0, 8192))) == b"x" * 5000
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("writer", ["one", "two"])
 async def test_a_change_ends_what_a_listing_has_brought(both: Scene, writer: str) -> None:
     await begin_reading(both.one)
@@ -183,6 +184,7 @@ async def test_a_warm_up_of_a_snapshot_gets_the_maps_from_listings(both: Scene, 
     assert found == {ino: await blocks.of(ino, 0) for ino in found}
 
 
+@pytest.mark.full
 async def test_a_listing_settles_many_names_that_another_mount_has_added(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     assert await both.one.fs.listings.with_maps(await both.one.ino("d"))
     paths = [f"d/new{number}" for number in range(40)]
@@ -206,6 +208,7 @@ async def test_listings_bring_a_mounts_own_files_that_the_kernel_lacks(both: Sce
     assert not counts
 
 
+@pytest.mark.full
 async def test_the_lookahead_goes_on_in_a_directory_that_has_grown(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(both.one.fs.listings._ahead, "_clock", lambda: 0.0)
     await begin_reading(both.one)

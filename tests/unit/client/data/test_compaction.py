@@ -102,6 +102,7 @@ class World(ManualMount):
                 del self.store.objects[key]
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=5)
 def test_a_compacted_chunk_reads_the_same(budget: Budget) -> None:
     @settings(max_examples=20)
@@ -171,6 +172,7 @@ async def test_a_copy_whose_commit_had_no_clear_answer_stays() -> None:
     assert await world.read() == world.content
 
 
+@pytest.mark.full
 async def test_a_file_written_in_many_extents_is_compacted_after_close() -> None:
     """By the mount itself, at a bounded rate, and a reader with the old map goes on."""
     world = World()
@@ -197,6 +199,7 @@ async def test_a_file_written_in_many_extents_is_compacted_after_close() -> None
     await pump(reader.close(), world.threads)
 
 
+@pytest.mark.full
 async def test_very_many_tiny_scattered_writes_are_all_stored() -> None:
     world = World()
     world.path.compacts = False

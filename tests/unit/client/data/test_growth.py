@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ START = CHUNK_BYTES - 20 * STEP  # a chunk ends in the middle
 RANGES = st.tuples(st.integers(0, 40), st.integers(1, 12))
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from(["write", "write", "flush", "cut"]), RANGES), max_size=12), RANGES)
 @settings(deadline=None, max_examples=60)
 def test_growth_is_what_held_nothing(steps: list[tuple[str, tuple[int, int]]], asked: tuple[int, int]) -> None:

@@ -219,6 +219,7 @@ async def test_files_change_while_their_new_pack_is_stored(world: World, survivo
     assert await world.checked_sizes() == [3 * SIZE] * survivors
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("applied", [False, True])
 async def test_a_new_pack_stays_if_the_answer_is_lost(world: World, applied: bool) -> None:
     await world.pack(FILES)
@@ -244,6 +245,7 @@ async def test_lost_and_damaged_packs_do_not_stop_the_others(world: World) -> No
     assert (report.compacted, report.failed) == (2, 2)
 
 
+@pytest.mark.full
 async def test_more_owners_than_one_operation_takes(world: World) -> None:
     await world.pack(FILES)
     await world.remove(FILES[1:])

@@ -104,6 +104,7 @@ CASES = [
 ]
 
 
+@pytest.mark.full
 @pytest.mark.rotating(24)
 @pytest.mark.parametrize(("count", "size", "step", "pace", "start", "files", "written"), CASES)
 def test_streams_fetch_what_they_read_within_the_buffer(
@@ -115,6 +116,7 @@ def test_streams_fetch_what_they_read_within_the_buffer(
     assert mount.peak_bytes <= SETTINGS.buffer_bytes
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("count", [1, 16])
 def test_writers_that_come_and_go_cost_the_streams_little(count: int) -> None:
     async def run() -> None:

@@ -122,6 +122,7 @@ async def test_a_small_random_read_fetches_little(world: World) -> None:
     assert len(world.store.gets) == 1  # and the trailer is known
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["memory", "directory"])
 @pytest.mark.parametrize("size", [50, BLOCK])
 async def test_exchanged_objects_are_not_read(world: World, tmp_path: Path, kind: str, size: int) -> None:
@@ -290,6 +291,7 @@ async def test_damage_in_the_store_is_an_error_never_wrong_bytes(world: World, s
     assert await _read(file, at, 10) == CONTENT[at : at + 10]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [10, BLOCK])
 @pytest.mark.parametrize("damage", [lambda it: b"?" + it[1:], lambda it: it[:-1], lambda it: b"", lambda it: it * 2])
 async def test_damage_on_the_way_is_read_again(world: World, size: int, damage: Callable[[bytes], bytes]) -> None:

@@ -449,6 +449,7 @@ async def test_each_attempt_uploads_the_same_bytes() -> None:
     assert sent == [*world.store.objects.values()] * 3
 
 
+@pytest.mark.full
 async def test_an_unexpected_error_fails_the_upload_and_the_next_flush_repeats_it(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     file = world.open()

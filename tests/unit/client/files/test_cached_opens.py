@@ -77,6 +77,7 @@ async def test_an_unchanged_file_is_read_again_without_a_request(both: Scene) ->
         assert await both.one.read("f") == OLD
 
 
+@pytest.mark.full
 async def test_cached_attributes_and_pages_are_enough_for_an_open(both: Scene) -> None:
     """So the number of files is not limited by the cache of maps."""
     both.one.fs.cache.kernel = Kernel()
@@ -86,6 +87,7 @@ async def test_cached_attributes_and_pages_are_enough_for_an_open(both: Scene) -
     await assert_survives(both, ino, fh)
 
 
+@pytest.mark.full
 async def test_a_file_from_a_returned_lease_outlives_its_name(both: Scene) -> None:
     both.one.fs.cache.kernel = Kernel()
     await both.one.mkdir("d")
@@ -120,6 +122,7 @@ async def test_a_prefetched_file_is_read_without_a_request(both: Scene) -> None:
         assert await both.one.read("g") == NEW
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("writer", ["one", "two"])
 @pytest.mark.parametrize("is_open", [False, True])
 async def test_a_change_of_contents_ends_the_cached_map(both: Scene, writer: str, is_open: bool) -> None:
@@ -133,6 +136,7 @@ async def test_a_change_of_contents_ends_the_cached_map(both: Scene, writer: str
     assert await both.one.read("f") == NEW
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("remover", "how"), [("one", "unlink"), ("one", "rename"), ("two", "rename")])
 async def test_the_file_outlives_its_name(both: Scene, remover: str, how: str) -> None:
     await both.two.write("g", NEW)
@@ -166,6 +170,7 @@ async def test_no_other_mount_gets_a_lease_on_the_file(both: Scene, monkeypatch:
     await close(both.one.fs, ino, fh)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["unlink", "rename"])
 async def test_an_open_asks_while_the_mount_itself_removes_a_name(both: Scene, how: str) -> None:
     """The leader tells the author nothing, so it would reap the file under a cached open."""

@@ -98,6 +98,7 @@ CALLS: Final[dict[str, tuple[Call, int]]] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", CALLS)
 async def test_in_a_leased_directory_the_servers_have_everything_after(name: str, home: Path) -> None:
     call, size = CALLS[name]

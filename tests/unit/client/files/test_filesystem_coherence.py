@@ -198,6 +198,7 @@ async def test_a_reset_overtakes_what_is_under_way(fs: FileSystem, meta: LocalMe
     assert (await lookup(fs, ROOT, b"quiet")) is not None
 
 
+@pytest.mark.full
 async def test_the_memory_of_caches_is_bounded(meta: LocalMeta) -> None:
     fs = mount(meta, attrs_max=1000, entries_max=10_000, huge_directory=5_000)
     for d in range(20):

@@ -18,6 +18,7 @@ from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, mount
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("entries", [0, 1, 24, 25, 999, 1000, 1001, 2500])
 async def test_every_entry_once_in_order_with_attributes(fs: FileSystem, meta: LocalMeta, entries: int) -> None:
     expected = [b"n%d" % n for n in range(entries)]
@@ -55,6 +56,7 @@ async def test_a_name_whose_place_is_not_known_is_asked_for(fs: FileSystem, meta
     assert meta.counts["readdir"] == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("huge", [True, False])
 @pytest.mark.parametrize("page_entries", [50, 300])
 async def test_a_listing_while_its_entries_are_removed(meta: LocalMeta, huge: bool, page_entries: int) -> None:
@@ -74,6 +76,7 @@ async def test_a_listing_while_its_entries_are_removed(meta: LocalMeta, huge: bo
     assert meta.counts["readdir"] <= 3 * 1000 / page_entries + 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("huge", [True, False])
 async def test_entries_that_stay_are_seen_once_while_others_come_and_go(meta: LocalMeta, huge: bool) -> None:
     fs = mount(meta, huge_directory=100 if huge else 10**6, page_entries=60)
@@ -99,6 +102,7 @@ async def test_entries_that_stay_are_seen_once_while_others_come_and_go(meta: Lo
     assert sorted(after[2:]) == sorted(meta.entries(ROOT))
 
 
+@pytest.mark.full
 async def test_two_readers_of_one_listing_share_its_pages(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"n%d" % n for n in range(3000)])
     first, second = await asyncio.gather(walk(fs, ROOT), walk(fs, ROOT))
@@ -137,6 +141,7 @@ async def test_listed_attributes_are_those_of_now(fs: FileSystem, meta: LocalMet
     assert item.attr.fields.mode & 0o777 == 0o600
 
 
+@pytest.mark.full
 async def test_attributes_that_are_missing_are_asked_for_together(fs: FileSystem, meta: LocalMeta) -> None:
     meta.populate(ROOT, [b"n%d" % n for n in range(500)])
     await walk(fs, ROOT)

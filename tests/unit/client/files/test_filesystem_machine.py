@@ -170,6 +170,7 @@ def seen(raw: bytes) -> bytes:
     return raw[:104] + raw[120:]
 
 
+@pytest.mark.full
 @pytest.mark.hypothesis
 @pytest.mark.parametrize("leases", [False, True])
 @pytest.mark.parametrize("huge", [10**6, 3])

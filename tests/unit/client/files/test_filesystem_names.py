@@ -121,6 +121,7 @@ async def test_prefetch_stops_when_nobody_is_interested(meta: LocalMeta) -> None
     assert (await lookup(fs, ROOT, b"n499")) is not None
 
 
+@pytest.mark.full
 async def test_a_huge_directory_still_creates_without_looking(meta: LocalMeta) -> None:
     """Names are not kept any more, but what does not exist is still known."""
     fs = mount(meta, huge_directory=100)

@@ -257,6 +257,7 @@ async def test_a_store_that_hangs_takes_limited_memory_and_delays_no_cached_bloc
     assert all(await cold)
 
 
+@pytest.mark.full
 async def test_an_owner_retries_the_store_but_not_for_long(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, reader = await scene.group(1, 0)
     failures, get = [1], owner.holdings._gets[0]  # noqa: SLF001

@@ -68,6 +68,7 @@ async def proxy(
     await asyncio.gather(*pumps, return_exceptions=True)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_encrypted", [True, False])
 async def test_a_sniffer_sees_neither_data_nor_requests_unless_encryption_is_off(scene: Scene, is_encrypted: bool) -> None:
     owner, reader = await scene.group(1, 0, is_encrypted=is_encrypted)
@@ -85,6 +86,7 @@ async def test_a_sniffer_sees_neither_data_nor_requests_unless_encryption_is_off
     assert [secret in seen for secret in secrets] == [not is_encrypted] * 4
 
 
+@pytest.mark.full
 async def test_no_changed_answer_is_accepted_and_no_changed_request_is_served(scene: Scene) -> None:
     """It asks below the digests, which would find changed data too."""
     owner, reader = await scene.group(1, 0)

@@ -70,6 +70,7 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 }
 
 
+@pytest.mark.full
 async def test_a_damaged_cache_is_repaired_from_the_store(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
     for name, damage in DAMAGE.items():
@@ -280,6 +281,7 @@ def forgeries(scene: Scene, ref: BlockRef, *encoding: Any) -> list[bytes]:
     return [scene.held(ref, forged), forged + true[-hashes_bytes(ref.size) :], forged[:100] + true[100:]]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ENCODINGS)
 async def test_a_member_that_forges_blocks_with_valid_checksums_is_avoided(scene: Scene, name: str) -> None:
     owner, reader = await scene.group(1, 0)

@@ -36,6 +36,7 @@ async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, Fil
     return scene.stored(size, number), FilePosition(inodes[0], 0)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("access", ["direct", "presigned"])
 async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in CREDENTIALS.items():
@@ -92,6 +93,7 @@ async def test_an_owner_gives_out_what_only_the_tenants_snapshot_keeps(home: Pat
             assert answers == [False, top == team]
 
 
+@pytest.mark.full
 async def test_tenants_do_not_share_a_group(home: Path) -> None:
     async with staged(home, tls=True) as scene:
         await scene.site.grant("reader", mode=Mode.READ_ONLY)
@@ -102,6 +104,7 @@ async def test_tenants_do_not_share_a_group(home: Path) -> None:
         assert len(os.listdir(home / "same directory/blocks")) == 1  # where fsck looks; all that members send is verified
 
 
+@pytest.mark.full
 async def test_the_key_of_a_revoked_member_is_worthless(home: Path) -> None:
     async with staged(home, tls=True) as scene:
         for name in ("stays", "goes", "narrowed"):

@@ -43,6 +43,7 @@ class Leader:
         self.now_s += after_s
 
 
+@pytest.mark.full
 async def test_a_thousand_members_get_changes_only_and_nothing_after_a_failover() -> None:
     leader = Leader()
     streams = [leader.join(number) for number in range(1000)]

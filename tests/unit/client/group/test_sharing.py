@@ -36,6 +36,7 @@ PLACE = FilePosition(1, 0)
 KEY = bytes(range(32))
 
 
+@pytest.mark.full
 async def test_each_block_is_fetched_once_and_kept_once(scene: Scene) -> None:
     members = await scene.group(1, 1, 1, 0, 0)
     refs = [scene.stored(size) for size in (1, 70_000, BLOCK - 1, *[BLOCK] * 5)]
@@ -46,6 +47,7 @@ async def test_each_block_is_fetched_once_and_kept_once(scene: Scene) -> None:
     assert [len(scene.files(ref)) for ref in refs] == [1] * len(refs)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "encoding", [(), (Compression.ZSTD,), (Compression.LZ4, KEY)], ids=["plain", "compressed", "encrypted"]
 )
@@ -122,6 +124,7 @@ async def test_a_new_member_takes_its_blocks_from_the_former_owner(scene: Scene)
     assert any(len(scene.files(ref)) == 2 for ref in refs)
 
 
+@pytest.mark.full
 async def test_written_blocks_reach_their_owners_before_the_writer_ends(scene: Scene) -> None:
     writer, owner, reader = await scene.group(0, 1, 0)
     for number in range(1, 80):  # more than may be on their way at once
@@ -233,6 +236,7 @@ async def test_members_keep_sharing_without_a_server_and_return_to_it(scene: Sce
         await scene.close()
 
 
+@pytest.mark.full
 async def test_a_mirror_has_groups_of_its_own(scene: Scene) -> None:
     at_source = await scene.join("source")
     copied(scene.served, scene.home / "mirror")

@@ -115,6 +115,7 @@ async def test_a_batch_grows_while_files_keep_coming(both: Scene, sent: list[int
     assert sent == [3]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("between", ["nothing", "fsync", "link", "a larger file", "a paused packer"])
 async def test_only_a_burst_of_small_files_goes_to_packs(both: Scene, between: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batcher, "BURST_FILES", 3)
@@ -134,6 +135,7 @@ async def test_only_a_burst_of_small_files_goes_to_packs(both: Scene, between: s
     assert [name for name, data in files.items() if data not in inline] == (["f3", "f5"] if between == "nothing" else [])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("cause", ["link", "fsync", "time", "a close of a duplicate"])
 async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if cause != "fsync":
@@ -172,6 +174,7 @@ async def test_a_thread_waits_for_its_own_open_file_only_once(both: Scene, monke
         await close(both.one.fs, *opened)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("disturbance", ["none", "fsync", "renames", "links"])
 async def test_busy_threads_do_not_keep_splitting_files(
     both: Scene, sent: list[int], disturbance: str, monkeypatch: pytest.MonkeyPatch
@@ -198,6 +201,7 @@ async def test_busy_threads_do_not_keep_splitting_files(
     assert sent.count(0) <= {"none": 0, "fsync": 16, "renames": 1, "links": 24}[disturbance]
 
 
+@pytest.mark.full
 async def test_a_refused_batch_costs_only_the_file_that_conflicts(both: Scene) -> None:
     async with both.away():
         for name in "abc":
@@ -218,6 +222,7 @@ async def test_a_file_that_is_still_in_the_journal_stays_open_across_a_reconnect
     await close(both.one.fs, ino, fh)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("offset", [0, 2, 6, 9])
 async def test_a_small_file_keeps_its_first_bytes_whatever_follows(both: Scene, offset: int) -> None:
     fs, (ino, fh) = both.one.fs, await begin(both, "f", b"abcdef")
@@ -277,6 +282,7 @@ async def test_a_squashed_root_clears_the_set_id_bits_of_a_small_file(both: Scen
     assert (await both.one.find("d/f")).fields.mode == 0o100755
 
 
+@pytest.mark.full
 async def test_new_directories_under_a_long_acl_are_not_too_much_work_for_the_service(both: Scene, sent: list[int]) -> None:
     """After a refusal the mount would return its leases, and send each change by itself."""
     listed = ",".join(f"u:{2000 + n}:rwx" for n in range(40))

@@ -75,6 +75,7 @@ async def chmod(mount: Mount, path: str, mode: int) -> None:
     await mount.meta.change(pb.Request(setattr={"ino": await mount.ino(path), "valid": FATTR_MODE, "mode": mode}))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mine", ["rewrite", "replace"])
 @pytest.mark.parametrize("theirs", ["rewrite", "replace", "remove"])
 async def test_only_the_file_that_both_have_changed_is_set_aside(both: Scene, mine: str, theirs: str) -> None:
@@ -97,6 +98,7 @@ async def test_only_the_file_that_both_have_changed_is_set_aside(both: Scene, mi
         assert await mount.read("e/other") == OTHER
 
 
+@pytest.mark.full
 async def test_a_chmod_a_new_name_and_an_append_of_another_mount_cost_nothing(both: Scene) -> None:
     await both.one.write("d/log", b"0")
     await both.one.sync()
@@ -153,6 +155,7 @@ async def test_a_new_leader_knows_its_earlier_late_change(both: Scene) -> None:
     assert await both.two.read("d/f") == MINE
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("theirs", [b"", b"2"])
 async def test_a_new_leader_learns_whether_a_late_append_has_followed_another_mounts(both: Scene, theirs: bytes) -> None:
     journal = both.one.meta.router.journal
@@ -180,6 +183,7 @@ async def test_a_new_leader_learns_whether_a_late_append_has_followed_another_mo
     assert await both.two.read("d/f") == (theirs + MINE if theirs else b"mine")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("flags", [os.O_TRUNC, os.O_APPEND])
 async def test_a_new_leader_knows_the_late_create_of_a_file_and_its_writes(
     both: Scene, flags: int, monkeypatch: pytest.MonkeyPatch
@@ -285,6 +289,7 @@ async def may_read(mount: Mount, path: str, uid: int, gid: int) -> bool:
     return True
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("barrier", ["ACL", "default ACL", "setgid", "chmod", "chown", "move"])
 async def test_nobody_can_read_a_copy_who_cannot_read_the_file(both: Scene, barrier: str) -> None:
     one, two, path, stranger = both.one, both.two, "d/f", (2000, 2000)
@@ -328,6 +333,7 @@ async def test_nobody_can_read_a_copy_who_cannot_read_the_file(both: Scene, barr
     assert not await may_read(two, one.aside_files.listed.named[0].place[5:], *stranger)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("closed", ["d/sub/f", "d/sub"])
 @pytest.mark.parametrize("how", ["move", "chmod"])
 async def test_what_is_written_after_a_refused_change_of_access_stays_private(both: Scene, how: str, closed: str) -> None:
@@ -375,6 +381,7 @@ async def test_no_file_arrives_in_a_directory_whose_chmod_was_refused(both: Scen
     assert await both.two.find("d/sub/x") is None or not await both.two.read("d/sub/x")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["move in", "exchange", "chmod below", "move out", "move above", "chmod above", "deep"])
 async def test_nothing_that_relies_on_a_refused_chmod_is_applied(
     both: Scene, monkeypatch: pytest.MonkeyPatch, how: str
@@ -459,6 +466,7 @@ async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Sc
     assert await set_aside(both) == {"d/f": MINE}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["rename", "link", "link and unlink"])
 async def test_a_file_that_could_not_be_moved_away_is_not_replaced(both: Scene, how: str) -> None:
     await both.one.mkdir("d/archive")
@@ -509,6 +517,7 @@ async def copy(mount: Mount, path: str, target: str) -> None:
     await close(fs, source, reading.fh)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("theirs", ["rewrite", "truncate", "remove"])
 async def test_a_late_copy_keeps_its_contents_whatever_happens_to_its_source(both: Scene, theirs: str) -> None:
     async with both.away():
@@ -527,6 +536,7 @@ async def test_a_large_copy_shares_its_data_and_returns_when_the_service_has_it(
     assert source.chunks == target.chunks != {}
 
 
+@pytest.mark.full
 async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene) -> None:
     fs, ino = both.one.fs, await both.one.ino("d/f")
     async with both.away():

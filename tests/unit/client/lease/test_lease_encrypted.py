@@ -104,6 +104,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     assert not any_has(tmp_path, MARKER)
 
 
+@pytest.mark.full
 async def test_small_files_share_an_object(site: Site) -> None:
     one, two = await site.holder(), await site.mount()
     before, files = site.store.puts, {f"d/{size}": DATA[:size] for size in range(1, 10_000, 250)}
@@ -115,6 +116,7 @@ async def test_small_files_share_an_object(site: Site) -> None:
     assert not any(MARKER in site.store.get(key) for key in site.store.objects)
 
 
+@pytest.mark.full
 async def test_a_spill_is_encrypted_and_the_compactor_reads_it(site: Site) -> None:
     one, two = await site.holder(), await site.mount()
     await one.write("d/largest", marked(SPILL_MAX))  # encrypted, it is too large for a spill
@@ -153,6 +155,7 @@ def flowing(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     return event
 
 
+@pytest.mark.full
 async def test_mounts_at_a_mirror_that_lags_behind_a_new_key(site: Site, flowing: asyncio.Event) -> None:
     one, copy = await site.holder(), await site.mirror()
     writer, reader = await site.mount(copy), await site.mount(copy, options=pb.Attach(consistency=pb.LOCAL))
@@ -172,6 +175,7 @@ async def test_mounts_at_a_mirror_that_lags_behind_a_new_key(site: Site, flowing
         assert [await mount.read(path) for path in ("new/spilled", "new/first", "before", "after")] == [DATA] * 4
 
 
+@pytest.mark.full
 async def test_a_mirror_is_promoted_before_it_has_a_key_that_its_mount_knows(site: Site, flowing: asyncio.Event) -> None:
     await site.holder()
     copy = await site.mirror()

@@ -53,6 +53,7 @@ def loads(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     return names
 
 
+@pytest.mark.full
 async def test_a_writer_adds_and_removes_files_with_few_requests(both: Scene, loads: list[bytes]) -> None:
     new = [f"new{n}" for n in range(30)]
     for name in new:
@@ -68,6 +69,7 @@ async def test_a_writer_adds_and_removes_files_with_few_requests(both: Scene, lo
     assert await both.one.holds("d")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("directory", ["d", "whole"])
 async def test_a_listing_by_name_has_the_changes_of_the_leaseholder(both: Scene, directory: str) -> None:
     await both.one.mkdir("whole")
@@ -91,6 +93,7 @@ async def test_a_load_brings_back_no_entry_that_the_journal_has_removed(both: Sc
             await both.one.meta.read(pb.Request(lookup={"parent": await both.one.ino("d"), "name": name}))
 
 
+@pytest.mark.full
 async def test_others_see_the_change_of_a_file_that_was_loaded_later(both: Scene) -> None:
     ino = await both.two.ino("d/old7")  # cached
     await both.one.take("d")
@@ -100,6 +103,7 @@ async def test_others_see_the_change_of_a_file_that_was_loaded_later(both: Scene
     assert (await answer(both.two.fs.attributes.getattr(ino, None))).fields.size == len(b"longer than before")
 
 
+@pytest.mark.full
 async def test_a_listing_brings_no_contents_that_the_journal_has_replaced(both: Scene) -> None:
     one = both.one
     for name in ("old7", "old8"):
@@ -117,6 +121,7 @@ async def test_a_listing_brings_no_contents_that_the_journal_has_replaced(both: 
     assert await one.read("d/old7.loaded") == b"new7"
 
 
+@pytest.mark.full
 async def test_a_directory_without_local_entries_is_not_empty(both: Scene) -> None:
     await both.one.take("")
     with pytest.raises(FsError, match="ENOTEMPTY"):

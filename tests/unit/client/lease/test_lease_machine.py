@@ -356,6 +356,7 @@ async def run(steps: list[Step]) -> None:
         await beside.compare()
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=30)
 def test_a_lease_changes_no_answer(budget: Budget) -> None:
     @settings(max_examples=50, suppress_health_check=list(HealthCheck))

@@ -95,6 +95,7 @@ def everything(state: LocalState) -> object:
     return records, store._groups, store.variable_bytes, state.inodes, state.names, [*state.directories]
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=10)
 def test_the_open_run_does_what_runs_of_one_do(budget: Budget, monkeypatch: pytest.MonkeyPatch) -> None:
     prepared, prepare = Counter[int](), inode_creation.prepare

@@ -66,6 +66,7 @@ async def answer_without_sending(both: Scene) -> None:
     assert await both.one.holds("held/f")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("kind", "number"), [(QUOTA_USER, 7), (QUOTA_USER, DEFAULT_ID), (QUOTA_GROUP, 99)])
 async def test_holders_fill_the_quota_of_an_owner_exactly(both: Scene, small_windows: None, kind: int, number: int) -> None:
     """The group is that of setgid directories. The limit comes while the mounts hold them."""
@@ -96,6 +97,7 @@ async def test_an_owner_close_to_the_limit_leaves_the_leases_of_others_alone(bot
     assert not both.harness.server.leader_state.leases.recalled
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("way", ["fallocate", "chown", "chown in progress", "clone", "after its journal"])
 async def test_a_change_at_the_service_does_not_take_the_quota_of_a_holder(both: Scene, way: str) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)

@@ -39,6 +39,7 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield made
 
 
+@pytest.mark.full
 async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
     for n in range(1000):
         await both.one.write(f"d/{n}", DATA[n:])
@@ -61,6 +62,7 @@ async def test_beside_another_user_the_journal_waits_for_little_data(both: Scene
         assert await both.two.read(f"d/{n}") == DATA[n:]
 
 
+@pytest.mark.full
 async def test_the_window_of_packs_grows_while_the_store_keeps_up(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(packer, "_DELAY_S", 3600)
     before = fair_shares.USER.set(4001)
@@ -82,6 +84,7 @@ async def test_a_second_file_of_a_pack_brings_the_others(both: Scene) -> None:
     assert not both.store.gets
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["written", "committed before the close", "copied"])
 async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, how: str) -> None:
     """So the file survives a kill -9 of the mount. The pack of an earlier small file holds the journal back."""
@@ -166,6 +169,7 @@ async def test_a_burst_of_tiny_files_survives_a_full_store(both: Scene, monkeypa
     assert len(both.store.fail_puts) == 1
 
 
+@pytest.mark.full
 async def test_writers_wait_when_too_much_is_not_stored(both: Scene) -> None:
     async def write_much() -> None:
         for n in range(20):
@@ -180,6 +184,7 @@ async def test_writers_wait_when_too_much_is_not_stored(both: Scene) -> None:
     await writing
 
 
+@pytest.mark.full
 async def test_the_data_of_small_files_is_bounded_by_the_buffer(tmp_path: Path) -> None:
     buffer_bytes, files = 16 << 20, {f"d/{n}": DATA[n:] * 20 for n in range(50)}
     async with scene(tmp_path, buffer_bytes=buffer_bytes) as both:
@@ -198,6 +203,7 @@ async def test_the_data_of_small_files_is_bounded_by_the_buffer(tmp_path: Path) 
             assert await both.one.read(path) == await both.two.read(path) == data[1:]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["unlink", "truncate", "overwrite", "append"])
 async def test_a_pack_keeps_an_owner_until_its_last_commit(both: Scene, how: str) -> None:
     """Invariant L5."""

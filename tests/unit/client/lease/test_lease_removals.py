@@ -58,6 +58,7 @@ async def remove_directory(mount: Mount, path: str) -> None:
     await answer(mount.fs.names.rmdir(*await mount.place(path), USER))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("files", [1, 5])
 async def test_only_the_first_directory_of_a_tree_is_removed_without_a_lease(
     both: Scene, sent: Counter[str], files: int
@@ -69,6 +70,7 @@ async def test_only_the_first_directory_of_a_tree_is_removed_without_a_lease(
     assert not await listed(both.two, await both.two.ino("tree"))
 
 
+@pytest.mark.full
 async def test_scattered_removals_soon_take_no_leases(both: Scene, sent: Counter[str]) -> None:
     await write_tree(both, 12, 2)
     await remove_directory(both.one, "tree/0")

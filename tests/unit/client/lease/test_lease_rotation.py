@@ -38,6 +38,7 @@ def join(mount: Mount, ino: int) -> None:
         own.changed_elsewhere(ino, overlaps=True)
 
 
+@pytest.mark.full
 async def test_busy_mounts_both_get_the_lease_and_see_all_files(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rotations, "PAUSE_S", 0.0)
     ino, holders, written = await both.one.ino("d"), [""], list[tuple[Mount, str]]()
@@ -77,6 +78,7 @@ async def test_a_directory_with_subdirectories_has_no_rotation(both: Scene) -> N
     assert await ask(both.one, both.one.fs.root) == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("is_contended", "caches_names"), [(True, False), (True, True), (False, False)])
 async def test_a_mount_joins_only_a_contended_directory_without_cached_names(
     both: Scene, is_contended: bool, caches_names: bool
@@ -121,6 +123,7 @@ async def test_a_create_that_waits_for_a_quantum_stops_nothing_else(both: Scene,
     assert await both.one.find("d/new")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_overlapped", [False, True])
 async def test_after_one_overlap_every_notification_counts(
     both: Scene, monkeypatch: pytest.MonkeyPatch, has_overlapped: bool

@@ -15,6 +15,7 @@ from tests.unit.client.lease_scene import scene
 DAY_NS = 86400 * 10**9
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ahead_ns", [0, 3 * DAY_NS, -3 * DAY_NS])
 async def test_a_later_change_gets_a_later_time_by_the_leaders_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ahead_ns: int
@@ -32,6 +33,7 @@ async def test_a_later_change_gets_a_later_time_by_the_leaders_clock(
             assert all(abs(ns - time.time_ns() - ahead_ns) < DAY_NS for ns in times)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("behind_ns", [20 * 10**9, DAY_NS])
 async def test_a_late_change_does_not_overwrite_one_that_was_made_while_the_clock_was_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, behind_ns: int

@@ -53,6 +53,7 @@ async def both(tmp_path: Path) -> AsyncIterator[Scene]:
         yield made
 
 
+@pytest.mark.full
 async def test_a_mount_that_is_alone_in_a_directory_gets_it_and_others_forget_it(both: Scene) -> None:
     assert await both.two.find("d/new") is None
     old = await both.two.ino("d/old")
@@ -66,6 +67,7 @@ async def test_a_mount_that_is_alone_in_a_directory_gets_it_and_others_forget_it
     assert await both.two.read("d/new") == b"new"
 
 
+@pytest.mark.full
 async def test_a_recall_takes_only_the_directory_that_is_needed(both: Scene) -> None:
     for path in ("top", "top/a", "top/b"):
         await both.one.mkdir(path)
@@ -73,6 +75,7 @@ async def test_a_recall_takes_only_the_directory_that_is_needed(both: Scene) -> 
     assert [await both.one.holds(path) for path in ("top", "top/a", "top/b")] == [False, False, True]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("creator", ["one", "two"])
 async def test_a_snapshot_has_what_a_holder_has_answered_and_leaves_it_its_lease(both: Scene, creator: str) -> None:
     top, old = await both.two.ino("d"), {name: os.urandom(9000) for name in "abc"}  # one pack
@@ -89,6 +92,7 @@ async def test_a_snapshot_has_what_a_holder_has_answered_and_leaves_it_its_lease
         await both.one.sync()
 
 
+@pytest.mark.full
 async def test_mounts_that_take_turns_do_not_pass_the_lease_back_and_forth(both: Scene) -> None:
     for n in range(200):
         await (both.one, both.two)[n // 10 % 2].write(f"d/{n}")
@@ -96,6 +100,7 @@ async def test_mounts_that_take_turns_do_not_pass_the_lease_back_and_forth(both:
     assert both.harness.server.leader_state.leases.recalled <= 4
 
 
+@pytest.mark.full
 async def test_a_file_that_is_open_elsewhere_stays_with_the_service(both: Scene) -> None:
     ino = await both.two.ino("d/old")
     opened = await answer(both.two.fs.io.open(ino, os.O_RDONLY, USER))
@@ -107,6 +112,7 @@ async def test_a_file_that_is_open_elsewhere_stays_with_the_service(both: Scene)
     await close(both.two.fs, ino, opened.fh)
 
 
+@pytest.mark.full
 async def test_a_cached_file_is_opened_without_a_request_only_under_a_lease(both: Scene) -> None:
     await both.one.take("d")
     await both.one.write("d/new", b"new")
@@ -118,6 +124,7 @@ async def test_a_cached_file_is_opened_without_a_request_only_under_a_lease(both
         assert any(call.args[0].HasField("open") for call in asked.call_args_list)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("cached", [False, True])
 @pytest.mark.parametrize("remover", ["one", "two"])
 async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scene, remover: str, cached: bool) -> None:
@@ -133,6 +140,7 @@ async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scen
     await close(both.one.fs, ino, opened.fh)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("leaves_by", ["recall", "unlink"])
 async def test_a_listing_from_before_the_lease_does_not_undo_a_write(
     both: Scene, leaves_by: str, monkeypatch: pytest.MonkeyPatch
@@ -179,6 +187,7 @@ async def test_a_listing_from_before_the_lease_does_not_undo_a_write(
         await close(one.fs, ino, opened.fh)
 
 
+@pytest.mark.full
 async def test_default_acls_come_with_the_lease(both: Scene) -> None:
     value = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
     await both.two.meta.change(
@@ -204,6 +213,7 @@ async def test_no_directory_moves_below_itself_through_one_that_is_not_held(both
         await both.one.rename("top/a", "top/a/gap/below/a")
 
 
+@pytest.mark.full
 async def test_the_lease_comes_back_after_a_lost_connection(both: Scene) -> None:
     await both.one.take("d")
     await both.one.write("d/f", bytes(9000))
@@ -220,6 +230,7 @@ async def test_the_oldest_directories_are_returned_to_save_memory(both: Scene, m
     assert [await both.one.holds(path) for path in ("top", "top/a", "top/c")] == [True, False, True]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("meanwhile", ["reconnect", "signal"])
 async def test_a_lock_request_that_waits_for_a_lease_is_not_taken_for_granted(both: Scene, meanwhile: str) -> None:
     """LockWait and CancelLock overtook the request, found it in no queue, and the file had two lock holders."""
@@ -244,6 +255,7 @@ async def test_a_lock_request_that_waits_for_a_lease_is_not_taken_for_granted(bo
         await locking
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("leased", [False, True])
 async def test_a_fast_clock_does_not_make_a_mount_conflict_with_itself(both: Scene, leased: bool) -> None:
     """A request may set the ctime by the mount's clock. After a failover, that looked like another mount's change."""
@@ -277,6 +289,7 @@ async def fill(mount: Mount, directory: str, data: bytes) -> int:
     raise AssertionError("the quota does not hold")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("limits", "fit"), [({"inodes": 502}, 500), ({"bytes": 300 << 14}, 300)])
 async def test_holders_fill_a_quota_exactly(both: Scene, monkeypatch: pytest.MonkeyPatch, limits: dict, fit: int) -> None:
     for module in ("keelfs.core.footprint", "keelfs.metaserver.lease.headroom"):
@@ -291,6 +304,7 @@ async def test_holders_fill_a_quota_exactly(both: Scene, monkeypatch: pytest.Mon
     assert sum(await asyncio.gather(*[fill(mount, path, bytes(1 << 14)) for mount, path in places])) == fit
 
 
+@pytest.mark.full
 async def test_what_a_snapshot_keeps_ends_a_lease_but_refuses_nothing_that_was_answered(both: Scene) -> None:
     """Files leave the quota after a snapshot. Their removal charges it, and no headroom has foreseen that."""
     await both.two.mkdir("q")
@@ -326,6 +340,7 @@ async def test_a_large_change_does_not_take_the_quota_of_a_holder(both: Scene) -
         await both.two.meta.change(pb.Request(fallocate={"ino": await both.two.ino("q/large"), "length": 512 * MIB}))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mover", ["one", "two"])
 async def test_a_leased_directory_that_moves_under_a_quota_obeys_it(both: Scene, mover: str) -> None:
     await both.one.mkdir("q")
@@ -339,6 +354,7 @@ async def test_a_leased_directory_that_moves_under_a_quota_obeys_it(both: Scene,
 # --- at random --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=15)
 @pytest.mark.parametrize("workers", [1, 2, 4])
 async def test_random_changes_are_seen_at_once_while_leases_come_and_go(

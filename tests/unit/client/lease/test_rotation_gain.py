@@ -104,6 +104,7 @@ def test_mounts_that_gain_go_on_and_leave_without_a_pause() -> None:
     assert (job.steps[pb.AcquireLease.LEAVE], job.steps[pb.AcquireLease.GIVE_UP]) == (3, 0)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mounts", [2, 4])
 def test_mounts_give_up_a_rotation_that_slows_them(mounts: int) -> None:
     job = Job(mounts, compute_s=0.02, seconds=30)
@@ -115,6 +116,7 @@ def test_one_stall_of_the_servers_does_not_make_a_rotation_seem_to_pay() -> None
     assert Job(4, 0.02, seconds=30, delay_s=lambda now_s: 3 * (0.1 < now_s < 3)).speedup > 0.9
 
 
+@pytest.mark.full
 def test_mounts_measure_again_after_the_servers_were_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rotations, "AGE_MAX_S", 5)
     assert Job(4, 0.02, seconds=40, delay_s=lambda now_s: 0.15 * (now_s < 5)).speedup > 0.85

@@ -134,6 +134,7 @@ def test_only_a_node_passes_for_one() -> None:
         assert not names_a_node(other)
 
 
+@pytest.mark.full
 async def test_tls_to_a_port_in_plain_text(certificates: Path) -> None:
     async with node(None) as url:
         error = await refusal(url, access(certificates / "ours"))

@@ -287,6 +287,7 @@ async def test_limits_may_come_and_go() -> None:
         await mounted.write(file, 2 * UNIT, UNIT)
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.sampled_from(["write", "commit", "refused"]), st.integers(1, 3 * UNIT)), max_size=30))
 def test_a_cover_is_what_the_file_will_be_charged(steps: list[tuple[str, int]]) -> None:
     """A file that grows at its end: what is held for it is always what its dirty bytes will cost, whatever was committed."""

@@ -75,6 +75,7 @@ async def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyte
         assert all("/chunks/" in key for key, name in s3.bucket.classes("").items() if name != WARM)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("site", "leases"), [("direct", True), ("presigned", False)], indirect=["site"])
 async def test_a_running_client_of_a_subdirectory_follows_the_policy_above_it(site: Place, leases: bool) -> None:
     volume = await site.client("/a/b", leases=leases)
@@ -104,6 +105,7 @@ async def test_the_nearest_policy_applies_also_to_unnamed_files(site: Place, mon
     assert await site.recorded(volume, "outside") == []
 
 
+@pytest.mark.full
 async def test_a_client_asks_once_and_only_with_such_a_policy(site: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[object] = []
     monkeypatch.setattr(write_classes, "FRESH_S", 3600)
@@ -126,6 +128,7 @@ async def test_a_class_that_the_store_refuses_loses_no_data(site: Place, caplog:
     assert await (await site.client()).read_bytes("a/file") == DATA
 
 
+@pytest.mark.full
 async def test_compaction_leaves_other_classes_alone_and_says_so(site: Place) -> None:
     await site.policy(b"a", f"write={COLD}")
     volume = await site.client()
@@ -143,6 +146,7 @@ def test_a_crowded_chunk_gets_room_without_its_archived_extents() -> None:
     assert plan.ranges == [(1000 * at + 10, 990) for at in range(20)]
 
 
+@pytest.mark.full
 async def test_the_api_explains_an_archived_file_and_logs_it_once(
     site: Place, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -302,6 +302,7 @@ def _misses(survey: DirectorySamples, order: list[int], *, any_order: bool) -> t
     return misses, loaded
 
 
+@pytest.mark.full
 def test_a_random_reader_misses_few_files_and_none_is_loaded_twice() -> None:
     misses, loaded = _misses(_survey(50_000), random.Random(0).sample(range(50_000), 50_000), any_order=True)
     assert misses < 1000

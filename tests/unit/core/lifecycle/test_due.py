@@ -173,6 +173,7 @@ def test_a_wrong_clock_makes_no_file_old(world: AgingWorld, days: int, is_correc
     assert not invariants.check(world.txn)
 
 
+@pytest.mark.full
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(-99, 99)), min_size=clock.STEPS_MAX + 9, max_size=60))
 def test_no_recent_stamp_is_below_the_cutoff_after_any_number_of_steps(steps: list[tuple[int, int]]) -> None:
     txn, now, stamps = DictTxn(), 1000, []

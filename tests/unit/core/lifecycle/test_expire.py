@@ -120,6 +120,7 @@ CHECKPOINT_CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("policy", [KEEP, f"{PURGE}; {KEEP}"])
 @pytest.mark.parametrize("change", ["", *CHECKPOINT_CHANGES])
 def test_a_checkpoint_expires_only_while_it_is_superseded(world: Scratch, policy: str, change: str) -> None:

@@ -97,6 +97,7 @@ REQUESTS = [
 ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("opcode", "body", "request_"), REQUESTS, ids=[f"{row[0].name}-{i}" for i, row in enumerate(REQUESTS)])
 def test_a_request_is_read(opcode: Opcode, body: str, request_: tuple[object, ...]) -> None:
     found = decode(opcode, bytes.fromhex(body))

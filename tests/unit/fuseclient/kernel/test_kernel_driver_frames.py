@@ -398,6 +398,7 @@ async def test_pending_requests_are_cancelled_after_the_grace_period() -> None:
     assert len(asyncio.all_tasks()) == 1
 
 
+@pytest.mark.full
 @settings(max_examples=60, deadline=None)
 @given(frames=st.lists(st.tuples(st.integers(0, 60), st.binary(max_size=120)), max_size=30))
 def test_no_frames_end_the_driver(frames: list[tuple[int, bytes]]) -> None:

@@ -14,6 +14,8 @@ from keelfs.fuseclient.kernel import protocol as p
 from keelfs.protos.attr_layout import ATTR, FUSE_ATTR_BYTES
 from tests.kit.needs import require
 
+pytestmark = pytest.mark.full
+
 HEADER = Path("/usr/include/linux/fuse.h")
 
 #: layout, C struct, the C fields that the layout's fields are. A blank name: the layout ends before the struct does.

@@ -30,6 +30,7 @@ def layout_of(sources: list[tuple[int, int] | None]) -> FileLayout:
     return FileLayout(3 * len(sources), tuple(LayoutExtent(3 * n, 3 * n + 3, *one) for n, one in enumerate(sources) if one))
 
 
+@pytest.mark.full
 @given(SOURCES, SOURCES)
 def test_the_differences_are_exactly_the_bytes_with_another_source(old, new):
     def at(sources, offset):
@@ -99,6 +100,7 @@ def test_a_sweep_spares_the_directories_that_no_mount_has_made(home):
     assert photos.exists()
 
 
+@pytest.mark.full
 def test_an_exposure_skips_the_holes_of_a_copy(home):
     local, far = CopyFile(home / "7", is_new=True), 1000 * SEGMENT_BYTES
     local.write(0, b"first", overrides=False)

@@ -101,6 +101,7 @@ async def append(file: Any, lines: list[bytes]) -> None:
         await file.flush()
 
 
+@pytest.mark.full
 async def test_appends_go_on_when_the_chunk_is_full(log: Log) -> None:
     chance = random.Random(1)
     lines = [b"inline\n"] + [chance.randbytes(chance.choice((9, 3000, BLOCK + 1))) for _ in range(3 * SLICES_MAX)]
@@ -108,6 +109,7 @@ async def test_appends_go_on_when_the_chunk_is_full(log: Log) -> None:
     assert await contents(await log.opened()) == b"".join(lines)
 
 
+@pytest.mark.full
 async def test_two_appenders_meet_the_limit_together(log: Log) -> None:
     lines = [b"%199d\n" % number for number in range(4 * SLICES_MAX)]
     await asyncio.gather(append(await log.opened(), lines[::2]), append(await log.opened(), lines[1::2]))
@@ -135,6 +137,7 @@ async def test_a_compaction_cannot_alter_or_lose_a_byte(log: Log) -> None:
     assert (await eve.read(check_copy=check_of(honest))).errno == errno.EINVAL  # only new slices are compared
 
 
+@pytest.mark.full
 async def test_the_leader_confirms_no_copy_of_which_a_second_store_may_have_other_bytes(log: Log, tmp_path: Path) -> None:
     await append(await log.opened(), [data := os.urandom(500)])
     ordinary, early = await log.copy(data, await log.number() ^ 1), await log.copy(data)

@@ -82,6 +82,7 @@ async def test_the_warning_is_repeated_until_the_renewal(site: Site, ann: Watche
     assert not site.server.policy.refusals
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mistake", ["another CA", "another name"])
 async def test_wrong_files_do_not_end_a_connection_that_works(site: Site, ann: Watched, tmp_path: Path, mistake: str) -> None:
     meta, watch = ann
@@ -92,6 +93,7 @@ async def test_wrong_files_do_not_end_a_connection_that_works(site: Site, ann: W
     assert meta.connected
 
 
+@pytest.mark.full
 async def test_a_mount_reconnects_when_a_ca_is_removed_but_not_when_one_is_added(site: Site, ann: Watched) -> None:
     meta, watch = ann
     before = (site.certs / "ca.crt").read_bytes()
@@ -116,6 +118,7 @@ async def test_connections_end_when_their_certificate_expires(site: Site) -> Non
     assert not (await other.create(b"file")).errno
 
 
+@pytest.mark.full
 async def test_requests_fail_from_the_expiry_to_the_renewal(site: Site, ann: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
     meta, _ = ann
     monkeypatch.setattr("keelfs.client.session.connector.DENIALS", 1)
@@ -134,6 +137,7 @@ def token(site: Site) -> str:
     return tokens.create(Grant("ann", Role.MOUNT, "vol"), "job", time.time(), 600, chain, key)
 
 
+@pytest.mark.full
 async def test_tokens_cause_no_warning_and_end_with_their_ca(site: Site, tmp_path: Path) -> None:
     new, tls, file = add_ca(site.certs), ClientTlsFiles(site.certs / "ca.crt").context(), tmp_path / "token"
     file.touch(0o600)
@@ -156,6 +160,7 @@ async def test_tokens_cause_no_warning_and_end_with_their_ca(site: Site, tmp_pat
     await meta.close()
 
 
+@pytest.mark.full
 async def test_a_command_that_runs_for_long_uses_the_new_ca(site: Site) -> None:
     client = AdminClient(site.admin.admin, tls=files_of(site, "admin"))
     await asyncio.to_thread(client.status)
@@ -176,6 +181,7 @@ async def get(port: int, path: str) -> str:
     return answer.decode()
 
 
+@pytest.mark.full
 async def test_the_metrics_port_counts_refusals_and_withstands_silent_clients(site: Site) -> None:
     with pytest.raises(Disconnected):
         await site.client("stranger").peer()
@@ -194,6 +200,7 @@ async def test_the_metrics_port_counts_refusals_and_withstands_silent_clients(si
             await endpoint.serving(f"127.0.0.1:{port}", catalog.SERVER, site.server).__aenter__()
 
 
+@pytest.mark.full
 async def test_a_mount_warns_before_its_grant_expires(site: Site, ann: Watched) -> None:
     meta, watch = ann
     await site.grant("ann", expires_s=int(time.time()) + 86400)

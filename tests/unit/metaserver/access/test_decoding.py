@@ -93,6 +93,7 @@ HOSTILE = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("shape", HOSTILE)
 def test_a_request_with_too_many_fields_is_refused(shape: str) -> None:
     pb.Request.FromString(HOSTILE[shape])
@@ -116,6 +117,7 @@ def test_the_count_stops_at_the_limit() -> None:
         decoding.check(pb.Request, Watched(commit(4_000_000)))
 
 
+@pytest.mark.full
 @given(st.binary(max_size=60))
 def test_any_bytes_are_counted_or_refused(raw: bytes) -> None:
     wire.identify(raw)
@@ -147,6 +149,7 @@ def costly(one: Any, count: int) -> bytes:
     return field(one.number, bytes(16 * count)) if one.is_repeated else b""
 
 
+@pytest.mark.full
 def test_no_field_of_any_message_costs_more_than_is_assumed() -> None:
     tried = 0
     for kind in map(GetMessageClass, message_types()):
@@ -167,6 +170,7 @@ def full(kind: Any, **fields: Any) -> Any:
     return kind(**{one.name: values.get(one.cpp_type, 2**31 - 1) for one in plain} | fields)
 
 
+@pytest.mark.full
 def test_the_largest_legal_messages_pass() -> None:
     groups, places = [2**32 - 1] * wire.GROUPS_MAX, [2**32 - 1] * wire.PLACES_MAX
     cred, piece, many = full(pb.Cred, groups=groups), full(pb.NewSlice), [LARGEST] * wire.OPEN_INODES_MAX
@@ -234,6 +238,7 @@ def test_no_server_decodes_without_the_count() -> None:
     assert +found == UNCOUNTED
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("where", ["request", "frame"])
 async def test_four_million_empty_fields_end_the_stream(site: Site, where: str) -> None:
     async with intrude(site, "eve") as eve:
@@ -241,6 +246,7 @@ async def test_four_million_empty_fields_end_the_stream(site: Site, where: str) 
         assert "more than 32768 fields" in (await eve.ended()).detail
 
 
+@pytest.mark.full
 async def test_the_requests_of_a_frame_are_not_in_memory_together(site: Site) -> None:
     async with intrude(site, "eve") as eve:
         before, peak, answers = allocated(), 0, list[int]()
@@ -252,6 +258,7 @@ async def test_the_requests_of_a_frame_are_not_in_memory_together(site: Site) ->
     assert peak < 48 << 20
 
 
+@pytest.mark.full
 async def test_a_request_whose_decoding_takes_a_whole_turn_is_answered(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader put it back each time, and decoded it again for ever."""
     peer, decode, decoded = await site.mounted("writer"), wire.decode_request, list[bytes]()
@@ -268,6 +275,7 @@ async def test_a_request_whose_decoding_takes_a_whole_turn_is_answered(site: Sit
     assert len(decoded) < 100
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("in_run", [False, True])
 async def test_the_groups_of_a_change_count_towards_its_weight(
     site: Site, monkeypatch: pytest.MonkeyPatch, in_run: bool
@@ -281,6 +289,7 @@ async def test_the_groups_of_a_change_count_towards_its_weight(
     assert max(weights) * UNIT_BYTES > 32 * wire.GROUPS_MAX
 
 
+@pytest.mark.full
 async def test_the_admin_port_counts_fields_and_inflates_nothing(site: Site) -> None:
     eve = site.client("eve")
     async with channel(eve.admin, eve.credentials) as opened:
@@ -310,6 +319,7 @@ def test_the_peer_port_counts_fields() -> None:
         peer_wire.decode(ping * MANY)
 
 
+@pytest.mark.full
 async def test_a_link_counts_fields_and_its_sender_stays_below_the_limit() -> None:
     transport, own = (
         Mock(**{"is_closing.return_value": False, "get_write_buffer_size.return_value": 0}),

@@ -26,6 +26,8 @@ from tests.kit.waiting import until
 from tests.unit.metaserver.access.intruder import intrude
 from tests.unit.metaserver.admin_calls import line
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:

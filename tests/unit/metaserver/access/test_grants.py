@@ -49,6 +49,7 @@ def holding(*given: Grant) -> MemoryStore:
     return store
 
 
+@pytest.mark.full
 @given(MOUNTS, MOUNTS)
 def test_an_intersection_is_valid_and_no_wider_than_either_side(grant: Grant, limit: Grant) -> None:
     both = grants.intersect(grant, limit)

@@ -20,6 +20,8 @@ from tests.kit.servers.stream_peer import ino_of
 from tests.unit.metaserver.access.intruder import Intruder
 from tests.unit.metaserver.access.neighbourhood import MIB, Street, journal, lease, recalls
 
+pytestmark = pytest.mark.full
+
 
 async def batch(eve: Intruder, count: int = 2, size: int = 6, **last: Any) -> pb.Run:
     """Sound files of `size` bytes in her directory. `last` replaces fields of the last one."""
@@ -39,7 +41,7 @@ def make_late(street: Street) -> None:
     leases.make_late(session)
 
 
-@pytest.mark.parametrize("way", [pytest.param("single", marks=pytest.mark.full), "journal", "late"])
+@pytest.mark.parametrize("way", ["single", "journal", "late"])
 async def test_one_bad_file_refuses_the_batch(street: Street, way: str) -> None:
     eve, admin, store = street.hostile, street.admin, street.site.server.store
     at_ns = 0 if way == "single" else time.time_ns()
@@ -80,7 +82,7 @@ async def test_a_batch_recalls_no_lease_outside(street: Street) -> None:
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-@pytest.mark.parametrize(("count", "size"), [(25, 20 * MIB), pytest.param(20, MIB, marks=pytest.mark.full)])
+@pytest.mark.parametrize(("count", "size"), [(25, 20 * MIB), (20, MIB)])
 async def test_batches_cannot_take_the_headroom_of_another(street: Street, is_late: bool, count: int, size: int) -> None:
     """She never returns a lease. Each file alone fits into a window."""
     await street.limit(street.admin.root, 501 * MIB)
@@ -115,9 +117,7 @@ async def test_empty_files_cannot_take_the_inodes_of_another(street: Street, mon
     assert 30 < used <= limit - headroom.WINDOW_CHANGES * CHANGE_INODES
 
 
-@pytest.mark.parametrize(
-    "way", ["unreserved user", pytest.param("unreserved group", marks=pytest.mark.full), "beyond the window", "late"]
-)
+@pytest.mark.parametrize("way", ["unreserved user", "unreserved group", "beyond the window", "late"])
 async def test_a_batch_cannot_give_files_to_an_owner_whose_headroom_another_has(street: Street, way: str) -> None:
     eve, bob = street.hostile, street.bob
     kind, owner = (ops.QUOTA_GROUP, "gid") if way == "unreserved group" else (ops.QUOTA_USER, "uid")

@@ -77,6 +77,7 @@ async def test_identities_get_equal_time_and_a_recalled_mount_goes_first() -> No
     await until(lambda: len(done) == 140)
 
 
+@pytest.mark.full
 async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     flooder, victim = await site.mounted("flooder"), await site.mounted("victim")
     ticks = itertools.count()
@@ -127,6 +128,7 @@ async def test_a_copy_that_the_guard_refuses_gets_the_outcome_of_its_first_copy(
     assert (stream.in_flight, share.writes) == (0, 0)
 
 
+@pytest.mark.full
 async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) -> None:
     flooder, _ = await site.mounted("flooder"), await site.mounted("victim")
     share = live(site, flooder).stream.lane.share
@@ -149,6 +151,7 @@ async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) 
     assert share.writes == 0
 
 
+@pytest.mark.full
 async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "IDLE_S", 1000)
     async with secured(tmp_path) as site:
@@ -168,6 +171,7 @@ async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.Monke
         assert not await attach_many(site, "two", 1)
 
 
+@pytest.mark.full
 async def test_the_sessions_of_another_grant_do_not_count(site: Site) -> None:
     await mkdir(await site.admin.peer(), b"team")
     await site.mounted("a", path=b"team")
@@ -193,6 +197,7 @@ async def test_memory_that_an_ended_stream_frees_wakes_the_others() -> None:
         await other.wait_for_capacity()
 
 
+@pytest.mark.full
 async def test_an_identity_gets_half_of_the_sessions_and_few_streams(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attachments, "SPARE_STREAMS", 0)
     monkeypatch.setattr(budgets, "LEASE_S", 0)

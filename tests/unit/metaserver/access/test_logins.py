@@ -40,6 +40,7 @@ async def mkdir(peer, parent, name):
     return ino_of(await peer.change(mkdir=pb.MkDir(parent=parent, name=name, mode=0o755)))
 
 
+@pytest.mark.full
 async def test_a_login_is_good_only_for_the_calls_of_a_dashboard(site):
     assert METHODS.keys() >= call_rules.VISITS | call_rules.ACTIONS
     for actions, allowed in ((False, call_rules.VISITS), (True, call_rules.VISITS | call_rules.ACTIONS)):
@@ -47,6 +48,7 @@ async def test_a_login_is_good_only_for_the_calls_of_a_dashboard(site):
             assert {method for method in METHODS if not is_denied(await call(method))} == allowed
 
 
+@pytest.mark.full
 async def test_the_grants_of_the_visitor_count_and_not_those_of_the_dashboard(site):
     peer = await site.admin.peer()
     await mkdir(peer, peer.root, b"team")
@@ -75,6 +77,7 @@ async def test_a_login_needs_a_dashboard_and_a_visitor_needs_a_login(site):
         tokens.parse(token_of(site.certs, "admin"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("end", ["visitor", "ops", "time"])
 async def test_a_stream_ends_with_either_grant_and_with_the_login(site, monkeypatch, end):
     monkeypatch.setattr(gate, "REVIEW_S", 0.01)
@@ -91,6 +94,7 @@ async def test_a_stream_ends_with_either_grant_and_with_the_login(site, monkeypa
         assert is_denied(await outcome_of(stream))
 
 
+@pytest.mark.full
 async def test_pages_ask_no_mount_for_its_changes_and_list_no_sessions(site, monkeypatch):
     await site.admin.peer()
     asked = []

@@ -21,6 +21,8 @@ from tests.kit.waiting import until
 from tests.unit.metaserver.access.token_site import LIMIT, signed
 from tests.unit.metaserver.admin_calls import Failure, line
 
+pytestmark = pytest.mark.full
+
 
 @asynccontextmanager
 async def mirrored(directory, mode=Mode.READ_WRITE):

@@ -63,6 +63,7 @@ async def outcomes(site: Site, admin: Peer, client: Intruder, home: int) -> dict
     return found
 
 
+@pytest.mark.full
 async def test_each_mode_gets_the_answers_of_an_administrator_or_a_refusal_that_changes_nothing(tmp_path: Path) -> None:
     async with secured(tmp_path) as site:
         await site.admin.make_volume(trash_days=1)  # so nothing is reaped in the background
@@ -83,6 +84,7 @@ async def test_each_mode_gets_the_answers_of_an_administrator_or_a_refusal_that_
                 )
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("role", [None, Role.OPERATOR, Role.MIRROR])
 async def test_other_roles_get_no_session_and_so_no_operation(tmp_path: Path, role: Role | None) -> None:
     async with secured(tmp_path) as site:
@@ -107,6 +109,7 @@ async def test_two_writes_at_the_same_end_do_not_overwrite_each_other(tmp_path: 
         assert [one.errno for one in both] == [0, errno.EPERM]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("uid", [0, 1000])
 async def test_a_mount_maps_users_as_the_server_does(tmp_path: Path, uid: int) -> None:
     """Otherwise a change under a lease could get another result at the server, which would fence the session."""

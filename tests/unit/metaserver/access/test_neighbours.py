@@ -28,12 +28,14 @@ HOUR_NS = 3600 * 10**9
 # --- quota ---
 
 
+@pytest.mark.full
 async def test_a_journal_needs_a_lease_and_a_kind_that_mounts_journal(street: Street) -> None:
     assert (await journal(street.hostile, pb.Fallocate(ino=street.own.file, length=1))).errno == errno.EINVAL
     await lease(street.bob)
     assert (await journal(street.bob, pb.TmpFile(parent=street.other.top))).errno == errno.EINVAL
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("step", [500 * MIB, 20 * MIB])
 async def test_a_journal_cannot_take_the_quota_of_another(street: Street, step: int) -> None:
     await street.limit(street.admin.root, 501 * MIB)
@@ -64,6 +66,7 @@ async def test_a_journal_adds_at_most_its_window_to_a_quota_that_snapshots_excee
     assert 0 < added <= WINDOW_BYTES
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("way", ["unreserved", "beyond the window", "chown"])
 async def test_a_journal_cannot_take_the_quota_that_another_has_reserved_for_a_user(street: Street, way: str) -> None:
     eve, own = street.hostile, street.own
@@ -83,6 +86,7 @@ async def test_a_journal_cannot_take_the_quota_that_another_has_reserved_for_a_u
         assert (await journal(eve, pb.Fallocate(ino=ino_of(made), length=450 * MIB))).errno == errno.ENOSPC
 
 
+@pytest.mark.full
 async def test_a_journal_survives_the_first_quota_of_a_user(street: Street) -> None:
     """The lease was granted after the admin call had given up, so the mount knew of no owners to reserve."""
     await lease(street.bob)
@@ -90,6 +94,7 @@ async def test_a_journal_survives_the_first_quota_of_a_user(street: Street) -> N
     await street.assert_bob_can_write()
 
 
+@pytest.mark.full
 async def test_a_session_reserves_a_bounded_number_of_owners(street: Street) -> None:
     eve, root = street.hostile, street.hostile.attached.root
     assert (await eve.ask(pb.AcquireLease(ino=root, owners=[1]))).errno == errno.EAGAIN  # it has no lease
@@ -101,6 +106,7 @@ async def test_a_session_reserves_a_bounded_number_of_owners(street: Street) -> 
     assert await recalls(eve) == [pb.Recall.EVERYTHING]
 
 
+@pytest.mark.full
 async def test_a_recalled_holder_may_use_its_whole_window_and_send_it_again(street: Street) -> None:
     await street.limit(street.admin.root, 200 * MIB)
     await lease(street.bob, street.hostile)
@@ -114,6 +120,7 @@ async def test_a_recalled_holder_may_use_its_whole_window_and_send_it_again(stre
             ino_of(await journal(back, change, seq=seq))
 
 
+@pytest.mark.full
 async def test_a_journal_survives_a_restart(tmp_path: Path) -> None:
     async with secured(tmp_path) as site:
         scene = await Scene().build(site)
@@ -153,6 +160,7 @@ async def test_the_quota_bounds_a_removed_file(street: Street) -> None:
 # --- time ---
 
 
+@pytest.mark.full
 async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: Street) -> None:
     eve, store, now_ns = street.hostile, street.site.server.store, time.time_ns()
     steady_ns = machine.last_time(store)
@@ -171,6 +179,7 @@ async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: 
 # --- recalls and reports ---
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("inside", [False, True])
 async def test_a_tenants_calls_recall_only_holders_in_its_directory(street: Street, inside: bool) -> None:
     await street.site.grant("eve", path=b"home", quotas=True)
@@ -199,6 +208,7 @@ async def test_a_tenants_requests_ask_no_other_tenant(street: Street) -> None:
     assert not await recalls(street.bob)
 
 
+@pytest.mark.full
 async def test_a_holder_delays_neither_other_volumes_nor_its_revocation(street: Street) -> None:
     await street.site.admin.make_volume("other")
     await lease(street.hostile)
@@ -209,6 +219,7 @@ async def test_a_holder_delays_neither_other_volumes_nor_its_revocation(street: 
     assert not [one for one in street.hostile.notes if one.HasField("recall")]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("granted", "named"), [("vol", "vol"), ("*", "")])
 async def test_a_tenant_without_a_directory_cannot_make_its_neighbours_report(street: Street, granted: str, named: str) -> None:
     """No directories meant the whole volume, as they do for an administrator."""

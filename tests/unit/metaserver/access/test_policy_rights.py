@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from keelfs.core.access.grant import Mode
 from keelfs.metaserver.admin import policy_admin, policy_preview
 from keelfs.protos import meta_pb2 as pb
@@ -12,6 +14,7 @@ from tests.unit.metaserver.admin_calls import is_denied, line, outcome_of
 WEAKER = {"no-quotas": {"quotas": False}, "user": {"users": (7,), "groups": (7,)}, "reader": {"mode": Mode.READ_ONLY}}
 
 
+@pytest.mark.full
 async def test_a_tenant_gains_nothing_by_a_policy(tmp_path, monkeypatch):
     async with secured(tmp_path) as site:
         await site.admin.make_volume(trash_days=1)

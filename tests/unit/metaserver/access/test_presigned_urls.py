@@ -187,6 +187,7 @@ async def test_a_client_gets_no_url_for_what_is_not_its_own(scene: Scene) -> Non
     assert {(one.errno, len(one.urls)) for one in flood} == {(0, BLOCKS_MAX), (errno.EAGAIN, 0)}
 
 
+@pytest.mark.full
 async def test_a_url_allows_one_request_and_no_other(scene: Scene) -> None:
     await scene.pack({await scene.file(scene.admin.root): b"secret"})
     [secret] = [one.key for one in scene.store.list("vol/")]
@@ -215,6 +216,7 @@ async def test_a_url_allows_one_request_and_no_other(scene: Scene) -> None:
     assert send("GET", get) == (200, body)
 
 
+@pytest.mark.full
 async def test_an_object_with_hidden_bytes_has_no_url(scene: Scene) -> None:
     for case in ("all readable", "outside", "private", "cut off", "copied"):
         first, own = await scene.file(scene.home), await scene.file(scene.home)
@@ -237,6 +239,7 @@ async def test_an_object_with_hidden_bytes_has_no_url(scene: Scene) -> None:
         assert await contents(await scene.opened(own)) == b"own"
 
 
+@pytest.mark.full
 async def test_a_tenant_reads_what_only_its_snapshot_keeps_and_nothing_else(scene: Scene) -> None:
     admin, eve = scene.admin, scene.eve
     first, second, own, private = [await scene.file(scene.home, mode) for mode in (0o644, 0o644, 0o644, 0o600)]
@@ -383,6 +386,7 @@ def test_a_dump_keeps_the_setting_if_it_can(store: str, access: str) -> None:
     assert json.loads(beginning("vol", header.SerializeToString(), store).settings_json)["data_access"] == access
 
 
+@pytest.mark.full
 async def test_an_identity_leaves_places_in_the_queue_of_a_store(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     queued, goes = list[int](), asyncio.Event()
 
@@ -418,6 +422,7 @@ async def test_an_archived_block_fails_after_one_request(scene: Scene, s3: Stric
     assert b"".join(await file.read(0, 3)) == b"own"
 
 
+@pytest.mark.full
 async def test_a_client_cannot_choose_a_class_that_no_policy_names(scene: Scene) -> None:
     number = await new_slice(scene.eve)
     for name in ("STANDARD_IA", "GLACIER", "a\nb"):

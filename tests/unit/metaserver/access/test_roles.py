@@ -131,6 +131,7 @@ async def test_no_call_is_forgotten(site):
     assert {one.name for one in served} == {one.full_name for one in SERVICES}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("who", CALLERS)
 async def test_a_role_makes_its_calls_and_the_others_change_nothing(site, who):
     await site.grant("reader", Role.MIRROR, mode=Mode.READ_ONLY)
@@ -196,6 +197,7 @@ async def test_a_silent_stream_loses_its_connection(site, monkeypatch):
         assert isinstance(await call("Admin.Status"), Failure)
 
 
+@pytest.mark.full
 async def test_one_name_cannot_take_all_streams(site):
     async with line(site.client("mount")) as call, line(site.client("operator")) as other:
         streams = [call.start("Changelog.Watch", **VOL) for _ in range(gate.CALLS_PER_NAME_MAX)]

@@ -49,6 +49,7 @@ async def snap(peer: Peer, name: bytes) -> pb.Response:
     return await peer.change(create_snapshot=pb.CreateSnapshot(ino=await mkdir(peer, name), name=name))
 
 
+@pytest.mark.full
 async def test_an_identity_leaves_snapshots_to_others(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "VOLUME_MAX", 8)
     greedy, modest = await tenants(site)
@@ -68,6 +69,7 @@ async def test_an_identity_leaves_snapshots_to_others(site: Site, monkeypatch: p
     assert not invariants.check(site.server.store)
 
 
+@pytest.mark.full
 async def test_many_schedules_delay_only_those_of_their_identity(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedules, "TURNS_MAX", 2)
     greedy, modest = await tenants(site)
@@ -80,6 +82,7 @@ async def test_many_schedules_delay_only_those_of_their_identity(site: Site, mon
         assert (sum(done[:-1]), done[-1]) == (count, True)
 
 
+@pytest.mark.full
 async def test_the_streams_of_an_identity_divide_its_results(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "IDENTITY_RESULTS_MAX", 40_000)
     greedy, modest = await tenants(site)
@@ -101,6 +104,7 @@ async def test_more_streams_get_no_more_turns_at_the_disk(tmp_path: Path, monkey
     assert b"".join(order) == b"aaMbMcdbcd"
 
 
+@pytest.mark.full
 async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delete_assignments, "RESERVE_MAX", 1)
     monkeypatch.setattr(delete_assignments, "IDENTITY_ASSIGNED_MAX", 2)

@@ -105,6 +105,7 @@ async def test_a_snapshot_is_read_and_cloned_but_never_changed(site: Site, admin
     assert (await send(admin, pb.ReadSlices(ino=copy, chunks=1))).inline_data[0].data == SECRET
 
 
+@pytest.mark.full
 async def test_guessed_numbers_show_a_tenant_nothing(site: Site, admin: Peer) -> None:
     own, other = await sample(admin, b"own"), await sample(admin, b"other")
     ino_of(await send(admin, pb.Link(ino=other.file, parent=other.dir, name=b"second")))
@@ -126,6 +127,7 @@ async def test_guessed_numbers_show_a_tenant_nothing(site: Site, admin: Peer) ->
     assert [await delete(eve, number) for number in (above, theirs, taken, task, backup, mine)] == [errno.ENOENT] * 5 + [0]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("closes_first", [True, False])
 async def test_neither_a_backup_nor_the_trash_shows_what_was_closed_and_removed(tmp_path: Path, closes_first: bool) -> None:
     async with secured(tmp_path) as site:
@@ -158,6 +160,7 @@ async def test_neither_a_backup_nor_the_trash_shows_what_was_closed_and_removed(
             await site.admin.peer(subdir=b".snapshots/backup")
 
 
+@pytest.mark.full
 async def test_a_tenant_cannot_reach_an_unfinished_clone(site: Site, admin: Peer) -> None:
     source, own = await sample(admin, b"cloned"), await sample(admin, b"target")
     store, volume = site.server.store, admin.attached.volume_id
@@ -170,6 +173,7 @@ async def test_a_tenant_cannot_reach_an_unfinished_clone(site: Site, admin: Peer
             assert (await send(peer, message)).errno == errno.ENOENT, what
 
 
+@pytest.mark.full
 async def test_only_a_grant_with_the_right_and_the_owner_change_snapshots(site: Site, admin: Peer) -> None:
     top = await mkdir(admin, b"rights")
     number = await snap(admin, top)
@@ -181,6 +185,7 @@ async def test_only_a_grant_with_the_right_and_the_owner_change_snapshots(site: 
     assert not await delete(peer, await snap(peer, await mkdir(peer, b"mine")))
 
 
+@pytest.mark.full
 async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, admin: Peer) -> None:
     top = await mkdir(admin, b"home")
     data = await mkdir(admin, b"data", top)
@@ -213,6 +218,7 @@ async def test_a_removed_directory_is_mounted_by_its_recorded_path(site: Site, a
     assert not await delete(admin, number)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("way", ["token", "delegation"])
 async def test_a_tenant_cannot_narrow_its_grant_to_a_snapshot_of_its_predecessor(site: Site, admin: Peer, way: str) -> None:
     name, path = way.encode(), f"{way}/.snapshots/v1"

@@ -34,6 +34,7 @@ async def w(tmp_path):
             yield SimpleNamespace(site=site, peer=peer, inos=inos, file=file, bob=bob, admin=admin)
 
 
+@pytest.mark.full
 async def test_answers_about_the_outside_do_not_tell_what_exists(w):
     before = w.site.server.store.index_applied
     places = [("vol", path) for path in (b"", b"secret", b"missing", b"owner", b"secret/file/x", b"own/..", b"own/../secret")]
@@ -111,6 +112,7 @@ async def test_watching_shows_no_outside_path_and_no_other_client(w):
         assert "secret" not in str(seen)
 
 
+@pytest.mark.full
 async def test_the_changelog_and_the_status_name_the_identity(w):
     peer = await w.site.client("bob").peer(subdir=b"own", client="admin")
     await peer.create(b"mine")

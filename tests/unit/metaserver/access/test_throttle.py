@@ -117,6 +117,7 @@ def test_a_costly_entry_is_applied_once_in_steps_that_nobody_sees(monkeypatch: p
     assert (stores[0].digest, pairs(stores[0])) == (stores[1].digest, pairs(stores[1]))
 
 
+@pytest.mark.full
 async def test_a_client_with_costly_changes_gets_one_into_each_entry(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     costly, other = await claim(site, "a"), await claim(site, "b")
     make_costly(monkeypatch, 0.012)
@@ -133,6 +134,7 @@ async def test_a_client_with_costly_changes_gets_one_into_each_entry(site: Site,
     assert live(site, other).stream.lane.throttle.changes_max > 2 * throttle.CHANGES_FIRST
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("step_s", "paced_max"), [(0.0002, math.inf), (0.002, 5)])
 async def test_a_run_paces_its_client_only_if_its_steps_are_costly(site: Site, step_s: float, paced_max: float) -> None:
     """After `rm -r`, all mounts of a machine had only one change under way, for up to a minute."""
@@ -160,6 +162,7 @@ async def test_the_steps_of_a_run_count_as_changes_under_way(site: Site, monkeyp
     assert (max(counts), own.changes) == (20, 0)
 
 
+@pytest.mark.full
 async def test_a_change_through_a_mirror_is_answered_after_the_same_administrator_has_filled_its_throttle(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -181,6 +184,7 @@ async def test_a_change_through_a_mirror_is_answered_after_the_same_administrato
     ino_of(await created)
 
 
+@pytest.mark.full
 async def test_streams_from_before_and_after_a_new_role_have_no_throttle_in_common(site: Site) -> None:
     before = live(site, await claim(site, "a"))
     await site.grant("team", Role.ADMIN)
@@ -216,6 +220,7 @@ async def test_a_stalling_request_is_interrupted_and_its_token_refused(site: Sit
     await claim(site, "a")
 
 
+@pytest.mark.full
 async def test_a_users_stalling_commands_do_not_shut_out_the_mount(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     make_endless(monkeypatch)
     mount = await (host := site.client("team")).peer()
@@ -227,6 +232,7 @@ async def test_a_users_stalling_commands_do_not_shut_out_the_mount(site: Site, m
     assert not (await mount.create(b"f")).errno
 
 
+@pytest.mark.full
 async def test_a_users_commands_leave_sessions_for_mounts(site: Site) -> None:
     await site.grant("team", sessions=8)
     mount = await (host := site.client("team")).peer()
@@ -258,6 +264,7 @@ def test_a_collection_is_not_measured_outside_watching_either() -> None:
     assert WATCHDOG.cpu_s() - before_s < 0.05
 
 
+@pytest.mark.full
 def test_neither_a_pause_nor_the_garbage_collector_is_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchdog, "STALL_S", 0.15)
     with WATCHDOG.watching():

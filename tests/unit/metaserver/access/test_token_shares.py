@@ -42,6 +42,7 @@ async def take_all(site: Site, path: str, labels: list[str]) -> int:
     return len(labels)
 
 
+@pytest.mark.full
 async def test_a_token_leaves_sessions_to_other_tokens_and_a_directory_to_other_directories(site: Site) -> None:
     assert await take_all(site, "a", ["node"] * 16) == 12
     assert await take_all(site, "a", [f"n{at}" for at in range(16)]) == 2
@@ -88,6 +89,7 @@ def test_only_tokens_above_their_fair_part_are_in_excess() -> None:
     assert list(excess(sizes, int, 90)) == [([10], 5.0)] * 9
 
 
+@pytest.mark.full
 async def test_open_files_numbers_and_clones_of_one_token_leave_room_for_another(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,6 +107,7 @@ async def test_open_files_numbers_and_clones_of_one_token_leave_room_for_another
     assert token.clones._value < identity.clones._value
 
 
+@pytest.mark.full
 async def test_unfinished_frames_count_at_once_against_their_token(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(turns, "MEMORY_MAX", 4 << 20)
     modest, greedy = await claim(site, "b"), [await claim(site, "a") for _ in range(8)]

@@ -79,6 +79,7 @@ async def holder(tmp_path: Path) -> AsyncIterator[Holder]:
         yield Holder(site, admin, await mkdir(admin, admin.root, b"team"), stack)
 
 
+@pytest.mark.full
 async def test_a_token_reaches_an_attached_volume_only_if_it_names_it_and_has_a_grant(holder: Holder) -> None:
     """Invariant A4."""
     await holder.site.admin.make_volume("other")
@@ -165,6 +166,7 @@ async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> Non
     assert ino_of(await (await holder.attach(signed(certs))).create(b"file"))
 
 
+@pytest.mark.full
 def test_garbage_in_any_place_is_only_denied(tmp_path: Path) -> None:
     make_missing(tmp_path, "team", (), ())
     texts = [signed(tmp_path, header={name: value}) for name in ("alg", "typ", "x5c", "crit") for value in GARBAGE]
@@ -196,6 +198,7 @@ async def test_a_token_is_never_wider_than_the_live_grant(holder: Holder) -> Non
     assert "no grant" in await holder.refusal(wide)
 
 
+@pytest.mark.full
 async def test_a_token_does_not_lead_past_a_closed_directory(holder: Holder) -> None:
     closed = await mkdir(holder.admin, holder.top, b"closed")
     await mkdir(holder.admin, closed, b"open")
@@ -208,6 +211,7 @@ async def test_a_token_does_not_lead_past_a_closed_directory(holder: Holder) -> 
         assert "may not search" in await holder.refusal(signed(holder.certs, limit=LIMIT | {"path": path}), path.encode())
 
 
+@pytest.mark.full
 async def test_a_token_for_another_name_ends_with_the_role_of_its_issuer(holder: Holder) -> None:
     site = holder.site
     site.client("boss")
@@ -221,6 +225,7 @@ async def test_a_token_for_another_name_ends_with_the_role_of_its_issuer(holder:
     assert (await peer.ending())[1] == "denied"
 
 
+@pytest.mark.full
 async def test_a_new_token_resumes_the_session_of_an_expired_one(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     peer = await holder.attach(signed(holder.certs))
     monkeypatch.setattr(holder.site.server.leader_state.tables.permits.policy, "clock", lambda: time.time() + 700)
@@ -241,6 +246,7 @@ def test_a_client_keeps_its_last_token_and_sends_none_without_tls(tmp_path: Path
         ConnectionSecurity(None, True, source)
 
 
+@pytest.mark.full
 def test_a_well_signed_token_with_a_damaged_certificate_is_only_refused(tmp_path: Path) -> None:
     make_missing(tmp_path, "team", (), ())
     ca, der = (ssl.PEM_cert_to_DER_cert((tmp_path / f"{name}.crt").read_text()) for name in ("ca", "team"))
@@ -251,6 +257,7 @@ def test_a_well_signed_token_with_a_damaged_certificate_is_only_refused(tmp_path
             tokens.verify(text, frozenset([ca]), "", time.time(), volume="vol")
 
 
+@pytest.mark.full
 async def test_the_tokens_of_an_administrator_have_the_usual_limits(holder: Holder) -> None:
     holder.site.server.leader_state.sessions.sessions_max = 4
     token = signed(holder.certs, "admin", limit=LIMIT | {"name": "admin"})
@@ -260,6 +267,7 @@ async def test_the_tokens_of_an_administrator_have_the_usual_limits(holder: Hold
     await holder.site.admin.peer()
 
 
+@pytest.mark.full
 async def test_a_session_does_not_keep_its_locks_long_after_its_token(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     server, peer = holder.site.server, await holder.attach(signed(holder.certs))
     await peer.lookup(b"name")
@@ -268,6 +276,7 @@ async def test_a_session_does_not_keep_its_locks_long_after_its_token(holder: Ho
     await until(lambda: server.leader_state.sessions.get(peer.attached.session) is None)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("days", [2, -2])
 async def test_tokens_stay_valid_when_the_clock_jumps(holder: Holder, monkeypatch: pytest.MonkeyPatch, days: int) -> None:
     server, peer = holder.site.server, await holder.attach(signed(holder.certs))
@@ -304,6 +313,7 @@ async def test_refusals_are_counted_by_name_and_not_all_logged(holder: Holder, t
     assert [one["event"] for one in lines].count("a client was refused") == 1
 
 
+@pytest.mark.full
 async def test_a_revoked_token_ends_alone_and_no_other_signature_revives_it(holder: Holder) -> None:
     site, times = holder.site, {"nbf": int(time.time()), "exp": int(time.time()) + 30 * 86400}
     token, twin, other = (signed(holder.certs, jti=one, **times) for one in "aab")

@@ -49,11 +49,13 @@ async def assert_out_of_reach(scene: Scene, eve: Intruder, there: Sample) -> Non
 # --- by number ---
 
 
+@pytest.mark.full
 async def test_a_directory_beside_it(scene: Scene) -> None:
     async with scene.eve() as eve:
         await assert_out_of_reach(scene, eve, scene.other)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("path", [b"home", b""])
 async def test_another_volume(scene: Scene, path: bytes) -> None:
     await scene.site.admin.make_volume("other")
@@ -63,6 +65,7 @@ async def test_another_volume(scene: Scene, path: bytes) -> None:
         await assert_out_of_reach(scene, eve, there)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["moved out", "exchanged with a file", "moved to the trash", "made private"])
 async def test_a_tree_that_it_has_used_before(scene: Scene, how: str) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER if how == "made private" else {})
@@ -82,6 +85,7 @@ async def test_a_tree_that_it_has_used_before(scene: Scene, how: str) -> None:
         await assert_out_of_reach(scene, eve, there)
 
 
+@pytest.mark.full
 async def test_a_number_that_another_session_is_about_to_use(scene: Scene) -> None:
     ino = (await scene.admin.change(allocate_ids=pb.AllocateIds(kind=1, count=1))).first
     async with scene.eve() as eve:
@@ -117,6 +121,7 @@ async def test_dots_and_slashes(scene: Scene) -> None:
         assert state(scene.site) == before
 
 
+@pytest.mark.full
 async def test_attaching_elsewhere_tells_nothing(scene: Scene) -> None:
     await scene.site.admin.make_volume("other")
     places = [
@@ -131,6 +136,7 @@ async def test_attaching_elsewhere_tells_nothing(scene: Scene) -> None:
     assert len(texts) == 1
 
 
+@pytest.mark.full
 async def test_a_symbolic_link_is_not_followed(scene: Scene) -> None:
     async with scene.eve() as eve:
         ino_of(await eve.ask(pb.SymLink(parent=scene.own.top, name=b"up", target=b"..")))
@@ -141,6 +147,7 @@ async def test_a_symbolic_link_is_not_followed(scene: Scene) -> None:
 # --- by handle ---
 
 
+@pytest.mark.full
 async def test_claiming_that_a_file_is_open(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as first:
         first.send(opened=scene.other)
@@ -162,6 +169,7 @@ async def test_an_open_file_that_is_moved_out_stays_open_but_cannot_be_brought_b
         assert not (await eve.ask(pb.SetLock(ino=file, type=2, last=9))).errno
 
 
+@pytest.mark.full
 async def test_a_cached_file_can_be_opened_until_its_move_is_acknowledged_and_no_other_can(scene: Scene) -> None:
     """Invariant L6. The rename replaces a file that eve has never seen."""
     rename = pb.Rename(parent=scene.own.top, name=b"file", parent2=scene.other.top, name2=b"file")
@@ -176,6 +184,7 @@ async def test_a_cached_file_can_be_opened_until_its_move_is_acknowledged_and_no
         assert (await eve.ask(pb.Open(ino=scene.own.file))).errno == errno.ENOENT
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("terms", "offered"), [({}, True), (AS_USER, False)])
 async def test_the_server_checks_each_open_under_a_list_of_users(scene: Scene, terms: dict[str, Any], offered: bool) -> None:
     await scene.site.grant("eve", path=b"home", **terms)
@@ -205,6 +214,7 @@ async def test_a_new_leader_accepts_only_removed_files_from_inside(tmp_path: Pat
         assert found == [errno.ENOENT, 0, 0, errno.ENOENT, errno.ENOENT, errno.ENOENT]
 
 
+@pytest.mark.full
 async def test_a_hard_link_gives_the_file_and_not_its_other_directory(scene: Scene) -> None:
     ino_of(await scene.admin.change(link=pb.Link(ino=scene.other.file, parent=scene.own.top, name=b"shared")))
     async with scene.eve() as eve:
@@ -216,12 +226,14 @@ async def test_a_hard_link_gives_the_file_and_not_its_other_directory(scene: Sce
 # --- through sessions, slices and leases ---
 
 
+@pytest.mark.full
 async def test_taking_over_another_session_with_its_secret(scene: Scene) -> None:
     theirs = scene.admin.attached
     async with scene.eve(session=theirs.session, secret=theirs.secret) as eve:
         assert (await eve.ended()).reason == "no-session"
 
 
+@pytest.mark.full
 async def test_opening_a_resumed_session_again_under_another_grant(scene: Scene) -> None:
     await scene.site.grant("eve", mode=Mode.READ_ONLY)
     async with (
@@ -232,6 +244,7 @@ async def test_opening_a_resumed_session_again_under_another_grant(scene: Scene)
         await assert_out_of_reach(scene, eve, scene.other)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("inside", [True, False])
 async def test_a_repeated_create_reopens_its_file_only_if_it_was_removed_inside(scene: Scene, inside: bool) -> None:
     create, place = pb.Create(parent=scene.own.top, name=b"new"), (scene.own if inside else scene.other).top
@@ -244,6 +257,7 @@ async def test_a_repeated_create_reopens_its_file_only_if_it_was_removed_inside(
         assert (await eve.ask(pb.GetAttr(ino=file))).errno == (0 if inside else errno.ENOENT)
 
 
+@pytest.mark.full
 async def test_posing_as_a_mirror(scene: Scene) -> None:
     admin = pb.OnBehalf(identity="admin", grant_json=scene.admin.attached.grant_json)
     for relayed in (True, False):
@@ -251,6 +265,7 @@ async def test_posing_as_a_mirror(scene: Scene) -> None:
             assert (await eve.ended()).code == pb.End.PERMISSION_DENIED
 
 
+@pytest.mark.full
 async def test_slices_of_others(scene: Scene) -> None:
     await scene.site.admin.make_volume("other")
     peer = await scene.site.admin.peer(volume="other")
@@ -271,12 +286,14 @@ async def test_slices_of_others(scene: Scene) -> None:
         assert state(scene.site) == before
 
 
+@pytest.mark.full
 async def test_a_change_that_claims_to_come_from_a_journal(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as eve:
         assert (await eve.ask(pb.Unlink(parent=scene.other.top, name=b"file"), at_ns=time.time_ns())).errno == errno.ENOENT
     assert ino_of(await scene.admin.lookup(b"file", scene.other.top))
 
 
+@pytest.mark.full
 async def test_a_used_seq_returns_only_its_first_result(scene: Scene) -> None:
     async with scene.eve() as eve:
         made = ino_of(await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50))
@@ -287,6 +304,7 @@ async def test_a_used_seq_returns_only_its_first_result(scene: Scene) -> None:
         assert state(scene.site) == before
 
 
+@pytest.mark.full
 async def test_it_cannot_recall_a_lease_outside(scene: Scene) -> None:
     holder = await scene.site.admin.peer(leases=True, acknowledges=True)
     assert (await holder.read(acquire_lease=pb.AcquireLease(ino=scene.other.top, entries_max=9))).lease.ino
@@ -295,6 +313,7 @@ async def test_it_cannot_recall_a_lease_outside(scene: Scene) -> None:
     assert not [note for note in holder.notes if note.HasField("recall")]
 
 
+@pytest.mark.full
 async def test_its_leases_are_recalled_before_a_directory_above_them_is_moved_out(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as eve:
         leased = (await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"))).lease.ino
@@ -313,6 +332,7 @@ async def notifications(eve: Intruder) -> list[pb.Notification]:
     return notes
 
 
+@pytest.mark.full
 async def test_changes_outside_are_not_announced(scene: Scene) -> None:
     async with scene.eve() as eve:
         await eve.ask(pb.ReadDir(ino=scene.own.top))
@@ -338,6 +358,7 @@ async def test_too_many_watches_do_not_subscribe_to_the_whole_volume(scene: Scen
 # --- as another user ---
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("terms", [AS_USER, {"users": (1000, 1001), "groups": (100, 101)}])
 async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms: dict[str, Any]) -> None:
     there = await sample(scene.admin, b"theirs", scene.own.top)
@@ -357,6 +378,7 @@ async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms:
         assert state(scene.site) == before
 
 
+@pytest.mark.full
 async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     store, file = scene.site.server.store, scene.own.file
@@ -379,6 +401,7 @@ async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene)
             assert reads.getattr(store, file).mode == 0o100777
 
 
+@pytest.mark.full
 async def test_overwriting_a_file_with_the_append_flag(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     async with scene.eve() as eve:
@@ -392,6 +415,7 @@ async def test_overwriting_a_file_with_the_append_flag(scene: Scene) -> None:
         assert not (await eve.ask(ways["append"])).errno
 
 
+@pytest.mark.full
 async def test_a_batch_is_made_as_the_grants_user(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     closed = await mkdir(scene.admin, b"closed", scene.own.top, 0o755)
@@ -438,6 +462,7 @@ async def test_what_its_user_may_not_read(scene: Scene) -> None:
 # --- by outlasting the grant ---
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["revoked", "expired", "for another network"])
 async def test_a_session_ends_with_its_grant(scene: Scene, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     site, soon_s = scene.site, int(time.time()) + 3600
@@ -458,6 +483,7 @@ async def test_a_session_ends_with_its_grant(scene: Scene, how: str, monkeypatch
     assert [one.identity for one in reads.sessions(site.server.store)] == ["admin"]
 
 
+@pytest.mark.full
 async def test_a_session_follows_a_narrower_grant(scene: Scene) -> None:
     async with scene.eve() as first:
         await scene.site.grant("eve", path=b"home", mode=Mode.READ_ONLY)
@@ -466,6 +492,7 @@ async def test_a_session_follows_a_narrower_grant(scene: Scene) -> None:
         assert (await eve.ask(pb.Unlink(parent=scene.own.top, name=b"file"))).errno == errno.EROFS
 
 
+@pytest.mark.full
 async def test_open_files_do_not_carry_over_to_another_grant(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"homework", mode=Mode.READ_ONLY)
     async with scene.eve(subdir=b"homework") as reader:
@@ -489,6 +516,7 @@ async def test_a_session_keeps_its_own_open_files_under_a_grant_for_another_dire
             assert not (await eve.ask(pb.GetAttr(ino=ino))).errno
 
 
+@pytest.mark.full
 async def test_leases_wait_for_their_journal_when_the_grant_no_longer_allows_any(scene: Scene) -> None:
     async with scene.eve(leases=True, acknowledges=True) as first:
         leased = (await first.ask(pb.MkDir(parent=scene.own.dir, name=b"new"), seq=50)).lease.ino
@@ -499,6 +527,7 @@ async def test_leases_wait_for_their_journal_when_the_grant_no_longer_allows_any
         assert not (await eve.ask(pb.MkDir(parent=leased, name=b"new"))).HasField("lease")
 
 
+@pytest.mark.full
 async def test_the_grant_stays_with_its_path_when_the_directory_is_renamed(scene: Scene) -> None:
     async with scene.eve() as first:
         await scene.move(scene.admin.root, b"home", scene.admin.root, b"archive")

@@ -128,6 +128,7 @@ async def test_mounts_are_sorted_searched_and_paged(tmp_path):
         assert [hint.cause for hint in one.hints] == ["io-errors", "request-stuck"]
 
 
+@pytest.mark.full
 async def test_directories_and_hints_show_an_operator_no_names(tmp_path, monkeypatch):
     monkeypatch.setattr(hints, "CONTENDED_PER_S", 0)
     async with secured(tmp_path) as site:
@@ -223,6 +224,7 @@ async def test_a_full_directory_is_no_problem_once_it_is_removed(tmp_path):
         assert not (await call.ok("Activity.NearlyFull")).limits
 
 
+@pytest.mark.full
 async def test_the_timeline_is_bounded_and_has_no_latency_without_operations(tmp_path, monkeypatch):
     monkeypatch.setattr(leader_activity, "PERIOD_S", 0)  # its seconds pass at once
     async with serving(tmp_path) as harness, line(harness) as call:

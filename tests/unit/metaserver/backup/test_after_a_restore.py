@@ -29,6 +29,7 @@ from tests.kit.waiting import until
 from tests.unit.metaserver.archived import KEY, Bucket, ask, back_up, flush
 
 
+@pytest.mark.full
 async def test_a_group_that_one_restore_has_left_out_does_not_come_back_with_the_next(bucket: Bucket, tmp_path: Path) -> None:
     """Its old copy of the volume would replace the present one."""
     async with groups(tmp_path, 1, spare=1) as nodes:
@@ -110,6 +111,7 @@ async def test_a_repeated_up_sets_up_the_backups_too(bucket: Bucket, tmp_path: P
         assert (await ask(site, lambda client: client.backup_settings())).store == bucket.store.url
 
 
+@pytest.mark.full
 async def test_the_ownership_records_name_a_new_archive(bucket: Bucket, tmp_path: Path) -> None:
     """Otherwise a restore advises the former one, and keeps all data for it."""
     other, said = Bucket(tmp_path / "other"), list[str]()
@@ -127,6 +129,7 @@ async def test_a_mistyped_file_of_a_new_key_does_not_pass_for_a_change_of_the_ke
     assert said[0].endswith("the key has not changed")
 
 
+@pytest.mark.full
 async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is_ended(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
@@ -148,6 +151,7 @@ async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is
         assert not bucket.archive.ending(), "a restore would refuse the backups to which the cluster has returned"
 
 
+@pytest.mark.full
 async def test_a_later_leader_trusts_no_base_that_was_written_to_another_address(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,6 +176,7 @@ async def store_of_copy(site: Harness, bucket: Bucket, backup: str) -> str:
     return store_owner.store_urls(done.loaded.volume)[0].rpartition("/")[2]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_latest", [True, False])
 async def test_a_backup_with_a_damaged_description_is_restored(
     bucket: Bucket, tmp_path: Path, capsys: pytest.CaptureFixture[str], is_latest: bool
@@ -186,6 +191,7 @@ async def test_a_backup_with_a_damaged_description_is_restored(
     assert f"the description of backup {name} of volume vol is damaged" in capsys.readouterr().err
 
 
+@pytest.mark.full
 async def test_a_copy_from_a_former_archive_reads_the_former_store(bucket: Bucket, tmp_path: Path) -> None:
     """As after the promotion of a mirror with its own store, which lacks the data of the lost changes."""
     own = Bucket(tmp_path / "own")

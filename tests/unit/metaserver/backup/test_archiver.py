@@ -104,6 +104,7 @@ async def test_an_idle_cluster_writes_nothing_until_the_next_change(bucket: Buck
         await bucket.has_all(site)
 
 
+@pytest.mark.full
 async def test_the_delete_queue_waits_for_the_archive(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     outage = Outage(monkeypatch)
     async with bucket.served(tmp_path / "data") as site:
@@ -123,6 +124,7 @@ async def test_the_delete_queue_waits_for_the_archive(bucket: Bucket, tmp_path: 
         assert (files_in(await bucket.state()), (await status(site)).backup.error) == (set(), "")
 
 
+@pytest.mark.full
 async def test_a_backup_keeps_its_data_until_it_expires(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await set_volume(site, backup_count=2)
@@ -177,6 +179,7 @@ async def test_a_store_that_hangs_stops_neither_requests_nor_the_server(
         has_ended.set()
 
 
+@pytest.mark.full
 async def test_a_restart_continues_the_timeline_unless_the_changelog_is_trimmed(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -213,6 +216,7 @@ async def new_base(bucket: Bucket, site: Harness) -> None:
     await until(lambda: archiver.timeline.base != before, "a new base")
 
 
+@pytest.mark.full
 async def test_new_bases_replace_the_old_ones_and_every_listed_backup_stays_restorable(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -231,6 +235,7 @@ async def test_new_bases_replace_the_old_ones_and_every_listed_backup_stays_rest
         await bucket.has_all(site)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("step", ["install", "advance", "_apply"])
 async def test_a_rehearsal_starts_over_when_the_cluster_prunes_its_base(bucket: Bucket, tmp_path: Path, step: str) -> None:
     """It reported intact backups as damaged, and advised restoring an older state."""
@@ -296,6 +301,7 @@ async def test_a_restore_to_a_time_does_not_end_in_a_timeline_that_was_replaced_
         assert files_in(await bucket.state(until_ns=until_ns)) == {1}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("until_ns", [0, 1 << 62])
 @pytest.mark.parametrize("later", ["base", "backup"])
 async def test_a_restore_notices_that_the_end_of_the_log_is_lost(
@@ -341,6 +347,7 @@ async def test_the_end_of_a_timeline_is_kept_for_a_volume_with_a_damaged_descrip
     assert [one.volume for one in bucket.archive.describe(bucket.earlier())] == ["vol", "vol"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("until_ns", [0, 1 << 62])
 @pytest.mark.parametrize("is_pruned", [True, False])
 async def test_a_replay_notices_a_new_timeline(bucket: Bucket, tmp_path: Path, is_pruned: bool, until_ns: int) -> None:
@@ -361,6 +368,7 @@ async def test_a_replay_notices_a_new_timeline(bucket: Bucket, tmp_path: Path, i
         await asyncio.to_thread(overtaken)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("damaged", ["bases/{}.*", "parts/{}/0"])
 async def test_a_restore_falls_back_from_a_damaged_base_and_a_rehearsal_reports_it(
     bucket: Bucket, tmp_path: Path, capsys: pytest.CaptureFixture[str], damaged: str
@@ -377,6 +385,7 @@ async def test_a_restore_falls_back_from_a_damaged_base_and_a_rehearsal_reports_
         assert "is damaged" in (await rehearsed(bucket, site)).errors[0]
 
 
+@pytest.mark.full
 async def test_each_new_leader_continues_the_timeline(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     outage = Outage(monkeypatch)
     async with cluster(tmp_path, ("n1", "n2", "n3"), volume=False) as nodes:
@@ -395,8 +404,8 @@ async def test_each_new_leader_continues_the_timeline(bucket: Bucket, tmp_path: 
         assert await bucket.files_of_backups() == [set(), {0}, {0, 1}]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("behind", [1, 2], ids=["source", "target"])
-@pytest.mark.sampled(2)
 async def test_a_move_waits_for_the_archives_of_both_groups(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, behind: int
 ) -> None:
@@ -442,6 +451,7 @@ async def require_kept(bucket: Bucket, site: Harness, number: int) -> None:
     assert await until(lambda: deletable(peer)) == [number]
 
 
+@pytest.mark.full
 async def test_the_recovery_of_a_node_that_was_behind_breaks_no_listed_backup(bucket: Bucket, tmp_path: Path) -> None:
     node = {"name": "n1", "peer_listen": "127.0.0.1:0"}
     async with bucket.served(tmp_path / "single") as site:
@@ -458,6 +468,7 @@ async def test_the_recovery_of_a_node_that_was_behind_breaks_no_listed_backup(bu
         await require_kept(bucket, site, number)
 
 
+@pytest.mark.full
 async def test_a_forced_promotion_breaks_no_listed_backup_and_the_source_stops_writing(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "source") as site:
         number = await bucket.write(peer := await site.peer(), 1)
@@ -509,6 +520,7 @@ async def fail_on(peer: Peer, ino: int) -> None:
     assert (await peer.change(setattr=pb.SetAttr(ino=ino, valid=ops.SetAttrValid.MODE))).errno == errno.EIO
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("met_by", ["an operation", "a repair"])
 async def test_damage_that_the_base_lacks_does_not_end_the_restorable_changes(
     bucket: Bucket, tmp_path: Path, met_by: str
@@ -524,6 +536,7 @@ async def test_damage_that_the_base_lacks_does_not_end_the_restorable_changes(
         await bucket.has_all(site)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("met_by", ["a lock", "the end of a session"])
 async def test_only_further_damage_in_quarantine_begins_another_timeline(bucket: Bucket, tmp_path: Path, met_by: str) -> None:
     async with bucket.served(tmp_path / "data") as site:
@@ -549,6 +562,7 @@ async def test_only_further_damage_in_quarantine_begins_another_timeline(bucket:
         assert len(bucket.archive.timelines(1)) == 3
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("met_by", ["an operation", "an offline repair"])
 async def test_damage_ends_the_timeline_also_after_a_restart(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, met_by: str
@@ -643,6 +657,7 @@ async def test_a_single_server_is_restored_from_a_moved_bucket_after_an_interrup
         await moved.restore(data)
 
 
+@pytest.mark.full
 async def test_a_group_without_a_backup_is_left_out_only_if_forced(bucket: Bucket, tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as nodes:
         for group, name in enumerate(("kept", "lost"), 1):

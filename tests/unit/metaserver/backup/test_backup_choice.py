@@ -157,6 +157,7 @@ def test_until_without_a_state_names_the_nearest_times_that_have_one(archive: Ar
     assert [bases_for(archive, RecoveryTarget(1, until_ns=time_ns(one)))[0].at for one in advised] == wanted
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_missing", [True, False], ids=["gap", "damage"])
 async def test_the_time_that_a_broken_restore_advises_gives_all_that_is_intact(
     bucket: Bucket, tmp_path: Path, is_missing: bool

@@ -139,6 +139,7 @@ def replace_cluster(bucket: Bucket) -> None:
 # --- somebody who has only the store's keys ---
 
 
+@pytest.mark.full
 async def test_forged_names_expire_no_backup_and_change_no_restore(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await ask(site, lambda client: client.set_volume("vol", json.dumps({"backup_count": 2})))
@@ -159,6 +160,7 @@ async def test_forged_names_expire_no_backup_and_change_no_restore(bucket: Bucke
 # --- a cluster that was replaced ---
 
 
+@pytest.mark.full
 async def test_a_replaced_cluster_that_turns_its_backups_off_and_destroys_its_volume_harms_nothing(
     bucket: Bucket, tmp_path: Path
 ) -> None:
@@ -212,6 +214,7 @@ async def test_an_idle_cluster_notices_its_replacement(bucket: Bucket, tmp_path:
         assert not (await ask(site, lambda client: client.status())).backup.has_state
 
 
+@pytest.mark.full
 async def test_a_server_and_a_copy_of_its_directory_do_not_go_on_writing_one_timeline(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,6 +237,7 @@ async def test_a_server_and_a_copy_of_its_directory_do_not_go_on_writing_one_tim
             assert (files_in(await bucket.state()), len(bucket.archive.timelines(1))) == ({1, 2}, 2)
 
 
+@pytest.mark.full
 async def test_a_restore_that_was_never_started_leaves_the_archive_to_the_next_one(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
@@ -251,6 +255,7 @@ async def test_a_restore_that_was_never_started_leaves_the_archive_to_the_next_o
         assert await bucket.files_of_backups() == [{1}, {1, 2}]
 
 
+@pytest.mark.full
 async def test_a_promoted_cluster_stays_replaced_by_a_restore_from_before_its_promotion(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "source") as site:
         await fill(bucket, site, 1)
@@ -328,6 +333,7 @@ async def test_a_backup_is_listed_later_if_the_store_refuses_at_first(
         assert (await bucket.files_of_backups(), len(snapshots(site))) == ([{1}], 1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_off", [True, False], ids=["off", "another archive"])
 async def test_the_snapshots_of_a_former_archive_stay_as_long_as_its_backups_were_meant_to(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_off: bool
@@ -470,6 +476,7 @@ async def test_a_failed_rehearsal_is_repeated_sooner_but_not_at_once(
     assert next(seconds) == first_s + 50
 
 
+@pytest.mark.full
 async def test_a_leader_continues_no_log_that_has_a_gap(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         for number in (1, 2):
@@ -480,6 +487,7 @@ async def test_a_leader_continues_no_log_that_has_a_gap(bucket: Bucket, tmp_path
         assert len(bucket.archive.timelines(1)) == 2
 
 
+@pytest.mark.full
 async def test_the_loss_of_the_timelines_records_leads_no_restore_to_an_old_state(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
@@ -537,6 +545,7 @@ async def test_a_restore_keeps_the_data_of_the_other_backups_that_the_store_name
     assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == bucket.archive.id
 
 
+@pytest.mark.full
 async def test_a_cluster_restored_from_an_archive_without_its_record_continues_it(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)

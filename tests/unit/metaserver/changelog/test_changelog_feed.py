@@ -51,6 +51,7 @@ async def refused(call):
     return caught.value.code(), trailers["keelfs-reason"], trailers
 
 
+@pytest.mark.full
 async def test_records_are_the_log_entries_across_a_restart(tmp_path):
     async with serving(tmp_path) as harness, feed(harness) as stub:
         peer = await harness.peer()
@@ -72,6 +73,7 @@ async def test_records_are_the_log_entries_across_a_restart(tmp_path):
         assert (await records(stub, 1, middle.index, middle.digest))[0] == again[151]
 
 
+@pytest.mark.full
 async def test_a_live_reader_gets_everything_once(tmp_path):
     async with serving(tmp_path) as harness, feed(harness) as stub:
         peer = await harness.peer()

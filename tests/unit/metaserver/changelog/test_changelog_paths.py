@@ -133,6 +133,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.full
 @settings(max_examples=40, deadline=None)
 @given(steps=STEPS, part=st.floats(0, 1), checkpointed=st.floats(0, 1), restarted=st.booleans())
 async def test_paths_are_those_of_then(steps: Any, part: float, checkpointed: float, restarted: bool) -> None:
@@ -157,6 +158,7 @@ async def test_paths_are_those_of_then(steps: Any, part: float, checkpointed: fl
             assert (found[index].uid, found[index].gid, found[index].client) == (7, 8, "host:/mnt")
 
 
+@pytest.mark.full
 @settings(max_examples=40, deadline=None)
 @given(steps=STEPS)
 async def test_paths_do_not_depend_on_which_changes_share_an_entry(steps: Any) -> None:
@@ -278,6 +280,7 @@ async def test_a_time_that_takes_two_fields_is_told_as_one() -> None:
         assert json.loads((await told.told())[-1].details_json) == {"valid": 1 << 5, "mtime_ns": far_ns}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["client", *(field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields)])
 async def test_every_operation_can_be_described(kind: str) -> None:
     """Also one that is added to the protocol later. `done` hides only housekeeping."""

@@ -21,6 +21,7 @@ from keelfs.protos.admin_pb2 import Volume
 from tests.kit.servers.raft_groups import groups
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("way", ["client", "command"])
 @pytest.mark.parametrize("source", [1, 2])
 async def test_a_list_has_a_volume_that_moves_between_the_answers_of_two_groups(
@@ -68,6 +69,7 @@ async def test_a_drain_waits_for_a_volume_that_is_paused_on_its_way_to_the_group
         assert await cluster.admin(lambda client: relocation.rests_in(client, "v", 1))
 
 
+@pytest.mark.full
 async def test_destroy_warns_of_a_junction_in_another_group(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async with groups(tmp_path, 2) as cluster:
         for name, group in (("top", 2), ("other", 2), ("data", 1)):

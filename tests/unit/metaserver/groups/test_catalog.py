@@ -52,6 +52,7 @@ async def test_a_cluster_with_one_group_has_no_catalog(tmp_path: Path) -> None:
         assert not [key for key in stored if key[:1] in (keys.RAFT_GROUP, keys.PLACE) or key == keys.OWN_GROUP]
 
 
+@pytest.mark.full
 async def test_volumes_spread_over_the_groups_and_any_address_reaches_them(tmp_path: Path) -> None:
     """Invariants G1 and G2."""
     async with groups(tmp_path, 3) as cluster:
@@ -80,6 +81,7 @@ async def test_volumes_spread_over_the_groups_and_any_address_reaches_them(tmp_p
         assert refused.value.exit_code == ExitCode.NO_VOLUME
 
 
+@pytest.mark.full
 async def test_a_destroyed_volume_frees_its_name_and_a_drained_group_gets_none(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("a", 2)
@@ -92,6 +94,7 @@ async def test_a_destroyed_volume_frees_its_name_and_a_drained_group_gets_none(t
                 await cluster.create("c", group)
 
 
+@pytest.mark.full
 async def test_a_name_that_was_reserved_in_vain_is_released(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with groups(tmp_path, 2) as cluster:
         kept = Place(2, 0, (await cluster.create("kept", 2)).created_ns)
@@ -102,6 +105,7 @@ async def test_a_name_that_was_reserved_in_vain_is_released(tmp_path: Path, monk
         await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", kept)])
 
 
+@pytest.mark.full
 async def test_a_new_leader_of_the_first_group_counts_its_inodes_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,6 +120,7 @@ async def test_a_new_leader_of_the_first_group_counts_its_inodes_at_once(
         await until(lambda: server.leader_state is not None and server.leader_state.catalog.load.inodes)
 
 
+@pytest.mark.full
 async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With that place, group 2 would create a volume of a name that is free in the first group (invariant G2)."""
     async with groups(tmp_path, 2) as cluster:
@@ -137,6 +142,7 @@ async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: P
         assert not catalog.may_create(server.store, "abandoned")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_a_release_that_times_out_leaves_only_the_place_that_the_first_group_has(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arrives: bool
@@ -164,6 +170,7 @@ async def test_a_release_that_times_out_leaves_only_the_place_that_the_first_gro
         assert catalog.may_create(server.store, "abandoned") != arrives
 
 
+@pytest.mark.full
 async def test_the_other_groups_work_while_the_first_is_down(tmp_path: Path) -> None:
     async with groups(tmp_path, 3) as cluster:
         await cluster.create("a", 2)
@@ -180,6 +187,7 @@ async def test_the_other_groups_work_while_the_first_is_down(tmp_path: Path) -> 
         assert (await cluster.create("c", 3)).group == 3
 
 
+@pytest.mark.full
 async def test_a_revocation_returns_when_every_group_has_it(tmp_path: Path) -> None:
     """Invariant G3."""
     async with groups(tmp_path, 2) as cluster:
@@ -193,6 +201,7 @@ async def test_a_revocation_returns_when_every_group_has_it(tmp_path: Path) -> N
                 await mkdir(meta, b"after")
 
 
+@pytest.mark.full
 async def test_a_repair_of_the_catalog_reaches_every_group(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await grant(cluster, Grant("ann", Role.MOUNT, volume="a"))
@@ -202,6 +211,7 @@ async def test_a_repair_of_the_catalog_reaches_every_group(tmp_path: Path) -> No
         await until(lambda: copy.get(key) is None)
 
 
+@pytest.mark.full
 async def test_a_group_that_misses_a_revocation_is_named_and_catches_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -217,6 +227,7 @@ async def test_a_group_that_misses_a_revocation_is_named_and_catches_up(
         await until(lambda: list(grant_table.every(store)) == [grant_table.FIRST_ADMIN, Grant("bob", Role.OPERATOR)])
 
 
+@pytest.mark.full
 async def test_a_client_without_a_grant_gets_no_referral(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("secret", 2)
@@ -245,6 +256,7 @@ async def test_a_new_group_admits_nobody_until_it_has_the_grants(tmp_path: Path)
         assert list(grant_table.every(store)) == [Grant("root", Role.ADMIN)]
 
 
+@pytest.mark.full
 async def test_a_first_group_from_an_old_copy_learns_the_places_again(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.stop(1)
@@ -258,6 +270,7 @@ async def test_a_first_group_from_an_old_copy_learns_the_places_again(tmp_path: 
         await until(lambda: catalog.place(store, "a") == Place(2, 0, made.created_ns))
 
 
+@pytest.mark.full
 async def test_the_directory_of_one_group_does_not_start_as_another(tmp_path: Path) -> None:
     async with groups(tmp_path, 2):
         pass

@@ -18,6 +18,7 @@ from tests.kit.servers.raft_groups import groups
 from tests.kit.waiting import until
 
 
+@pytest.mark.full
 async def test_pages_list_some_volumes_and_find_the_others(tmp_path: Path) -> None:
     def pages(*paths: str) -> list[str]:
         certs = cluster.tls().ca.parent

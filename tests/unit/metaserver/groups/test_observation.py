@@ -126,6 +126,7 @@ async def test_a_dead_group_is_named_and_hides_no_other(cluster: Groups, dead: i
     assert any(one["check"] == "health" and one["text"].startswith(f"Raft group {dead}:") for one in findings)
 
 
+@pytest.mark.full
 async def test_another_cluster_on_the_next_ports_is_not_taken_for_a_group(cluster: Groups) -> None:
     host, _, port = cluster.listen(1, 1).rpartition(":")
     found = await asyncio.to_thread(all_groups.find_others, [f"{host}:{int(port) - 3}"], lambda at: connected(cluster, at))
@@ -136,6 +137,7 @@ def connected(cluster: Groups, addresses: Any) -> closing[AdminClient]:
     return closing(AdminClient(addresses, tls=cluster.tls()))
 
 
+@pytest.mark.full
 async def test_a_group_that_cannot_copy_the_catalog(cluster: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_view, "CATALOG_LAG_MAX_MS", 0)
     second = cluster.sites[2].server
@@ -159,6 +161,7 @@ def pages_of(cluster: Groups, home: Path, *paths: str) -> list[str]:
     return [one.text for one in replies]
 
 
+@pytest.mark.full
 async def test_the_dashboard_covers_all_groups(cluster: Groups, tmp_path: Path) -> None:
     await cluster.admin(lambda client: client.set_backups(f"file://{tmp_path}", bytes(32)))
     await until(lambda: all(cluster.sites[number].server.leader_state.archiver.timeline for number in (1, 2)))
@@ -195,6 +198,7 @@ async def test_a_group_that_hangs_costs_only_its_part_of_a_page(cluster: Groups,
     assert " one " in volumes
 
 
+@pytest.mark.full
 async def test_claims_with_their_own_volumes_spread_over_the_groups(cluster: Groups, tmp_path: Path) -> None:
     service, store, path = Controller(), tmp_path / "claims", tmp_path / "csi.sock"
     store.mkdir()

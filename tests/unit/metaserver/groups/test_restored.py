@@ -68,7 +68,8 @@ async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_
             await move(cluster, old_home, replace_copy=True)
 
 
-@pytest.mark.parametrize("home", [2, pytest.param(1, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("home", [2, 1])
 async def test_a_move_replaces_an_outdated_copy_only_if_asked_to(tmp_path: Path, home: int) -> None:
     async with groups(tmp_path, 2) as cluster:
         volume = (await cluster.create("a", home)).id
@@ -91,6 +92,7 @@ async def test_a_move_replaces_an_outdated_copy_only_if_asked_to(tmp_path: Path,
         assert invariants.check(store) == []
 
 
+@pytest.mark.full
 async def test_a_mount_outlasts_a_first_group_that_does_not_know_its_volume_yet(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await save(cluster, 1)
@@ -110,6 +112,7 @@ async def test_a_mount_outlasts_a_first_group_that_does_not_know_its_volume_yet(
             await until(lambda: "no-volume" in str(meta.sender.error), "the mount to give up")
 
 
+@pytest.mark.full
 async def test_a_mount_leaves_a_copy_that_turns_out_to_be_outdated(tmp_path: Path) -> None:
     async with groups(tmp_path, 2) as cluster:
         await cluster.create("a", 1)

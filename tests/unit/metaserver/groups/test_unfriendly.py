@@ -52,6 +52,7 @@ async def test_damaged_keys_of_the_catalog_hold_back_no_revocation_and_no_other_
         assert list(catalog.places(store)) == [("sound", Place(2, 0, made.created_ns))]
 
 
+@pytest.mark.full
 async def test_the_source_keeps_a_volume_until_the_mirrors_of_the_target_have_it(tmp_path: Path) -> None:
     """Otherwise a mirror that follows the source faster has the volume in no group, and a promotion loses all of it."""
     async with groups(tmp_path, 2) as cluster:

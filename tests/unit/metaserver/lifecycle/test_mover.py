@@ -119,6 +119,7 @@ def refuse_copies(s3: StrictS3, part: str) -> None:
     s3.fault = fault
 
 
+@pytest.mark.full
 async def test_a_recall_continues_after_a_restart_and_the_next_pass_leaves_the_file(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         assert (await site.run()).moved_bytes == len(DATA)
@@ -135,6 +136,7 @@ async def test_a_recall_continues_after_a_restart_and_the_next_pass_leaves_the_f
         assert await site.files.read_bytes("d/f") == DATA
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("refused", "expected"), [("_1_", "GLACIER"), ("_0_", "STANDARD")])
 async def test_the_next_leader_finishes_only_a_move_that_has_started(
     tmp_path: Path, s3: StrictS3, refused: str, expected: str
@@ -153,6 +155,7 @@ async def test_the_next_leader_finishes_only_a_move_that_has_started(
         assert classes(s3) == ["GLACIER"] * 2
 
 
+@pytest.mark.full
 async def test_the_store_decides_what_needs_a_recall_also_in_snapshots_and_the_trash(tmp_path: Path, s3: StrictS3) -> None:
     s3.bucket.restores_at_once = True
     async with running(tmp_path, s3) as site:
@@ -188,6 +191,7 @@ async def test_a_lost_block_is_reported_and_the_others_come_back(tmp_path: Path,
         assert "keelfs fsck" in reply.failure
 
 
+@pytest.mark.full
 async def test_a_pass_learns_of_moves_that_the_state_has_missed(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         s3.bucket.set_class("DEEP_ARCHIVE")
@@ -213,6 +217,7 @@ async def test_open_files_and_needed_snapshots_keep_data_readable(tmp_path: Path
         assert (await site.run("move=STANDARD_IA unmodified=0s")).moved_bytes
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("policy", "expected"), [(ARCHIVE, "GLACIER"), ("exempt", "STANDARD")])
 async def test_archiving_waits_for_a_mirror_and_then_checks_the_policy_again(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, policy: str, expected: str
@@ -232,6 +237,7 @@ async def test_archiving_waits_for_a_mirror_and_then_checks_the_policy_again(
         assert classes(s3) == [expected] * 2
 
 
+@pytest.mark.full
 async def test_a_read_through_a_snapshot_stops_a_planned_move(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -266,6 +272,7 @@ async def test_a_snapshot_that_goes_after_the_pass_does_not_hide_a_clone(
         assert not s3.bucket.copies
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("removed", "copies"), [("d/f2", 0), ("d/log", 2)])
 async def test_a_checkpoint_is_archived_only_while_it_is_superseded(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, removed: str, copies: int
@@ -304,6 +311,7 @@ async def hanging_move(site: Site, s3: StrictS3, part: str, monkeypatch: pytest.
         may_go_on.set()
 
 
+@pytest.mark.full
 async def test_a_store_that_hangs_during_a_move_delays_only_the_recall(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -318,6 +326,7 @@ async def test_a_store_that_hangs_during_a_move_delays_only_the_recall(
         assert await site.files.read_bytes("d/f") == DATA
 
 
+@pytest.mark.full
 async def test_a_server_stops_while_its_move_hangs_and_a_recall_finds_the_late_copy(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -364,6 +373,7 @@ async def test_a_symbolic_link_does_not_pass_for_its_target(tmp_path: Path, s3: 
         assert (await site.recall(b"")).links == 1
 
 
+@pytest.mark.full
 async def test_objects_that_others_need_or_own_and_references_stay(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         with closing(open_store(place(s3))) as store:
@@ -380,6 +390,7 @@ async def test_objects_that_others_need_or_own_and_references_stay(tmp_path: Pat
         assert not s3.bucket.copies
 
 
+@pytest.mark.full
 async def test_compressed_blocks_count_with_their_stored_size_and_are_asked_for_once(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3, b"x" * len(DATA), compression="lz4") as site:
         assert list((await site.run()).not_moved) == [NotMoved.NO_SAVING]

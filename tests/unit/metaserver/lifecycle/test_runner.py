@@ -116,6 +116,7 @@ async def test_files_stay_while_their_leaseholder_is_unreachable(both):
         assert state.background.policies.last_pass(lease.volume, top).skipped == {"open": 1, "not_empty": 1}
 
 
+@pytest.mark.full
 async def test_mounts_learn_of_a_policy_and_remove_its_directory_under_a_lease(both):
     await both.one.mkdir("d/e")
     before = await both.two.find("d/e")
@@ -128,6 +129,7 @@ async def test_mounts_learn_of_a_policy_and_remove_its_directory_under_a_lease(b
     assert await run(both.harness) == (2, {})
 
 
+@pytest.mark.full
 async def test_a_new_leader_continues_once_it_knows_the_open_files(tmp_path, monkeypatch):
     async with cluster(tmp_path) as nodes:
         held, *others, _ = await checkpoints(nodes["n1"], count=40)
@@ -216,6 +218,7 @@ async def test_many_previews_delay_a_request_no_more_than_one(tmp_path, monkeypa
         assert len(steps) <= 20
 
 
+@pytest.mark.full
 async def test_a_mirror_follows_expiry_and_runs_policies_after_its_promotion(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
         await checkpoints(source, b"a")
@@ -228,6 +231,7 @@ async def test_a_mirror_follows_expiry_and_runs_policies_after_its_promotion(tmp
         assert await run(copy, b"b") == (1, {})
 
 
+@pytest.mark.full
 async def test_a_policy_moves_with_its_volume(tmp_path):
     async with groups(tmp_path, 2) as nodes:
         await nodes.create("vol", 1)

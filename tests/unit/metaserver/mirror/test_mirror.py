@@ -41,6 +41,7 @@ from tests.unit.metaserver.fake_cluster import cluster
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
 
+@pytest.mark.full
 async def test_a_mirror_follows_through_restarts_and_serves_reads(tmp_path):
     home, away = tmp_path / "home", tmp_path / "away"
     async with serving(home) as source:
@@ -129,6 +130,7 @@ async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
             assert reads.lookup(half.server.store, other.root, b"free again").nlink == 1
 
 
+@pytest.mark.full
 async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_path):
     """A proposal of the old leader is applied under the next one or lost. The new leader continues from the state."""
     chance = random.Random(7)
@@ -199,6 +201,7 @@ async def test_a_planned_promotion_gives_the_source_time_for_a_lease(tmp_path, m
         assert timeouts_s["Replace"][0] > LEASE_S
 
 
+@pytest.mark.full
 async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_the_new_owner(tmp_path):
     async with sites(tmp_path, "one", "two") as (source, one, two):
         peer = await source.peer()
@@ -222,6 +225,7 @@ async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_th
                 await stub.SlicesInUse(admin_pb2.SlicesInUseRequest()).read()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("ahead", [False, True])
 async def test_a_source_that_comes_back_is_fenced_before_its_first_write(tmp_path, ahead):
     """One mirror is promoted. `ahead`: the other mirror has records that the new owner never got."""
@@ -371,6 +375,7 @@ async def test_a_mount_notices_only_a_pause_when_its_mirror_is_promoted(tmp_path
             assert ino_of(await back.change(seq=seq, create=create)) >= first
 
 
+@pytest.mark.full
 async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_removal(tmp_path):
     away = tmp_path / "away"
     async with serving(tmp_path / "home", delete_delay_s=0.0) as source:
@@ -402,6 +407,7 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
             assert found == [first]
 
 
+@pytest.mark.full
 async def test_a_mirror_with_a_store_of_its_own(tmp_path):
     """The copying process asks from a position on which data has arrived, and reports what it has copied. A mirror that lacks
     data is promoted only by force."""

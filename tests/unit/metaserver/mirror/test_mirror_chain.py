@@ -44,6 +44,7 @@ async def chain(tmp_path, *, address=""):
                 yield source, middle, last
 
 
+@pytest.mark.full
 async def test_mounts_at_the_last_mirror_write_to_the_source(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         here, there = await last.peer(), await source.peer()
@@ -65,6 +66,7 @@ async def test_mounts_at_the_last_mirror_write_to_the_source(tmp_path):
             assert known == {middle.server.cluster_id: "", last.server.cluster_id: middle.admin}
 
 
+@pytest.mark.full
 async def test_the_source_keeps_deleted_data_for_the_last_mirror(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         followed_by = source.server.leader_state.followed_by
@@ -107,6 +109,7 @@ async def test_the_last_mirror_is_promoted_while_only_the_source_is_gone(tmp_pat
         await equal(last, middle)
 
 
+@pytest.mark.full
 async def test_the_last_mirror_follows_the_source_while_the_middle_one_cannot(tmp_path, monkeypatch):
     monkeypatch.setattr(follower, "ASIDE_S", 1.0)
     async with chain(tmp_path) as (source, middle, last):
@@ -128,6 +131,7 @@ async def test_the_last_mirror_follows_the_source_while_the_middle_one_cannot(tm
                 await equal(source, last)
 
 
+@pytest.mark.full
 async def test_the_middle_mirror_is_promoted_and_the_last_one_follows_it(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         here = await last.peer()
@@ -146,6 +150,7 @@ async def test_the_middle_mirror_is_promoted_and_the_last_one_follows_it(tmp_pat
         assert not (await (await middle.peer()).lookup(b"again")).errno
 
 
+@pytest.mark.full
 async def test_the_last_mirror_is_promoted_and_the_middle_one_follows_it(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
         peer = await source.peer()

@@ -119,6 +119,7 @@ def a_change(site: Site, chance: random.Random) -> Any:
     return chance.choice(ops)
 
 
+@pytest.mark.full
 @given(st.integers(0, 10**9))
 def test_what_lies_below_the_directory_is_always_copied(seed: int) -> None:
     chance, site, kept = random.Random(seed), Site(), set[int]()

@@ -122,6 +122,7 @@ class Model:
         mount.seen = found
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=60)
 async def test_whatever_breaks_between_a_source_and_its_mirror(
     tmp_path_factory: pytest.TempPathFactory, budget: Budget

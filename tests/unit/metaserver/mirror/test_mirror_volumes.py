@@ -46,6 +46,7 @@ async def busy(peer, name: bytes, count: int = 40) -> None:
             await peer.unlink(name + b"%d" % number)
 
 
+@pytest.mark.full
 async def test_one_volume_of_three(tmp_path):
     home, away = tmp_path / "home", tmp_path / "away"
     async with serving(home) as source:
@@ -91,6 +92,7 @@ async def test_no_mirror_can_follow_through_one_with_some_volumes(tmp_path):
                 await changelog_pb2_grpc.ChangelogStub(opened).Follow(request).read()
 
 
+@pytest.mark.full
 async def test_an_entry_has_operations_of_one_volume_even_if_two_are_busy(tmp_path):
     async with serving(tmp_path) as source, feed(source) as stub:
         await source.make_volume("second")

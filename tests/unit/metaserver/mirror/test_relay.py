@@ -23,6 +23,7 @@ from tests.kit.waiting import until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
+@pytest.mark.full
 async def test_a_change_at_a_mirror_is_made_at_the_source_and_seen_at_both(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
         there, here = await source.peer(), await copy.peer()
@@ -51,6 +52,7 @@ async def test_a_change_that_is_sent_again_on_another_stream_happened_once(tmp_p
             await copy.peer(session=here.attached.session, secret=b"guessed")
 
 
+@pytest.mark.full
 async def test_locks_are_the_sources(tmp_path):
     def lock(ino, **more):
         return meta_pb2.SetLock(ino=ino, owner=1, type=1, last=9, pid=1, **more)
@@ -84,6 +86,7 @@ async def test_a_file_that_is_open_at_a_mirror_outlives_its_name(tmp_path):
         await until(lambda: not copy.server.store.get(keys.inode(ino)))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("again", ["", "open", "create"])
 async def test_a_release_does_not_overtake_its_open_on_the_way_to_the_source(tmp_path, again):
     async with sites(tmp_path, "away") as (source, copy):
@@ -147,6 +150,7 @@ async def test_without_the_source_mounts_read_and_their_changes_wait(tmp_path, m
                 assert not (await last.lookup(b"waits")).errno
 
 
+@pytest.mark.full
 async def test_a_source_that_falls_silent_is_given_up(tmp_path, monkeypatch):
     """As after a power failure: the connection does not end, and nothing comes any more."""
     monkeypatch.setattr(forwarded_session, "SILENT_MAX_S", 2)
@@ -161,6 +165,7 @@ async def test_a_source_that_falls_silent_is_given_up(tmp_path, monkeypatch):
             assert (await here.ending())[1] == "source-away"
 
 
+@pytest.mark.full
 async def test_a_strong_read_has_what_the_source_has(tmp_path):
     async with sites(tmp_path, "away") as (source, copy):
         there, here = await source.peer(), await copy.peer(consistency=meta_pb2.STRONG)

@@ -184,6 +184,7 @@ async def resting(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
         yield meta, asked
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("use", [look, lambda meta: meta.check_lease()])
 async def test_a_lease_that_rests_is_renewed_before_its_next_use(site: Site, monkeypatch, use) -> None:
     async with resting(site, monkeypatch) as (meta, asked):
@@ -264,6 +265,7 @@ async def test_an_idle_mount_keeps_its_session_without_frames_of_its_own_to_the_
         monkeypatch.undo()
 
 
+@pytest.mark.full
 async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_failover(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(proxied_session, "_HEARTBEATS_PER_TTL", math.inf)
     monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
@@ -322,6 +324,7 @@ async def test_a_client_in_a_crowd_looks_for_a_better_node_less_often() -> None:
     sleep.assert_called_once_with(300)
 
 
+@pytest.mark.full
 async def test_a_lease_rests_at_the_leader_too_and_changes_still_wait_for_it(site: Site, monkeypatch) -> None:
     """A new leader has been a proxy, and keeps thousands of mounts for minutes."""
     monkeypatch.setattr(placement, "CROWD", -1)
@@ -358,6 +361,7 @@ async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeyp
         await until(lambda: meta.connector.reconnects, "the return on the same connection")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("leads_next", [False, True])
 async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypatch, leads_next: bool) -> None:
     proxy, other = site.followers

@@ -33,6 +33,7 @@ async def test_a_follower_sends_other_clients_to_the_leader(site: Site) -> None:
     assert (refused.value.end.reason, refused.value.end.leader) == ("not-leader", site.leader.listen)
 
 
+@pytest.mark.full
 async def test_reads_and_renewals_cost_the_leader_one_lease_for_a_directory(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -61,6 +62,7 @@ async def test_a_lookup_at_a_proxy_needs_another_lease_for_a_subdirectory_and_fo
         assert kinds.count("share") == shares
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("where", ["leader", "same proxy", "other proxy"])
 async def test_a_change_is_answered_when_the_mounts_of_a_proxy_have_dropped_the_old_state(site: Site, where: str) -> None:
     """L9."""
@@ -76,6 +78,7 @@ async def test_a_change_is_answered_when_the_mounts_of_a_proxy_have_dropped_the_
     assert ino_of(await making) == ino_of(await reader.lookup(b"f"))
 
 
+@pytest.mark.full
 async def test_a_change_waits_for_a_mount_whose_lease_rests(site: Site) -> None:
     proxy = site.followers[0]
     author, reader = await site.mount(site.leader), await site.mount(proxy)
@@ -217,6 +220,7 @@ async def test_only_a_node_gets_a_link(site: Site) -> None:
     assert "only from its cluster's nodes" in (await stranger.ending())[2]
 
 
+@pytest.mark.full
 async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cache(site: Site) -> None:
     proxy = site.followers[0]
     mount = await site.mount(proxy)
@@ -227,6 +231,7 @@ async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cach
     assert stream.lease_ends_s - session.last_contact_s == pytest.approx(1.0)
 
 
+@pytest.mark.full
 async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(tmp_path, monkeypatch) -> None:
     from keelfs.metaserver.proxy import proxied_sessions
 

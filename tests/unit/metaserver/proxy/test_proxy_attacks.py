@@ -92,6 +92,7 @@ async def tenant(cluster: Site, proxy: Node, path: str, subdir: bytes) -> Any:
 # The tests with tenants come first: after a link has closed, a new grant waits for the end of its lease.
 
 
+@pytest.mark.full
 async def test_a_revocation_returns_when_the_proxies_have_applied_it(cluster: Site) -> None:
     proxy = cluster.followers[0]
     async with tenant(cluster, proxy, "", b"") as mount, cluster.leader.harness.admin_stub() as stub:
@@ -121,6 +122,7 @@ async def test_a_move_out_of_a_grant_is_answered_when_the_proxies_have_applied_i
         assert (await mount.read(getattr=pb.GetAttr(ino=root))).errno == errno.ENOENT
 
 
+@pytest.mark.full
 async def test_the_files_that_a_tenant_opens_in_snapshots_count_towards_its_limit(cluster: Site, monkeypatch) -> None:
     await snapshot(cluster, files=3)
     proxy = cluster.followers[0]
@@ -133,6 +135,7 @@ async def test_the_files_that_a_tenant_opens_in_snapshots_count_towards_its_limi
         assert (await mount.read(open=opens[2])).errno == errno.ENFILE
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["open", "attach"])
 async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move(cluster: Site, how: str) -> None:
     """L6. The file is outside its grant by then."""
@@ -182,6 +185,7 @@ async def cut_off(proxy: Node) -> Any:
     await until(lambda: uplink_of(proxy), "a link")
 
 
+@pytest.mark.full
 async def test_a_proxy_that_is_cut_off_serves_snapshots_for_a_limited_time(cluster: Site) -> None:
     await snapshot(cluster)
     proxy = cluster.followers[0]
@@ -198,6 +202,7 @@ async def test_a_proxy_that_is_cut_off_serves_snapshots_for_a_limited_time(clust
                     )
 
 
+@pytest.mark.full
 async def test_a_link_that_lasts_only_a_moment_renews_the_time_for_snapshots(cluster: Site) -> None:
     proxy = cluster.followers[0]
     await cluster.mount(proxy)  # the proxy has a link now
@@ -297,6 +302,7 @@ async def test_a_mount_that_waits_for_a_lock_attaches_at_once_after_a_failover(c
         await waiter.until(lambda: False)
 
 
+@pytest.mark.full
 async def test_a_seq_that_the_link_cannot_carry_is_refused(cluster: Site) -> None:
     """It would stop the leader."""
     reader, author = await cluster.mount(cluster.followers[0]), await cluster.mount(cluster.leader)
@@ -346,6 +352,7 @@ async def test_a_path_that_leaves_a_snapshot_is_resolved_by_the_leader(cluster: 
     assert "frame" in kinds
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("consistency", [{}, {"consistency": pb.LOCAL}], ids=["default", "local"])
 async def test_without_a_leader_a_live_directory_is_no_snapshot_whatever_its_name(cluster: Site, consistency: Any) -> None:
     proxy = cluster.followers[0]
@@ -392,6 +399,7 @@ async def test_a_removed_node_serves_no_snapshot_and_the_time_alone_never_begins
         assert await refuses_snapshots(restarted, "other")
 
 
+@pytest.mark.full
 async def test_an_attach_waits_for_its_turn_on_a_congested_link(cluster: Site) -> None:
     """It may have 8 MiB. The link's own items must not queue behind hundreds of them."""
     proxy = cluster.followers[0]
@@ -433,6 +441,7 @@ async def test_attaches_that_find_no_link_leave_nothing_behind(monkeypatch) -> N
     assert not current._waiting
 
 
+@pytest.mark.full
 async def test_a_proxy_asks_ever_less_often_for_a_link_that_is_refused_and_says_so_once(cluster: Site, monkeypatch) -> None:
     proxy, asked_s, log, ticks = cluster.followers[0], [], Mock(), itertools.count()
     await cluster.mount(proxy)
@@ -480,6 +489,7 @@ async def test_a_crowd_returns_only_after_the_time_that_vouching_takes(monkeypat
     assert max(count for _, count in returns) == proxied_sessions._RETURNS_PER_S  # the wait has earned no burst
 
 
+@pytest.mark.full
 async def test_an_ended_stream_is_freed_without_a_collection(site: Site, monkeypatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.session.budgets.LEASE_S", 0)
     mount = await site.mount(proxy := site.followers[0])

@@ -34,6 +34,7 @@ def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reattach_queue, "SLOT_S", 1000)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("one_slot")
 async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypatch) -> None:
     """When 3,300 mounts attached at once, the link closed."""
@@ -71,6 +72,7 @@ async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypat
         first.writer.transport.abort()
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("one_slot")
 @pytest.mark.parametrize("new_leader", ["the proxy", "another node"])
 async def test_mounts_that_ask_before_the_new_link_exists_are_all_answered(tmp_path, monkeypatch, new_leader: str) -> None:

@@ -103,12 +103,14 @@ async def test_a_mount_does_not_show_its_old_certificate_after_a_renewal(meta: M
     assert meta.dialer.standby.address is not None
 
 
+@pytest.mark.full
 async def test_a_small_cluster_gets_no_standby_connections(meta: MetaClient, monkeypatch) -> None:
     monkeypatch.setattr(placement, "CROWD", 1024)
     await meta.dialer.stand_by()
     assert meta.dialer.standby.address is None
 
 
+@pytest.mark.full
 async def test_a_standby_needs_the_secret_and_replaces_the_earlier_one(site: Site, meta: MetaClient) -> None:
     for wrong in (pb.Standby(), pb.Standby(session=meta.session_id), pb.Standby(session=2**64 - 1, secret=proof(meta).secret)):
         async with connected(meta) as stream:
@@ -129,6 +131,7 @@ async def test_a_standby_that_sends_other_frames_or_too_much_is_closed(
     await until(lambda: not port_of(site).standbys, "the node to close the connection")
 
 
+@pytest.mark.full
 async def test_a_standby_gives_its_place_to_a_mount(site: Site, meta: MetaClient, monkeypatch) -> None:
     monkeypatch.setattr(port_of(site), "limits", replace(port_of(site).limits, settled=1))
     async with connected(meta):

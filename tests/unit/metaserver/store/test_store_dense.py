@@ -14,6 +14,8 @@ from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.page_walk import PageFile, check_pages
 from tests.kit.budget import Budget
 
+pytestmark = pytest.mark.full
+
 
 def file_keys(number: int, parent: int) -> list[tuple[bytes, bytes]]:
     """About what one file costs: an inode, an entry by name, an entry by cookie."""

@@ -82,11 +82,13 @@ def test_no_list_of_writes_looks_like_another() -> None:
         assert fold(NO_DIGEST, 1, one) != fold(NO_DIGEST, 1, other)
 
 
+@pytest.mark.full
 @given(one=HISTORIES, other=HISTORIES)
 def test_digests_are_equal_when_histories_are(one: list[Entry], other: list[Entry]) -> None:
     assert (digest_of(one) == digest_of(other)) == (one == other)
 
 
+@pytest.mark.full
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(history=HISTORIES, moves=st.lists(st.sampled_from(["freeze", "refreeze", "checkpoint", "reopen"]), max_size=5))
 def test_every_store_has_the_same_digest_wherever_its_layers_are(

@@ -98,6 +98,7 @@ def test_a_format_of_the_future(filled: Path) -> None:
         LmdbStore.open(filled)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pages", [2, 3, 10, 200, -3])
 def test_a_truncated_file_is_refused_and_does_not_kill_the_process(filled: Path, pages: int) -> None:
     size = (filled / "data.mdb").stat().st_size
@@ -176,6 +177,7 @@ def test_a_crash_while_making_the_store_leaves_none(tmp_path: Path) -> None:
     assert not (tmp_path / "data.mdb.new").exists()
 
 
+@pytest.mark.full
 def test_a_second_opening_is_refused_with_the_holder(tmp_path: Path) -> None:
     store = LmdbStore.open(tmp_path)
     with pytest.raises(StoreBusy, match=f"process {os.getpid()}"):
@@ -190,6 +192,7 @@ def test_a_second_opening_is_refused_with_the_holder(tmp_path: Path) -> None:
     LmdbStore.open(tmp_path).close()
 
 
+@pytest.mark.full
 @pytest.mark.needs("other-users")
 def test_no_permission(filled: Path) -> None:
     """As another user, in another process: root may read everything."""
@@ -280,6 +283,7 @@ def small_disk(tmp_path: Path, kind: str) -> Iterator[Path]:
         subprocess.run(["umount", "-l", str(point)], check=True)  # lazily: a test that failed has files open
 
 
+@pytest.mark.full
 @pytest.mark.needs("namespaces")
 @pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
 def test_a_full_disk_loses_nothing_and_freed_space_is_used(tmp_path: Path, kind: str) -> None:

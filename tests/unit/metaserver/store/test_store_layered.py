@@ -283,6 +283,7 @@ def test_a_layer_scan_does_not_depend_on_when_it_was_sorted() -> None:
             assert list(layer.scan(prefix) or ()) == expected
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("count", [0, 1, RUN_KEYS, RUN_KEYS + 1, 5000, 70_000])
 def test_runs_are_the_sorted_keys_in_small_pieces(count: int) -> None:
     rng = random.Random(count)
@@ -342,6 +343,7 @@ class Expected:
         return self._state
 
 
+@pytest.mark.full
 def test_a_killed_process_leaves_a_whole_checkpoint_and_its_index(tmp_path: Path) -> None:
     rng = random.Random(20)
     expected = Expected()

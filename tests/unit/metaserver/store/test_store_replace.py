@@ -95,6 +95,7 @@ def test_a_state_can_be_replaced_again_and_again(old: LayeredStore) -> None:
     assert dict(old.full_scan()) == state(3, 500) | {b"Ix": b"3"}
 
 
+@pytest.mark.full
 def test_large_values_and_many_pages(old: LayeredStore, tmp_path: Path) -> None:
     big = {b"I%03d" % n: os.urandom(1 << 20) for n in range(12)} | {b"Imax": bytes(state_stream.VALUE_MAX)}
     bring(old, big)
@@ -141,6 +142,7 @@ def test_a_second_server_is_refused_before_during_and_after(old: LayeredStore, t
     LmdbStore.open(tmp_path / "state").close()
 
 
+@pytest.mark.full
 def test_a_reader_from_outside_keeps_what_it_saw_and_the_store_is_not_confused(old: LayeredStore, tmp_path: Path) -> None:
     """LMDB's table of readers belongs to the old file; a new one must not inherit its transaction numbers."""
     script = (
@@ -208,6 +210,7 @@ def in_child(body: Callable[[], list[str]]) -> list[str] | None:
     return steps
 
 
+@pytest.mark.full
 def test_killed_at_any_step_the_old_state_is_there_or_the_new(old: LayeredStore, tmp_path: Path) -> None:
     old.close()
     template = tmp_path / "template"
@@ -255,6 +258,7 @@ def failing(name: str, error: OSError, times: int = 1) -> Callable[..., object]:
     return call
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("step", ["rename", "unlink"])
 @pytest.mark.parametrize("number", [28, 5])
 def test_an_error_before_the_rename_leaves_the_old_state_at_work(
@@ -317,6 +321,7 @@ PAIRS = st.dictionaries(
 )
 
 
+@pytest.mark.full
 @settings(max_examples=50, deadline=None)
 @given(pairs=PAIRS, cuts=st.integers(1, 50_000))
 def test_a_stream_gives_back_its_pairs_however_it_is_cut(pairs: dict[bytes, bytes], cuts: int) -> None:
@@ -330,6 +335,7 @@ def test_a_stream_gives_back_its_pairs_however_it_is_cut(pairs: dict[bytes, byte
     assert state_stream.digest_of(sorted(pairs.items()))[1] == len(pairs)
 
 
+@pytest.mark.full
 @settings(max_examples=100, deadline=None)
 @given(pairs=st.dictionaries(st.binary(min_size=1, max_size=4), st.binary(max_size=4), max_size=5), data=st.data())
 def test_a_damaged_stream_is_refused_or_another_valid_one(pairs: dict[bytes, bytes], data: st.DataObject) -> None:
@@ -342,6 +348,7 @@ def test_a_damaged_stream_is_refused_or_another_valid_one(pairs: dict[bytes, byt
     assert b"".join(state_stream.encode(got)) == whole
 
 
+@pytest.mark.full
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(seed=st.integers(0, 10**6), data=st.data())
 def test_a_view_is_the_state_of_its_index_while_entries_and_checkpoints_go_on(

@@ -147,6 +147,7 @@ def test_a_scan_is_positioned_at_the_call(world: World) -> None:
     assert [key for key, _ in first] == [inode(n) for n in range(1, 6)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [1, 2000, 4096, 64 << 10, 65537, 1 << 20])
 def test_values_of_every_size(world: World, size: int) -> None:
     value = bytes(range(256)) * (size // 256) + b"t" * (size % 256)
@@ -183,6 +184,7 @@ def test_looking_up_an_impossible_key_is_refused(world: World, key: bytes) -> No
         world.store.get(key)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("prefix", [b"", b"\0", b"a" * 512])
 def test_an_impossible_prefix_is_refused(world: World, prefix: bytes) -> None:
     with pytest.raises(ValueError, match="prefix"):

@@ -127,6 +127,7 @@ def test_a_rule_for_one_volume_is_found_by_its_objects(fake: FakeStore, connect:
     assert [one.is_fatal for one in policies.check(url)] == [True]
 
 
+@pytest.mark.full
 def test_keys_that_may_not_read_the_policies_still_learn_of_an_expiry(fake: FakeStore, connect: Connect) -> None:
     def fault(call: Call) -> None:
         if call.path.endswith("=") and "list-type" not in call.path:
@@ -158,6 +159,7 @@ def test_backups_do_not_go_to_an_empty_bucket_that_announces_an_expiry(fake: Fak
         backup.setup(store=f"s3://bucket?endpoint={fake.endpoint}")
 
 
+@pytest.mark.full
 def test_neither_a_mirror_nor_a_move_takes_a_bucket_that_deletes(fake: FakeStore, tmp_path: Path) -> None:
     url, client = configure(fake, rule(EXPIRES)), mock.Mock()
     client.kept_for_backups.return_value = 0

@@ -66,6 +66,7 @@ def test_refused_keys_are_read_again(fake: FakeStore, connect: Connect, rotate: 
     assert store.signer().identity == "the-second"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("given", ["in the environment", "in a named file", "in a profile", "in a Secret"])
 def test_the_error_about_refused_keys_names_a_file_from_which_a_running_process_takes_new_ones(
     fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: str
@@ -153,6 +154,7 @@ def test_botocore_signs_a_request_the_same(fake: FakeStore, monkeypatch: pytest.
     assert headers["x-amz-security-token"] == "a/b+c="
 
 
+@pytest.mark.full
 def test_a_google_key_from_a_kubernetes_secret(
     fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,6 +204,7 @@ def test_a_google_workload_identity(fake: FakeStore, connect: Connect, tmp_path:
         CloudStore(store.bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", text),)).probe()
 
 
+@pytest.mark.full
 def test_a_tenants_google_key_does_not_choose_where_requests_go(fake: FakeStore) -> None:
     def probe(**fields: str) -> None:
         with closing(CloudStore(bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", json.dumps(key | fields)),))) as store:

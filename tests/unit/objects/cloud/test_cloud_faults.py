@@ -49,6 +49,7 @@ def test_bytes_go_through_obstore_and_are_not_copied(store: CloudStore, fake: Fa
     assert [seen[:3] for seen in fake.seen] == [("PUT", "y", True), ("GET", "y", True), ("GET", "missing", True)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("status", "code", "kind", "transient"),
     [
@@ -77,6 +78,7 @@ def test_answers_are_translated(
     assert len(fake.seen) <= 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("code", ["RequestTimeout", "XAmzContentSHA256Mismatch", "IncompleteBody", "BadDigest", "Md5Mismatch"])
 def test_a_damaged_upload_is_sent_again(store: CloudStore, fake: FakeStore, code: str) -> None:
     fake.fault = lambda call: len(fake.seen) <= 3 and call.refuse(400, code)
@@ -84,6 +86,7 @@ def test_a_damaged_upload_is_sent_again(store: CloudStore, fake: FakeStore, code
     assert store.get("y") == b"data"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fault", [Call.cut, lambda call: call.refuse(503, "SlowDown")], ids=["cut", "throttled"])
 def test_every_call_survives_a_few_faults(store: CloudStore, fake: FakeStore, fault: Callable[[Call], None]) -> None:
     fake.fault = lambda call: len(fake.seen) % 4 and (call.command == "GET" or fault is not Call.cut) and fault(call)
@@ -96,6 +99,7 @@ def test_every_call_survives_a_few_faults(store: CloudStore, fake: FakeStore, fa
         store.get("x")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("status", "page"),
     [
@@ -233,6 +237,7 @@ def test_requests_and_urls_are_signed_with_the_stores_time(store: CloudStore, fa
     assert "clock" in str(failure(partial(store.get, "x")))
 
 
+@pytest.mark.full
 def test_the_region_is_discovered(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", fake.endpoint)
     fake.fault = lambda call: (
@@ -345,6 +350,7 @@ def test_delete_falls_back_to_single_deletes(store: CloudStore, fake: FakeStore)
     assert list(store.list("")) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("key", ["y", "never named"])
 def test_deletes_that_failed_are_tried_one_by_one(store: CloudStore, fake: FakeStore, key: str) -> None:
     failed = f"<DeleteResult><Error><Key>{key}</Key><Code>AccessDenied</Code><Message/></Error></DeleteResult>".encode()
@@ -352,6 +358,7 @@ def test_deletes_that_failed_are_tried_one_by_one(store: CloudStore, fake: FakeS
     assert isinstance(failure(partial(store.delete, ["x", "y"])), ObjectDenied)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("key", ["v/", "/v", "v//x", "v/../x", "v/./x", "v/..", "../other/x", "v/a%2Fb +?#é", "v/a\tb"])
 def test_an_odd_key_reaches_no_other_object(store: CloudStore, fake: FakeStore, key: str) -> None:
     """`volume destroy` deletes whatever a listing has: the folders of a console, and the keys of a hostile client."""
@@ -499,6 +506,7 @@ store.probe()
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("first_user", ["keelfs", "the program"])
 def test_a_fork_and_an_exit_with_threads_in_obstore(fake: FakeStore, first_user: str) -> None:
     command = [sys.executable, "-W", "ignore", "-c", _FORKS, f"s3://bucket?endpoint={fake.endpoint}", first_user]
@@ -524,6 +532,7 @@ with multiprocessing.get_context("fork").Pool(2) as workers:
 """
 
 
+@pytest.mark.full
 def test_forked_workers_of_a_program_read_from_a_bucket(fake: FakeStore, home: Path) -> None:
     """As those of PyTorch's DataLoader do."""
     with Cluster(home, store=f"s3://bucket?endpoint={fake.endpoint}", env=CREDENTIALS) as cluster:

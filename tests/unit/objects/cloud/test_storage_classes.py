@@ -33,6 +33,7 @@ def emulated(request: pytest.FixtureRequest, fake: FakeStore, connect: Connect, 
     return store
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("emulated", "name"),
     [
@@ -55,6 +56,7 @@ def test_an_object_changes_its_class_and_back(emulated: CloudStore, name: str) -
         emulated.change_class("absent", name)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("emulated", "name"),
     [("fake", "GLACIER"), ("moto", "DEEP_ARCHIVE"), pytest.param("azurite", "Archive", marks=MARKS)],

@@ -66,6 +66,7 @@ def test_what_is_no_membership_is_a_value_error(data: bytes) -> None:
 _SEATS = st.dictionaries(st.sampled_from("abcdefghi"), st.booleans(), min_size=1, max_size=9)
 
 
+@pytest.mark.full
 @given(_SEATS, st.sampled_from("abcdefghi"), st.sampled_from(["add", "promote", "remove"]))
 def test_4_1_majorities_before_and_after_a_change_share_a_node(who: dict[str, bool], name: str, what: str) -> None:
     now = seats(" ".join(n for n, voter in who.items() if voter), " ".join(n for n, voter in who.items() if not voter))

@@ -68,6 +68,7 @@ def test_e3_what_matches_stays_although_an_older_message_comes_again() -> None:
     assert lab.terms == [1] * 5
 
 
+@pytest.mark.full
 @pytest.mark.budget(quick_s=0.2, full_s=1)
 def test_5_3_followers_in_any_state_end_with_the_leaders_log(budget: Budget) -> None:
     """Figure 7: whatever is missing or too much. The leader goes by the answers alone."""

@@ -31,6 +31,8 @@ from tests.kit.servers.faulty_disk import Fault
 from tests.unit.raft.node_harness import Lab, item, seats
 from tests.unit.raft.raft_log_harness import member
 
+pytestmark = pytest.mark.full
+
 STEPS = 120
 
 

@@ -52,6 +52,7 @@ def test_the_version_is_the_one_that_was_read() -> None:
     assert f'"pysyncobj=={VERSION}"' in (ROOT / "pyproject.toml").read_text()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("row", PRIVATE, ids=lambda row: row.name)
 def test_the_source_is_the_one_that_was_read(row: Private) -> None:
     digest = hashlib.sha256(inspect.getsource(source_of(row)).encode()).hexdigest()
@@ -99,6 +100,7 @@ def test_shut_is_shut() -> None:
                 getattr(node, row.attribute)(1, callback=None)
 
 
+@pytest.mark.full
 def test_only_upstream_py_reaches_into_syncobj_and_only_for_what_is_listed() -> None:
     listed = {mangled(name) for name in FIELDS} | {row.attribute for row in OF_CLASS["SyncObj"]}
     used: set[str] = set()
@@ -120,6 +122,7 @@ def test_the_roles_have_upstreams_numbers() -> None:
     assert (FOLLOWER, CANDIDATE, LEADER) == (states.FOLLOWER, states.CANDIDATE, states.LEADER)
 
 
+@pytest.mark.full
 def test_nothing_runs_that_is_not_kept() -> None:
     """All that a node does, with an eye on every upstream function that is entered."""
     files = {pysyncobj.syncobj.__file__: "SyncObj", pysyncobj.transport.__file__: "Transport"}

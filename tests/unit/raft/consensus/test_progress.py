@@ -115,6 +115,7 @@ _STEPS = st.one_of(
 )
 
 
+@pytest.mark.full
 @given(st.lists(_STEPS, max_size=60))
 def test_always(steps: list[tuple[str, int, int]]) -> None:
     """`match` never falls, `next` is after it, bytes add up, and the bounds hold whatever the answers are."""

@@ -19,6 +19,7 @@ def test_a_new_node_has_not_voted() -> None:
     assert HardStateFile(FaultyDisk(), DIRECTORY).state == HardState(0, "")
 
 
+@pytest.mark.full
 @pytest.mark.budget(quick_s=0.2, full_s=1)
 def test_a_saved_vote_survives_whatever_happens_next(budget: Budget) -> None:
     for seed in budget.seeds():

@@ -56,6 +56,7 @@ WRITER = textwrap.dedent(
 )
 
 
+@pytest.mark.full
 def test_kill_9_loses_nothing_that_was_acknowledged(tmp_path: Path) -> None:
     """The state is empty at each start, so every round replays and checks the whole log."""
     rng = random.Random(9)

@@ -514,6 +514,7 @@ def test_a_reset_that_was_not_prepared_is_safe_once_it_is_on_record() -> None:
     assert completed
 
 
+@pytest.mark.full
 def test_power_may_fail_at_any_change_while_the_log_is_trimmed() -> None:
     def trim(disk: FaultyDisk) -> None:
         raft_log = opened(disk, 24)

@@ -39,6 +39,7 @@ def members_of() -> st.SearchStrategy[Membership]:
     )
 
 
+@pytest.mark.full
 @settings(deadline=None)
 @given(members_of(), st.none() | st.builds(Installation, st.integers(1, 2**63), INDEXES, members_of()))
 def test_what_was_saved_is_read_again(now: Membership, pending: Installation | None) -> None:

@@ -81,6 +81,7 @@ def test_e5_a_state_behind_the_log_replays_the_rest() -> None:
     assert list(raft_log.entries(52, 1 << 20)) == expected(52, 101)
 
 
+@pytest.mark.full
 def test_e6_a_kill_during_compaction_loses_nothing() -> None:
     """Stock: 28 of 30 kills lost entries, because the file is cleared and written again."""
 
@@ -116,6 +117,7 @@ def test_e7_a_zeroed_sector_of_an_acknowledged_entry_is_refused(start: int) -> N
         opened(disk, 20)
 
 
+@pytest.mark.full
 def test_e7_no_flipped_bit_is_read_as_an_entry() -> None:
     """Stock: opens silently. Here: refused, or (in the last record, where it looks like a write that did not finish) cut; and
     when the state already holds that record, refused all the same."""

@@ -27,6 +27,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.full
 @given(STEPS, st.integers(0, 2000))
 @example([("append", [0] * 11 + [900]), ("truncate", 8)], 0)  # what was cut off at the front stayed, and was most of it
 def test_the_tail_holds_the_newest_entries_that_fit(steps: list[tuple[str, object]], bytes_max: int) -> None:
@@ -67,6 +68,7 @@ def test_the_tail_keeps_what_it_can() -> None:
     assert (tail.first, tail.size_bytes) == (102, 0)
 
 
+@pytest.mark.full
 @given(st.lists(st.integers(0, 2), max_size=40), st.integers(0, 5), st.data())
 def test_terms_are_those_of_the_entries(rises: list[int], base: int, data: st.DataObject) -> None:
     terms, model = TermIndex(base, 3), [3]

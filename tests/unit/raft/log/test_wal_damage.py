@@ -63,6 +63,7 @@ def test_the_log_used_here_has_several_segments() -> None:
     assert recovered(disk) == ENTRIES
 
 
+@pytest.mark.full
 def test_a_flip_at_any_byte_is_refused_or_cuts_the_last_record() -> None:
     """One entry per sync: every record but the last was acknowledged before the next was written."""
     origin = log_of([entry] for entry in ENTRIES)
@@ -96,6 +97,7 @@ def test_a_flip_in_a_record_names_file_offset_and_index() -> None:
         opened(origin)
 
 
+@pytest.mark.full
 def test_cut_at_any_byte_of_the_last_segment_gives_a_prefix() -> None:
     origin = log_of([entry] for entry in ENTRIES)
     number = len(wal_files(origin)) - 1
@@ -117,6 +119,7 @@ def test_cut_at_any_byte_of_the_last_segment_gives_a_prefix() -> None:
     assert len(seen) > 1
 
 
+@pytest.mark.full
 def test_zeroed_from_any_byte_of_the_last_records_gives_a_prefix() -> None:
     """The file keeps its size: what a torn write into preallocated space looks like."""
     origin = log_of([[entry] for entry in ENTRIES[:4]] + [ENTRIES[4:]])

@@ -106,6 +106,7 @@ def simulate(seed: int) -> None:
     Life(rng, disk, model)
 
 
+@pytest.mark.full
 @pytest.mark.budget(full_s=15)
 def test_every_acknowledged_entry_survives_and_no_other_appears(budget: Budget) -> None:
     for seed in budget.seeds():

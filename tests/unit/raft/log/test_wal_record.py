@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 
+import pytest
 from crc32c import crc32c
 from hypothesis import given
 from hypothesis import strategies as st
@@ -32,6 +33,7 @@ def decode(buffer: bytes, at: int, tag: int) -> LogEntry | None:
     return None if header is None or payload is None else LogEntry(header.index, header.term, payload, header.kind)
 
 
+@pytest.mark.full
 @given(TAGS, PAYLOADS, st.integers(0, 2**63), st.integers(0, 2**64 - 1), st.sampled_from(sorted(KINDS)))
 def test_a_batch_comes_back_as_it_was(tag: int, payloads: list[bytes], durable: int, term: int, kind: int) -> None:
     entries = [LogEntry(durable + 1 + i, term, payload, kind) for i, payload in enumerate(payloads)]
@@ -45,6 +47,7 @@ def test_a_batch_comes_back_as_it_was(tag: int, payloads: list[bytes], durable: 
         assert header.durable == durable
 
 
+@pytest.mark.full
 @given(TAGS, st.binary(max_size=40), st.data())
 def test_no_bit_flips_unnoticed(tag: int, payload: bytes, data: st.DataObject) -> None:
     buffer, _ = encode_batch(tag, [LogEntry(7, 3, payload)], 6)
@@ -60,6 +63,7 @@ def test_no_part_of_a_record_is_one(tag: int, payload: bytes) -> None:
     assert [decode(buffer[:size], 0, tag) for size in range(len(buffer))] == [None] * len(buffer)
 
 
+@pytest.mark.full
 @given(TAGS, TAGS, st.binary(max_size=40))
 def test_a_record_of_another_segment_is_none_of_ours(tag: int, other: int, payload: bytes) -> None:
     """Neither as it is, nor with the tag in front changed: the tag seeds the checksum too."""
@@ -110,6 +114,7 @@ def test_a_kind_that_is_not_known_is_damage() -> None:
 BATCHES = st.lists(st.tuples(st.integers(0, 2), st.binary(max_size=40), st.sampled_from(sorted(KINDS))), min_size=1, max_size=8)
 
 
+@pytest.mark.full
 @given(TAGS, BATCHES, st.integers(0, 100), st.data())
 def test_a_run_ends_where_the_first_record_is_not_whole(
     tag: int, batch: list[tuple[int, bytes, int]], durable: int, data: st.DataObject

@@ -78,6 +78,7 @@ async def member_of_three(tls: TlsFiles | None = None, **changes: Any) -> Node:
 # -- at the door: TLS ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @on_both_loops
 @pytest.mark.parametrize(
     ("who", "says"),
@@ -170,6 +171,7 @@ def test_a_node_does_not_start_with_the_certificate_of_another(made: Path) -> No
 # -- at the door: bytes ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @on_both_loops
 @pytest.mark.parametrize("secure", [False, True])
 async def test_random_bytes_end_their_connection_and_nothing_else(secure: bool, made: Path) -> None:
@@ -297,6 +299,7 @@ async def test_who_does_not_belong_is_told_why(said: dict[str, Any], reason: str
     assert not node.events
 
 
+@pytest.mark.full
 @on_both_loops
 async def test_the_address_of_one_node_must_not_lead_to_another() -> None:
     a, c = await Node("n1").start(), await Node("n3").start()
@@ -380,6 +383,7 @@ async def test_what_a_refusal_says_is_fit_for_a_log() -> None:
     assert len(detail) == 400
 
 
+@pytest.mark.full
 @on_both_loops
 async def test_certificates_that_are_renewed_are_used_without_a_restart(tmp_path: Path) -> None:
     certificates(tmp_path, "n1", "n2")

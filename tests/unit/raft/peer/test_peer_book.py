@@ -103,6 +103,7 @@ def test_on_a_full_disk_the_reserve_is_used(caplog: pytest.LogCaptureFixture) ->
     assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
 
 
+@pytest.mark.full
 @pytest.mark.budget(quick_s=0.2, full_s=1)
 def test_a_start_that_was_counted_is_never_counted_again(budget: Budget) -> None:
     for seed in budget.seeds():

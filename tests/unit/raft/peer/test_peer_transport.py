@@ -39,6 +39,8 @@ from tests.unit.raft.peer_nodes import (
     on_both_loops,
 )
 
+pytestmark = pytest.mark.full
+
 Files = dict[str, TlsFiles | None]
 
 

@@ -104,6 +104,7 @@ def test_the_table_names_every_message_and_its_fields_in_their_order() -> None:
     assert {row.kind for row in wire._ROWS} == {field.name for field in pb.Frame.DESCRIPTOR.oneofs[0].fields}
 
 
+@pytest.mark.full
 @given(MESSAGES)
 def test_what_is_written_is_read(value: Any) -> None:
     assert decode(encode(value)) == value
@@ -129,6 +130,7 @@ def test_random_bytes_are_a_value_or_a_wire_error(data: bytes) -> None:
     assert decode(encode(value)) == value
 
 
+@pytest.mark.full
 @settings(max_examples=300)
 @given(MESSAGES, st.data())
 def test_damaged_frames_are_a_value_or_a_wire_error(value: Any, data: st.DataObject) -> None:
@@ -236,6 +238,7 @@ def test_the_largest_entry_passes() -> None:
     assert decode(encode(append)) == append
 
 
+@pytest.mark.full
 @given(st.lists(st.binary(max_size=50), max_size=20), st.data())
 def test_frames_are_found_wherever_the_stream_is_cut(frames: list[bytes], data: st.DataObject) -> None:
     stream = b"".join(map(wire.framed, frames))
