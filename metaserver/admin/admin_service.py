@@ -69,7 +69,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         super().__init__(resources, leadership, local)
         self._dumps = Dumps(resources)
         self._repairs = BackgroundTasks(awaited=True)
-        self._renewal = Alarm(leadership.renew)
+        self._renewal = Alarm(self._renew_after_repairs)
 
     # --- volumes ---
 
@@ -374,6 +374,12 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         _log.warning("the state was repaired", changes=len(op.changes), corrections=len(op.corrections))
         self._renewal.reset(RENEW_S)
         return admin_pb2.RepairReply(changes=result.count)
+
+    def _renew_after_repairs(self) -> None:
+        if len(self._repairs):  # a new leadership would fail the step in flight, although the log may still apply it
+            self._renewal.reset(RENEW_S)
+        else:
+            self._leadership.renew()
 
     # --- inodes ---
 

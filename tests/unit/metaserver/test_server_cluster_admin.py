@@ -11,13 +11,15 @@ import grpc
 import pytest
 
 from keelfs.admin.node.free_ports import free_ports
+from keelfs.core import keys
+from keelfs.metaserver.admin.admin_service import RENEW_S
 from keelfs.metaserver.store import marks
-from keelfs.protos import admin_pb2, admin_pb2_grpc, policy_pb2
+from keelfs.protos import admin_pb2, admin_pb2_grpc, policy_pb2, raft_pb2
 from keelfs.raft.cluster.replicator import ClusterReplicator
 from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
 from tests.kit.servers.stream_peer import ino_of, serving
-from tests.kit.waiting import until
+from tests.kit.waiting import let_pass_async, until
 from tests.unit.metaserver.admin_calls import refused
 from tests.unit.metaserver.archived import ask
 from tests.unit.metaserver.fake_cluster import CLUSTER_ID, cluster
@@ -265,3 +267,19 @@ async def test_one_image_is_saved_at_a_time_until_its_caller_leaves(tmp_path):
         node.save_image = refuse
         first.cancel()
         await until(is_free)
+
+
+async def test_the_renewal_after_one_step_of_a_repair_does_not_fail_a_slow_next_step(tmp_path, monkeypatch):
+    async with serving(tmp_path) as harness:
+        server, caller = harness.server, AsyncMock(identity="")
+        first, second = (raft_pb2.Repair(changes=[{"key": keys.xattr(1, name), "value": b"x"}]) for name in (b"a", b"b"))
+        leader_state, call = server.leader_state, server.leader_state.writes.call
+
+        async def slow_call(*arguments, **options):
+            await let_pass_async(3 * RENEW_S, "the renewal becomes due meanwhile")
+            return await call(*arguments, **options)
+
+        monkeypatch.setattr(leader_state.writes, "call", slow_call)
+        for step in (first, second):
+            assert (await server.admin.Repair(step, caller)).changes == 1
+        await until(lambda: server.leader_state is not leader_state)
