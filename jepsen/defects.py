@@ -260,8 +260,9 @@ def hears_nothing() -> None:
 
 
 def closes_too_early() -> None:
-    """A mount answers fsync and close before the data is stored; that is done a moment later."""
+    """A mount answers fsync, close and rename before the data is stored; that is done a moment later."""
     from keelfs.client.files.file_table import FileTable
+    from keelfs.client.files.namespace import Namespace
 
     original = FileTable._store_remaining
 
@@ -270,6 +271,7 @@ def closes_too_early() -> None:
         await original(io, file)
 
     patch(FileTable, flush=lambda *_: None, fsync=lambda *_: None, _store_remaining=later)
+    patch(Namespace, _store_named=lambda *_: asyncio.sleep(0))
 
 
 def acknowledges_too_early() -> None:
