@@ -266,7 +266,7 @@ def test_a_low_limit_a_broken_store_an_open_key_and_an_expiring_node(three):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("means", ["jepsen", "faketime"])  # it makes threads slow
+@pytest.mark.parametrize("means", ["jepsen", "faketime"])
 def test_a_skewed_clock(three, tmp_path, means):
     if means == "jepsen":
         Clock(tmp_path / "clock").set(3600, 1)

@@ -49,10 +49,11 @@ def test_a_filled_volume_is_sound_and_takes_new_files(home: Path) -> None:
 
 
 @pytest.mark.skipif(not is_safe_without_opens(os.uname().release), reason="the mount counts the inodes of this kernel")
-@pytest.mark.parametrize(("files", "reads"), [(100_000, False), (20_000, True)], ids=["stat", "read"])
+@pytest.mark.parametrize(("files", "reads"), [(100_000, False), (40_000, True)], ids=["stat", "read"])
 def test_the_memory_of_a_mount_of_a_snapshot_is_bounded(home: Path, files: int, reads: bool) -> None:
     """The kernel keeps the inodes. The mount's caches are full after 2,000 files, so the second half must add nothing."""
     files_each = 500
+    margin_bytes = 3 * MIB if reads else MIB  # while it reads, the mount's size varies in steps of up to 2 MiB
     with filled(home, files // files_each, files_each, objects=reads) as cluster:
         cluster.keelfs("snapshot", "create", cluster.url, "v1")
         top = cluster.mount("mnt", "--buffer-size", "4MiB", url=f"{cluster.url}@v1")
@@ -69,7 +70,7 @@ def test_the_memory_of_a_mount_of_a_snapshot_is_bounded(home: Path, files: int, 
         for who, sizes in used.items():
             print(f"{who}, KiB:", *[size >> 10 for size in sizes[:: len(sizes) // 20]], f"at most {max(sizes) >> 10}")
         for who, sizes in used.items():
-            assert max(sizes) < min(max(sizes[: len(sizes) // 2]) + MIB, 400 * MIB), who
+            assert max(sizes) < min(max(sizes[: len(sizes) // 2]) + margin_bytes, 400 * MIB), who
 
 
 def test_a_mount_leases_a_directory_that_is_too_large_to_load(home: Path) -> None:

@@ -6,6 +6,7 @@ import contextlib
 import json
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -257,7 +258,8 @@ def test_a_check_that_resumes_after_an_outage_reads_only_the_rest_and_finds_the_
     assert failing_at(path_of(scene, 0)).trouble
     monkeypatch.setattr(objects, "listed", None)
     monkeypatch.setattr("keelfs.core.invariants.State.check", None)
-    assert failing_at(path_of(scene, 0, "d/big")) == whole
+    resumed = failing_at(path_of(scene, 0, "d/big"))
+    assert replace(resumed, index=whole.index) == whole  # each start of the node logs a no-op
 
 
 def test_a_check_that_repeats_its_listing_reads_an_object_that_was_missing_before(scene: Scene, tmp_path: Path) -> None:

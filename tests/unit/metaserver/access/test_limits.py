@@ -21,6 +21,7 @@ from keelfs.metaserver.port.listener import PortLimits
 from keelfs.metaserver.replica.read_barrier import NoQuorum
 from keelfs.metaserver.serving import attachments
 from keelfs.metaserver.serving.changes import RESULTS_MAX
+from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.session import budgets, lock_counts, open_files, sessions, turns
 from keelfs.metaserver.session.endings import OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED
 from keelfs.metaserver.session.outbox import BACKLOG_PAUSE_BYTES, Outbox
@@ -84,11 +85,14 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     session = live(site, flooder)
     stream = session.stream
     stream.lane.share.clock = lambda: session.last_contact_s + next(ticks) * SHARED.turn_s / 4
+    stream.barrier = live(site, victim).stream.barrier = None  # so that reads wait only for their turns
+    renewing: list[Stream] = []
+    monkeypatch.setattr(Renewals, "ask", renewing.append)
     flood = [pb.Request(id=at, getattr=pb.GetAttr(ino=flooder.root)) for at in range(2000)]
     deliver(site, flooder, flood[:1000])
     deliver(site, flooder, flood[1000:], renew=True)
     assert len(stream.frame.responses) <= 4 * turns.BURST + 1
-    assert stream.frame.renewed
+    assert renewing == [stream]
     monkeypatch.setattr(turns, "LANE_BYTES_MAX", 1000)
     assert site.server.leader_state.stream_handler.busy(stream)
     lane = deliver(site, victim, [pb.Request(getattr=pb.GetAttr(ino=victim.root))]).lane
@@ -145,6 +149,7 @@ async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) 
     assert not (await flooder.lookup(b"300")).errno
     assert not (await flooder.change(seq=302, setxattr=pb.SetXattr(value=bytes(60_000), **attribute))).errno
     await until(lambda: not share.is_due)
+    live(site, flooder).stream.barrier = None  # so that the reads are answered within `deliver`
     stream = deliver(site, flooder, [pb.Request(getxattr=pb.GetXattr(**attribute))] * 200)
     assert BACKLOG_PAUSE_BYTES <= stream.backlog_bytes < 2 * BACKLOG_PAUSE_BYTES
     assert not (await flooder.lookup(b"f")).errno

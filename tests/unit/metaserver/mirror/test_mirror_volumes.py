@@ -99,7 +99,7 @@ async def test_an_entry_has_operations_of_one_volume_even_if_two_are_busy(tmp_pa
         peers = [await source.peer(volume=name) for name in ("vol", "second") for _ in range(4)]
         await asyncio.gather(*[busy(peer, b"%d-" % number, 20) for number, peer in enumerate(peers)])
         found = {1: 0, 2: 0}
-        for record in await records(stub, source.server.store.index_applied):
+        for record in await records(stub, source.server.store.index_applied - 1):  # the leader's no-op has no record
             entry = log_format.decode_entry(record.index, record.payload)
             sessions = {item.session for item in entry.items if item.session}
             assert {reads.session(source.server.store, number).volume for number in sessions} <= {entry.volume}

@@ -80,7 +80,7 @@ class Walk:
             case "ack" if node.role == LEADER:
                 match_ = rng.choice([lab.raft_log.last_index, rng.randrange(lab.raft_log.last_index + 2)])
                 lab.receive(other, AppendReply(rng.choice([node.term, node.term - 1]), rng.random() < 0.8, match_, node.round))
-            case "elect":
+            case "elect" if not node._installing:  # a majority has the image's entries, and would refuse its vote
                 lab.receive(other, PreVoteReply(node.term + 1, True))
                 lab.receive(other, VoteReply(node.term, True))
             case "append":
@@ -165,7 +165,7 @@ def check_walk(seed: int) -> None:
 
 @pytest.mark.budget(full_s=10)
 def test_every_token_comes_back_exactly_once(budget: Budget) -> None:
-    for seed in budget.seeds():
+    for seed in budget.seeds(1798846750):
         check_walk(seed)
 
 
