@@ -78,6 +78,8 @@ def test_two_sites_agree_on_a_conditional_write(keys: Keys, s3: Any, folder: Pat
                 away.put_object(Bucket=bucket, Key="k", Body=b"lost", IfMatch=etag)
             newest = away.put_object(Bucket=bucket, Key="k", Body=b"three", IfMatch=newer)["ETag"]
             assert [one["ETag"] for one in away.list_objects_v2(Bucket=bucket)["Contents"]] == [newest]
+        mirror_id = mirror.status()["cluster_id"]
+    keys.cluster.keelfs("mirror", "forget", mirror_id, keys.cluster.address)  # or the shared cluster would delete nothing more
     assert (folder / "k").read_bytes() == b"three"
 
 
