@@ -9,7 +9,6 @@ from typing import Final
 import pytest
 
 from tests.kit.budget import Budget
-from tests.selection import id_of
 
 #: For each case, in `make test` and in `make test-full`. The mark `budget` overrides them.
 DEFAULTS: Final = {"quick_s": 0.5, "full_s": 20.0}
@@ -50,5 +49,5 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     if report.failed and _BUDGET in item.stash:
         option = item.config.option
         options = [*["--full"] * option.full, f"--budget={option.budget:g}", f"--seed={item.stash[_BUDGET].seed}"]
-        report.sections.append(("to repeat this run", shlex.join([".ci/test", "-n0", *options, id_of(item.nodeid)])))
+        report.sections.append(("to repeat this run", shlex.join([".ci/test", "-n0", *options, item.nodeid])))
     return report

@@ -7,7 +7,6 @@ added, and the parts may run on different commits. Each part records its seed an
 from __future__ import annotations
 
 import argparse
-import re
 import time
 import zlib
 from collections import defaultdict
@@ -42,11 +41,6 @@ class Part:
 
 def _hash(name: str) -> int:
     return zlib.crc32(name.encode())
-
-
-def id_of(nodeid: str) -> str:
-    """Return a test's ID without the group that xdist appends."""
-    return re.sub(r"@[^@\]]*$", "", nodeid)
 
 
 def path_of(item: pytest.Item) -> str:
@@ -85,7 +79,7 @@ class Record:
             self._passing.add(report.nodeid)
         elif report.when == "teardown" and report.passed and report.nodeid in self._passing:
             with self._path.open("a") as file:
-                print(id_of(report.nodeid), file=file)
+                print(report.nodeid, file=file)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self.read()[1]:

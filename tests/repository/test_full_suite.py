@@ -14,7 +14,7 @@ import yaml
 
 from tests.kit.budget import Budget
 from tests.kit.repository import ROOT
-from tests.selection import Part, due_cases, id_of
+from tests.selection import Part, due_cases
 
 CONFTEST = """
 from tests import selection
@@ -88,11 +88,6 @@ def test_rotation_runs_some_cases_each_day_and_all_within_the_period(count: int,
     days = [due_cases(cases, 8, day) for day in range(1003, 1011)]
     assert all(1 <= len(due) <= most for due in days)
     assert set(itertools.chain(*days)) == set(cases)
-
-
-@pytest.mark.parametrize("test", ["a.py::test", "a.py::test[user@host]"])
-def test_an_id_is_the_same_with_and_without_workers(test: str) -> None:
-    assert id_of(test) == id_of(f"{test}@a.py") == id_of(f"{test}@a.py:test[page") == test
 
 
 @pytest.mark.parametrize(("seconds", "seeds"), [(0, [7, 100]), (3, [7, 100, 101, 102])])
