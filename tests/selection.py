@@ -48,6 +48,11 @@ def path_of(item: pytest.Item) -> str:
     return item.nodeid.partition("::")[0].removeprefix("tests/")
 
 
+def part_key(item: pytest.Item) -> str:
+    """Return the name that decides a test's part. Rotating cases share one, or parts on different days could miss them all."""
+    return groups.group_of(path_of(item), item.name.partition("[")[0] if item.get_closest_marker("rotating") else item.name)
+
+
 def due_cases(cases: Sequence[str], period: int, day: int) -> list[str]:
     """Return the cases that run on this day: at least one, and each of them within `period` days."""
     period = min(period, len(cases))
@@ -154,6 +159,6 @@ def deselect(config: pytest.Config, items: list[pytest.Item]) -> None:
             ids = [item.nodeid for item in cases]
             excluded |= set(ids).difference(due_cases(ids, period, option.seed // DAY_S))
     if option.part:
-        excluded |= {item.nodeid for item in items if not option.part.has(groups.group_of(path_of(item), item.name))}
+        excluded |= {item.nodeid for item in items if not option.part.has(part_key(item))}
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid in excluded])
     items[:] = [item for item in items if item.nodeid not in excluded]

@@ -8,13 +8,14 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
 
 from tests.kit.budget import Budget
 from tests.kit.repository import ROOT
-from tests.selection import Part, due_cases
+from tests.selection import Part, due_cases, part_key
 
 CONFTEST = """
 from tests import selection
@@ -93,6 +94,15 @@ def test_rotation_runs_some_cases_each_day_and_all_within_the_period(count: int,
 @pytest.mark.parametrize(("seconds", "seeds"), [(0, [7, 100]), (3, [7, 100, 101, 102])])
 def test_a_budget_yields_regressions_and_then_new_seeds_until_the_time_is_up(seconds: int, seeds: list[int]) -> None:
     assert list(Budget(seconds, 100, clock=itertools.count().__next__).seeds(7)) == seeds
+
+
+def test_the_rotating_cases_of_a_function_are_in_one_part() -> None:
+    marks = {"rotating": pytest.mark.rotating(2)}
+    cases = [
+        SimpleNamespace(nodeid=f"tests/pairs/test_stages.py::{name}", name=name, get_closest_marker=marks.get)
+        for name in ("test[a]", "test[b]")
+    ]
+    assert len(set(map(part_key, cases))) == 1
 
 
 def test_the_nightly_workflow_runs_every_part() -> None:
