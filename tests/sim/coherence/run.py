@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import os
+import shutil
 import tempfile
 import traceback
 from collections.abc import Sequence
@@ -59,7 +60,9 @@ def run_seed(seed: int, plan: Plan, verbose: bool) -> tuple[bool, str]:
         patch(placement, CROWD=-1)
     if plan.defect:
         DEFECTS[plan.defect]()
-    with tempfile.TemporaryDirectory(prefix="keelfs-sim-", dir="/dev/shm") as home:  # LMDB's syncs cost nothing there
+    # LMDB's syncs cost nothing in /dev/shm. But a container has only 64 MiB there, which is less than a server's reserve.
+    parent = "/dev/shm" if shutil.disk_usage("/dev/shm").free > 1 << 30 else None
+    with tempfile.TemporaryDirectory(prefix="keelfs-sim-", dir=parent) as home:
         os.environ["XDG_STATE_HOME"] = home  # for files that are set aside
         try:
             passed, told = True, _run(world, Path(home), plan)
