@@ -36,7 +36,6 @@ from jepsen.mending import mend
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
 from jepsen.workloads import (
-    AT_LEADER,
     CONSISTENCY,
     IN_FIRST_GROUP,
     MOUNTS,
@@ -141,7 +140,7 @@ def hosts(plan: Plan) -> Hosts:
     # The first node leads at the start, so the first mount prefers another one.
     turns = itertools.islice(itertools.cycle(nodes), 1 + plan.seed % max(plan.nodes - 1, 1), None)
     # A proxy would delay a writer's answer until a mirror has the change anyway.
-    spreads = plan.mounts_at != LEADER and plan.workload not in AT_LEADER and plan.nodes > 1 and not any(consistency)
+    spreads = plan.mounts_at != LEADER and plan.nodes > 1 and not any(consistency)
     needs_groups = NEMESES[plan.nemesis].needs.raft_groups or plan.workload in VOLUMES or plan.attached
     groups = plan.groups or (_GROUPS if needs_groups else 1)
     places = VOLUMES.get(plan.workload, {VOLUME: ""} | ({plan.attached: _FOLDER} if plan.attached else {}))

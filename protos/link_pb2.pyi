@@ -51,6 +51,7 @@ class LinkItem(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_INDEX_FIELD_NUMBER: _builtins.int
     FRAME_FIELD_NUMBER: _builtins.int
     OPEN_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
@@ -66,6 +67,8 @@ class LinkItem(_message.Message):
     AWAITED_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """of the channel, or of the question. The proxy chooses it"""
+    acknowledged_index: _builtins.int
+    """with the leader's answer to a question: all mounts have acknowledged the log up to here"""
     frame: _builtins.bytes
     """both directions
     of a channel: a ClientFrame or a ServerFrame
@@ -116,6 +119,7 @@ class LinkItem(_message.Message):
         self,
         *,
         id: _builtins.int = ...,
+        acknowledged_index: _builtins.int = ...,
         frame: _builtins.bytes = ...,
         open: Global___Open | None = ...,
         close: Global___Empty | None = ...,
@@ -132,7 +136,7 @@ class LinkItem(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "alive", b"alive", "awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "alive", b"alive", "awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "id", b"id", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "acknowledged_index", b"acknowledged_index", "alive", b"alive", "awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "id", b"id", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["frame", "open", "close", "confirm", "share", "acknowledged", "presume", "watch_volumes", "vouch", "alive", "confirmed", "shared", "awaited"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
@@ -252,24 +256,56 @@ class Share(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     INODES_FIELD_NUMBER: _builtins.int
+    SHOWN_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
     volume: _builtins.int
     session: _builtins.int
+    index: _builtins.int
+    """with `shown`: the state from which the proxy has answered the read"""
     @_builtins.property
     def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def shown(self) -> _containers.RepeatedCompositeFieldContainer[Global___Subject]:
+        """instead of `inodes`: the answer waits until all mounts have acknowledged the changes of these"""
+
     def __init__(
         self,
         *,
         volume: _builtins.int = ...,
         session: _builtins.int = ...,
         inodes: _abc.Iterable[_builtins.int] | None = ...,
+        shown: _abc.Iterable[Global___Subject] | None = ...,
+        index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["inodes", b"inodes", "session", b"session", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "inodes", b"inodes", "session", b"session", "shown", b"shown", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Share: _TypeAlias = Share  # noqa: Y015
+
+@_typing.final
+class Subject(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    name: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Subject: _TypeAlias = Subject  # noqa: Y015
 
 @_typing.final
 class Shared(_message.Message):
@@ -299,11 +335,15 @@ class Change(_message.Message):
     SEQ_FIELD_NUMBER: _builtins.int
     EVICTED_FIELD_NUMBER: _builtins.int
     HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
+    WORTH_FIELD_NUMBER: _builtins.int
     volume: _builtins.int
     session: _builtins.int
     seq: _builtins.int
+    """negative: a change of the service itself"""
     holds_follow: _builtins.bool
     """with `acknowledged`: as in ClientFrame"""
+    worth: _builtins.int
+    """with `evicted`: refuse if a mount would need more requests to fill its cache again"""
     @_builtins.property
     def evicted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """instead of a change: the session is to get this directory, and these files, exclusively"""
@@ -316,10 +356,11 @@ class Change(_message.Message):
         seq: _builtins.int = ...,
         evicted: _abc.Iterable[_builtins.int] | None = ...,
         holds_follow: _builtins.bool = ...,
+        worth: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted", b"evicted", "holds_follow", b"holds_follow", "seq", b"seq", "session", b"session", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted", b"evicted", "holds_follow", b"holds_follow", "seq", b"seq", "session", b"session", "volume", b"volume", "worth", b"worth"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -669,6 +669,7 @@ class Request(_message.Message):
     FOUND_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
     LATE_FIELD_NUMBER: _builtins.int
+    AT_ONCE_FIELD_NUMBER: _builtins.int
     LOOKUP_FIELD_NUMBER: _builtins.int
     GETATTR_FIELD_NUMBER: _builtins.int
     READLINK_FIELD_NUMBER: _builtins.int
@@ -745,6 +746,8 @@ class Request(_message.Message):
     """the attribute values that it replaces"""
     late: _builtins.bool
     """set by the leader, for the log: other mounts may have used its files since the mount accepted it"""
+    at_once: _builtins.bool
+    """a read that must not wait for acknowledgements, because those of its own mount may need it"""
     @_builtins.property
     def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the inodes that its existing names led to"""
@@ -888,6 +891,7 @@ class Request(_message.Message):
         found: _abc.Iterable[_builtins.int] | None = ...,
         before: _builtins.bytes = ...,
         late: _builtins.bool = ...,
+        at_once: _builtins.bool = ...,
         lookup: Global___Lookup | None = ...,
         getattr: Global___GetAttr | None = ...,
         readlink: Global___ReadLink | None = ...,
@@ -953,7 +957,7 @@ class Request(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "await_acknowledged", b"await_acknowledged", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "take_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "acquire_lease", "await_acknowledged", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_file", "run"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
@@ -995,18 +999,24 @@ Global___Lookup: _TypeAlias = Lookup  # noqa: Y015
 
 @_typing.final
 class GetAttr(_message.Message):
+    """-> attr"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
+    OWN_WATCH_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    own_watch: _builtins.bool
+    """invalidations of the inode go on after WatchEnded of its directory"""
     def __init__(
         self,
         *,
         ino: _builtins.int = ...,
+        own_watch: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "own_watch", b"own_watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3795,7 +3805,7 @@ class Notification(_message.Message):
     LIMITS_CHANGED_FIELD_NUMBER: _builtins.int
     QUOTA_WANTED_FIELD_NUMBER: _builtins.int
     RECALL_FIELD_NUMBER: _builtins.int
-    INVAL_DIRECTORY_FIELD_NUMBER: _builtins.int
+    WATCH_ENDED_FIELD_NUMBER: _builtins.int
     GROUP_CHANGED_FIELD_NUMBER: _builtins.int
     group_changed: _builtins.bytes
     """a GroupChange. As bytes, so that the leader encodes it once for all members"""
@@ -3818,7 +3828,7 @@ class Notification(_message.Message):
     @_builtins.property
     def recall(self) -> Global___Recall: ...
     @_builtins.property
-    def inval_directory(self) -> Global___InvalDirectory: ...
+    def watch_ended(self) -> Global___WatchEnded: ...
     def __init__(
         self,
         *,
@@ -3831,14 +3841,14 @@ class Notification(_message.Message):
         limits_changed: Global___LimitsChanged | None = ...,
         quota_wanted: Global___QuotaWanted | None = ...,
         recall: Global___Recall | None = ...,
-        inval_directory: Global___InvalDirectory | None = ...,
+        watch_ended: Global___WatchEnded | None = ...,
         group_changed: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "recall", "inval_directory", "group_changed"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "recall", "watch_ended", "group_changed"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -3990,23 +4000,29 @@ class QuotaWanted(_message.Message):
 Global___QuotaWanted: _TypeAlias = QuotaWanted  # noqa: Y015
 
 @_typing.final
-class InvalDirectory(_message.Message):
+class WatchEnded(_message.Message):
+    """the inode may change without notice from now on"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    entries: _builtins.bool
+    """so may the entries of this directory, and their inodes"""
     def __init__(
         self,
         *,
         ino: _builtins.int = ...,
+        entries: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "ino", b"ino"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___InvalDirectory: _TypeAlias = InvalDirectory  # noqa: Y015
+Global___WatchEnded: _TypeAlias = WatchEnded  # noqa: Y015
 
 @_typing.final
 class Recall(_message.Message):

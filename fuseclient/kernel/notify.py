@@ -290,6 +290,7 @@ class KernelNotifier:
             self.names.put((parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
 
     def expire_directory(self, ino: int) -> None:
+        self.invalidated.mark_all()  # an answer under way may describe any of its entries
         if self._directory_changes(ino):
             self._expire_names(ino)
 

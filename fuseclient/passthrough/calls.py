@@ -240,6 +240,8 @@ class PassthroughCalls(OperationsWrapper):
 
     def _in_effect(self, notifications: Sequence[pb.Notification]) -> Awaitable[None] | None:
         changed = {one.inval_inode.ino for one in notifications if one.inval_inode.data} & self._in_use.keys()
+        if any(one.HasField("watch_ended") for one in notifications):
+            changed.update(ino for ino, copy in self._in_use.items() if not copy.is_current)
         return _followed([self._in_use[ino].follow() for ino in changed]) if changed else None
 
     def _reset(self, reason: str) -> None:

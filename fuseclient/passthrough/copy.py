@@ -44,7 +44,6 @@ from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.fuseclient.passthrough.copy_file import CopyFile
 from keelfs.fuseclient.passthrough.layout import FileLayout, Range, differences, merged, read_layout
 from keelfs.fuseclient.passthrough.records import CHANGING, CopyRecord, PassthroughNotes
-from keelfs.protos import meta_pb2 as pb
 
 T = TypeVar("T")
 
@@ -217,8 +216,7 @@ class LocalCopy:
         """Find the ranges that the copy lacks. False: the file changed meanwhile."""
         cache = self._parts.cache
         if self._file.stale:
-            tick = cache.attrs.tick
-            cache.learn((await cache.meta.read(pb.Request(getattr=pb.GetAttr(ino=self.ino)))).attr, tick)
+            await cache.watch_file(self.ino)
             self._require_open()
         if self._file.data.version != self._version:
             tick = cache.attrs.tick

@@ -60,8 +60,6 @@ VOLUMES: Final = {"junctions": junctions.PLACES}
 PROCESSES: Final = {"junctions": junctions.PROCESSES}
 #: Those that depend on the first Raft group's ports or changelog, so their volume stays there.
 IN_FIRST_GROUP: Final = ("calls", "changes", "mirrors")
-#: Those whose promise holds only at the leader. While a change is in progress, a proxy may still show the old state.
-AT_LEADER: Final = ("register",)
 #: Those whose promise holds beyond the end of a session, but only while the mount lives.
 WITH_ABSENCES: Final = ("closed-files",)
 #: Those whose checker knows what a restore of the cluster may lose. It also gets the faults that are such losses.

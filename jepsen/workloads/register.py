@@ -1,7 +1,7 @@
 """Extended attributes: set, read, and change only if there is one or none.
 
-Attributes with values are kept by no client and no kernel: every read asks the leader, so that they are linearizable across
-the mounts that it serves.
+Attributes with values are kept by no client and no kernel: every read asks a server. They are linearizable across all mounts,
+also through proxies.
 """
 
 from __future__ import annotations

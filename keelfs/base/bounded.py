@@ -61,6 +61,10 @@ class Recent(Generic[K, V]):
                 self.put(key, value)
         return value
 
+    def peek(self, key: K) -> V | None:
+        """Like `get`, but the entry does not count as used."""
+        return self._young.get(key, self._old.get(key))
+
     def put(self, key: K, value: V) -> None:
         young = self._young
         young[key] = value

@@ -29,6 +29,7 @@ from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
 from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.access_times import RELATIME, AccessTimes
 from keelfs.client.files.attributes import Attributes
+from keelfs.client.files.ended_watches import EndedWatches
 from keelfs.client.files.file_io import FileIo
 from keelfs.client.files.file_table import FileTable
 from keelfs.client.files.listings import PAGE_ENTRIES, Listings
@@ -116,6 +117,7 @@ class FileSystem:
         times = self.times = AccessTimes(cache, options.atime, diratime=options.diratime)
         self.listings = Listings(cache, times, clock, options.page_entries, options.entry_ttl_s, options.prefetch)
         self.names = Namespace(cache, self.listings, times)
+        self._ended_watches = EndedWatches(cache)
         self.table = FileTable(cache)
         self.io = FileIo(cache, self.table, self.names, self.listings, times)
         self.io.direct_read_bytes = options.direct_read_bytes

@@ -30,6 +30,7 @@ class Result(NamedTuple):
     parts     the results of a run's steps, or of a mirrored record's items; not stored
     damaged   the operation was refused or cut short because of damage, which may be on this node only; not stored either
     again     the operation was applied before, and this is its stored result
+    former_parent  link: the directory of the name that was the inode's only one; not stored
     """
 
     errno: int = 0
@@ -47,3 +48,4 @@ class Result(NamedTuple):
     survivors: Survivors = ()
     damaged: bool = False
     again: bool = False
+    former_parent: int = 0

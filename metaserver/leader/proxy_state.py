@@ -28,6 +28,7 @@ class ProxyState(ServingState):
         self._proxied = ProxiedSessions(
             resources, tables.shown, link, cluster, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
         )
+        self._pending = self._proxied.recent_changes
         role = self._forwarder(self._proxied, SharedLeases(tables.shown, resources.store, link), None, _READ_ONLY)
         self.stream_handler = SessionStreams(resources, tables, self.supervision, role, None)
 

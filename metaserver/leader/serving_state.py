@@ -22,6 +22,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import listing_pages
 from keelfs.metaserver.serving.changes import RefusedChanges
 from keelfs.metaserver.serving.forwarder import Forwarder
+from keelfs.metaserver.serving.held_answers import PendingChanges
 from keelfs.metaserver.serving.queries import Authority, Obstacles, Queries
 from keelfs.metaserver.serving.requests import Requests
 from keelfs.metaserver.serving.role import ServingRole
@@ -48,6 +49,7 @@ class ServingState(SessionOwner):
         self.stores = StoreWatch(resources)
         self.supervision: Final = Supervision(resources, tables)
         self.pages: Final = listing_pages.ListingPages(tables.shown)
+        self._pending: PendingChanges = tables.acknowledgements
         self._objects = ObjectRequests(resources, tables.shown)
 
     def _local_sessions(self, resources: ServerResources) -> Sessions:
@@ -67,6 +69,7 @@ class ServingState(SessionOwner):
             tables.open_files,
             authority,
             obstacles,
+            self._pending,
             self._objects,
             tables.groups,
             self.pages,

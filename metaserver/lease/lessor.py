@@ -37,8 +37,10 @@ from keelfs.protos import meta_pb2
 
 #: A session with more directories must return them all. Mounts stay well below this.
 HELD_MAX: Final = 40_000
-#: The most invalidations that one grant may cause.
-INVALIDATIONS_MAX: Final = 20_000
+#: Of one grant.
+ENTRIES_MAX: Final = 20_000
+#: A lease may cost each other mount a request for each entry that it is worth to its holder, and at least so many.
+_WORTH_MIN: Final = 128
 #: Collecting records for one stream takes at most this share of the leader's time, averaged over CREDIT_S.
 SHARE: Final = 0.25
 CREDIT_S: Final = 1.0
@@ -87,26 +89,25 @@ class Lessor:
         lease = self.table.get(directory.ino) if is_load else self._offer(stream, directory)
         if lease is None or lease.session != stream.session or lease.is_sent != is_load:
             raise FsError(errno.EAGAIN, "the directory cannot be leased now")
-        readers = len(self.interest.entry_watchers(directory))
-        entries_max = min(asked.entries_max, INVALIDATIONS_MAX // max(readers, 1))
+        entries_max = min(asked.entries_max, ENTRIES_MAX)
         message, files = (self._load if is_load else self._collect)(stream, directory, asked, entries_max)
         if not is_load:
             self.table.add(directory.ino, lease)
 
         request_id = request.id  # the request itself may be large
 
-        def answer(is_open_elsewhere: bool) -> None:
+        def answer(is_used_elsewhere: bool) -> None:
             stream.lane.release()
-            if is_open_elsewhere and not is_load and self.table.get(directory.ino) is lease:
+            if is_used_elsewhere and not is_load and self.table.get(directory.ino) is lease:
                 self.table.drop(stream.session, (directory.ino,))
-            if not is_open_elsewhere and self.table.get(directory.ino) is lease:
+            if not is_used_elsewhere and self.table.get(directory.ino) is lease:
                 self._send(stream, stream.frame.responses.add(id=request_id), directory.ino, lease, message)
             else:
                 wire.encode_error(stream.frame, request_id, FsError(errno.EAGAIN, "another mount uses the directory"))
             stream.wake()
 
         stream.lane.suspend()
-        self.interest.evict(stream.session, directory, files, answer)
+        self.interest.make_exclusive(stream.session, directory, files, max(entries_max, _WORTH_MIN), answer)
 
     def _rotate(self, stream: Stream, request_id: int, directory: Inode, action: int) -> None:
         """Change a session's place in a directory's queue, and answer when it has the quantum or has left. A directory with

@@ -13,10 +13,10 @@ import asyncio
 import contextlib
 import itertools
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
@@ -33,6 +33,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.metaserver.session.endings import GONE, Ending
+from keelfs.metaserver.session.outbox import Exclusive
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream, StreamBudget
 from keelfs.metaserver.session.turns import UNLIMITED, Share
@@ -82,7 +83,7 @@ class Downlinks:
     async def applied(self) -> None:
         """Return when every proxy has applied what this node has, or has lost its lease."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        # Positive, so that `_Watcher.awaited` sends it. The proxy knows no such change, so it answers when it gets here.
+        # Positive, like the seq of a session. The proxy knows no such change, so it answers when it gets here.
         seq = -next(self.tables.acknowledgements.own_seqs)
         self.tables.acknowledgements.notified(0, seq, self.watchers)
         self.tables.acknowledgements.answer(0, seq, partial(settle, done, None))
@@ -103,16 +104,9 @@ class _Watcher(Stream):
         self.acknowledges = self.cached_opens = True
         self._link = link
 
-    def notify_inode(self, ino: int, data: bool) -> None: ...
-    def notify_snapshot(self, root: int) -> None: ...
-    def notify_entry(self, parent: int, name: bytes) -> None: ...
-    def notify_directory(self, ino: int) -> None: ...
-
-    def awaited(self, session: int, seq: int, evicted: Sequence[int]) -> None:
-        # A negative seq is the leader's own, for an administrator's change. The proxy could not find the change by it, so the
-        # change waits for the end of the lease.
-        if seq > 0 or evicted:
-            self._link.send(awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, evicted=evicted))
+    def awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:
+        inodes, worth = exclusive or ((), 0)
+        self._link.send(awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, evicted=inodes, worth=worth))
 
     def end(self, ending: Ending) -> None:
         """Do nothing: one slow mount must not cost all others their link. The proxy ends that mount's stream."""
@@ -192,9 +186,12 @@ class _Downlink:
 
     def _confirmed(self, number: int, error: ReplicationError | None) -> None:
         if error is None and self._leader.admits(self._caller):
-            self._link.send(id=number, confirmed=self._leader.resources.replicator.status().term)
+            self._answer(number, confirmed=self._leader.resources.replicator.status().term)
         else:
             self._link.close()
+
+    def _answer(self, number: int, **answer: Any) -> None:
+        self._link.send(id=number, acknowledged_index=max(self._tables.acknowledgements.acknowledged_index, 0), **answer)
 
     def vouch(self, item: link_pb2.LinkItem) -> None:
         """These sessions hold nothing, so the grace period of this new leader need not wait for them."""
@@ -209,7 +206,11 @@ class _Downlink:
     def share(self, item: link_pb2.LinkItem) -> None:
         """Answer a proxy's request for shared leases. Prefetch the inodes first, which may be only on disk here."""
         resources, read = self._leader.resources, partial(footprint.find_all, numbers=list(item.share.inodes))
-        if resources.prefetcher.is_on and resources.prefetcher.would_block(partial(read, resources.store)):
+        if item.share.index > resources.store.index_applied:  # a follower can apply a long entry sooner than the leader
+            self._leader.barrier.wait(
+                lambda error: self.share(item) if error is None and self._link.is_open else self._link.close()
+            )
+        elif resources.prefetcher.is_on and resources.prefetcher.would_block(partial(read, resources.store)):
             resources.prefetcher.prefetch(self, [read]).add_done_callback(lambda _: self._share(item))
         else:
             self._share(item)
@@ -227,9 +228,10 @@ class _Downlink:
             return
         watcher = self._watcher_of(m.volume)
         for ino in m.inodes:
-            self._tables.interest.watch(watcher, ino)
+            self._tables.interest.saw_listing(watcher, ino)
         is_private = leases.is_late(m.session) or any(leases.holds(m.session, ino) for ino in held)
-        self._link.send(id=item.id, shared=link_pb2.Shared(is_private=is_private))
+        answer = partial(self._answer, item.id, shared=link_pb2.Shared(is_private=is_private))
+        self._tables.acknowledgements.when_acknowledged(None, [(subject.ino, subject.name) for subject in m.shown], answer)
 
     def acknowledged(self, item: link_pb2.LinkItem) -> None:
         m = item.acknowledged
@@ -244,8 +246,7 @@ class _Downlink:
     def watch_volumes(self, item: link_pb2.LinkItem) -> None:
         wanted = set(item.watch_volumes.numbers)
         for volume in wanted - self._of_volumes.keys():
-            self._of_volumes[volume] = watcher = self._new_watcher(volume)
-            self._tables.interest.watch_everything(watcher)
+            self._of_volumes[volume] = self._new_watcher(volume, everything=True)
         for volume in self._of_volumes.keys() - wanted:
             self._forget(self._of_volumes.pop(volume))
 
@@ -254,11 +255,11 @@ class _Downlink:
             self._watchers[volume] = self._new_watcher(volume)
         return self._watchers[volume]
 
-    def _new_watcher(self, volume: int) -> _Watcher:
+    def _new_watcher(self, volume: int, *, everything: bool = False) -> _Watcher:
         watcher = _Watcher(self._leader, self._link, volume)
         watcher.lease_ends_s = self._lease_ends_s
         if self._link.is_open:
-            self._tables.interest.join(watcher)
+            self._tables.interest.join_proxy(watcher, everything=everything)
             self._leader.watchers.add(watcher)
         return watcher
 

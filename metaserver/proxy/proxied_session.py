@@ -24,6 +24,7 @@ from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX, gist
 from keelfs.metaserver.proxy.link import Outlet
 from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
+from keelfs.metaserver.proxy.recent_changes import RecentChanges
 from keelfs.metaserver.proxy.shared_leases import READS, stays_in_snapshot
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.serving.renewals import Renewals
@@ -57,6 +58,7 @@ class Proxy:
     reattaches: ReattachQueue
     renewals: Renewals
     interest: CacheInterest
+    recent_changes: RecentChanges
     acknowledgements: Acknowledgements
     open_files: OpenFiles
     clock: Callable[[], float]
@@ -161,6 +163,7 @@ class ProxiedSession:
 
     def join(self, stream: Stream) -> None:
         self.stream = stream
+        self._proxy.recent_changes.assume_all_changed()
         if self._channel is not None:
             self._channel.start(self, stream)
             if self.is_cut_off:  # a newer link has not taken account of this session
@@ -250,7 +253,7 @@ class ProxiedSession:
         if kind == "open":
             self._proxy.presume(stream.session, [request.open.ino])
         if kind == "lookup" and (stream.guard is None or stream.guard.allows(request, kind)):
-            self._proxy.interest.watch(stream, request.lookup.parent)
+            self._proxy.interest.saw_name(stream, request.lookup.parent, request.lookup.name)
 
     def _send(self, frame: meta_pb2.ClientFrame, *, can_wait: bool = False) -> None:
         self._acked_seq = frame.acked_seq = self.session.acked_seq
@@ -275,7 +278,7 @@ class ProxiedSession:
             size, kind = self._unanswered.pop(response.id, (0, ""))
             freed += size
             if kind in _SHOWING and response.attr:
-                self._watch(stream, response.attr)
+                self._watch(stream, kind, response.attr)
             stream.frame.responses.append(response)
             stream.account(response.ByteSize())
         stream.frame.notifications.extend(frame.notifications)
@@ -284,12 +287,14 @@ class ProxiedSession:
         stream.wake()
         stream.lane.release(freed, len(frame.responses))
 
-    def _watch(self, stream: Stream, attr: bytes) -> None:
+    def _watch(self, stream: Stream, kind: str, attr: bytes) -> None:
         """Watch an inode that the leader has shown the mount, and invalidate it if the state here differs already."""
         ino, inode = int.from_bytes(attr[:8], "little"), None  # encoded attributes begin with the number
         with contextlib.suppress(CorruptState):
             inode = footprint.find(self._proxy.txn, ino)
-        if inode is not None:
-            self._proxy.interest.saw(stream, inode)
+        if inode is not None and kind == "open":
+            self._proxy.interest.saw_open(stream, inode)
+        else:
+            self._proxy.interest.watch_inode(stream, ino)
         if inode is None or wire.encode_attr(inode) != attr:
             stream.notify_inode(ino, True)

@@ -36,11 +36,12 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.proxy.link import ProxyLink
 from keelfs.metaserver.proxy.proxied_session import Channel, ProxiedSession, Proxy
 from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
+from keelfs.metaserver.proxy.recent_changes import RecentChanges
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.renewals import Renewals
-from keelfs.metaserver.session.acknowledgements import Acknowledgements
+from keelfs.metaserver.session.acknowledgements import SERVICE, Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.forwarding import Forwarded
@@ -103,9 +104,21 @@ class ProxiedSessions:
         self._is_behind = False
         self._confirmations = Barrier(link.confirm, resources.on_fatal, wait_max_s=resources.config.wait_max_s)
         renewals = Renewals(self._confirmations, lambda error: _NO_LEADER, gather_s=_GATHER_S)
+        self.recent_changes: Final = RecentChanges(link, lambda: resources.store.index_applied)
+        interest.on_change = self.recent_changes.add
         count = self._sessions.__len__
         self._proxy = Proxy(
-            txn, link, self._reattaches, renewals, interest, acknowledgements, open_files, resources.clock, count, local.ttl_s
+            txn,
+            link,
+            self._reattaches,
+            renewals,
+            interest,
+            self.recent_changes,
+            acknowledgements,
+            open_files,
+            resources.clock,
+            count,
+            local.ttl_s,
         )
 
     # --- mounts ---
@@ -292,6 +305,9 @@ class ProxiedSessions:
             answer = link_pb2.Change(volume=change.volume, session=change.session, seq=change.seq, holds_follow=holds_follow)
             uplink.link.send(acknowledged=answer)
 
+        if not change.evicted and change.seq < 0:
+            self._acknowledgements.when_acknowledged(None, [SERVICE], partial(acknowledge, False))
+            return
         if not change.evicted:
             self._acknowledgements.answer(change.session, change.seq, partial(acknowledge, False))
             return
@@ -304,7 +320,7 @@ class ProxiedSessions:
         if directory is None:
             acknowledge(True)  # the leader refuses the lease then
         else:
-            self._proxy.interest.evict(change.session, directory, files, acknowledge)
+            self._proxy.interest.make_exclusive(change.session, directory, files, change.worth, acknowledge)
 
 
 def _opening(attach: meta_pb2.Attach, connected: RemoteCaller, node: str) -> link_pb2.Open:

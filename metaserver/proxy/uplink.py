@@ -50,6 +50,7 @@ class Uplink:
     def __init__(self, resources: ServerResources, link: ProxyLink, awaited: Callable[[Uplink, link_pb2.Change], None]) -> None:
         self.link: Final = link
         self.term = 0  # of the leader; 0 until it has confirmed that it leads
+        self.acknowledged_index = 0  # no mount at any node shows an older state
         #: Inodes whose changes wait for this proxy, each with the only session that may read it; 0: all may.
         self.shared: Final[dict[int, int]] = {}
         self.alive: Final[set[int]] = set()  # sessions whose heartbeats travel with the next renewal
@@ -159,6 +160,7 @@ class Uplink:
         elif item.HasField("awaited"):
             self._awaited(self, item.awaited)
         elif (answered := self._asked.pop(item.id, None)) is not None:
+            self.acknowledged_index = max(self.acknowledged_index, item.acknowledged_index)
             answered(item)
 
 
@@ -169,6 +171,10 @@ class CurrentLink:
         self._uplink: Uplink | None = None
         self._waiting: dict[Stream | None, list[Callable[[], None]]] = {}
         self.replaced: Final = asyncio.Event()  # never stays set
+
+    @property
+    def acknowledged_index(self) -> int:
+        return 0 if self._uplink is None else self._uplink.acknowledged_index
 
     def get(self) -> Uplink | None:
         return self._uplink if self._uplink is not None and self._uplink.is_trusted() else None

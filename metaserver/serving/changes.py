@@ -42,11 +42,12 @@ from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.mirror.local_uses import LocalUses
 from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.metaserver.serving import read_only
+from keelfs.metaserver.serving.held_answers import hold_last_answer
 from keelfs.metaserver.serving.queries import Queries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
-from keelfs.metaserver.session.cache_interest import changes_data
 from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.session.endings import UNACKNOWLEDGED, Ending
+from keelfs.metaserver.session.invalidations import changes_data
 from keelfs.metaserver.session.lock_counts import LockCounts, too_many_locks
 from keelfs.metaserver.session.open_files import too_many_open
 from keelfs.metaserver.session.quota_reservations import Reservations
@@ -67,6 +68,8 @@ UNIT_BYTES: Final = 8192
 _UNIT_GROUPS: Final = 256
 _UNIT_WORK: Final = 2
 _ADD_SLICES: Final = types_that(Does.ADD_SLICES)
+#: Their refusals, such as EEXIST, show a program the changes of others.
+_REVEALING: Final = types_that(Does.ADD_NAME) | types_that(Does.REMOVE_NAME) | types_that(Does.SET_ATTRIBUTES)
 
 
 def _results_max(stream: Stream) -> int:
@@ -282,6 +285,13 @@ class LoggedChanges:
             return  # the session has expired first; the client sends the change again when it has woken the session
         if not self.acknowledgements.is_unacknowledged(item.session, item.seq):
             self._return_result(stream, request_id, item, outcome)
+            if (
+                (outcome.errno or outcome.existed)
+                and not item.at_ns
+                and type(item.op) in _REVEALING
+                and not changes_data(item.op)
+            ):
+                hold_last_answer(self.acknowledgements, stream, item.op)
         elif changes_data(item.op):
             self._return_result(stream, request_id, item, outcome)
             stream.frame.responses[-1].unacknowledged = True

@@ -32,6 +32,7 @@ from keelfs.metaserver.data import object_requests
 from keelfs.metaserver.data.cache_groups import CacheGroups
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.serving import read_only, snapshot_changes, snapshot_list
+from keelfs.metaserver.serving.held_answers import MAY_WAIT, PendingChanges, hold_last_answer
 from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey, add_page
 from keelfs.metaserver.session.admin_calls import AdminCalls
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -103,6 +104,7 @@ class Queries:
     open_files: OpenFiles
     authority: Authority
     obstacles: Obstacles
+    pending: PendingChanges
     objects: object_requests.ObjectRequests
     groups: CacheGroups
     pages: ListingPages
@@ -113,10 +115,10 @@ class Queries:
     def answer(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
         """Add the answer to the stream's frame. `kind` is a key of QUERIES. Damaged metadata result in EIO."""
         responses = stream.frame.responses
-        before = len(responses)
+        before, size = len(responses), None
         try:
             try:
-                QUERIES[kind](self, session, stream, request)
+                size = QUERIES[kind](self, session, stream, request)
             except FsError:
                 _require_own_subject(self, session, getattr(request, kind))
                 raise
@@ -125,6 +127,9 @@ class Queries:
         except CorruptState as damage:
             del responses[before:]
             wire.encode_error(stream.frame, request.id, self.damaged(session, kind, damage))
+        is_held = kind in MAY_WAIT and not request.at_once and hold_last_answer(self.pending, stream, getattr(request, kind))
+        if size is not None and not is_held:
+            stream.account(size)
 
     def damaged(self, session: LiveSession, kind: str, damage: CorruptState) -> FsError:
         """Report damage that a request has met. Returns the error for the client."""
@@ -194,25 +199,27 @@ def _lookup(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Re
         inode = _own(session, reads.lookup(query.txn, parent, name, wire.decode_cred(m.cred)))
     except FsError as error:
         if error.errno == errno.ENOENT and _is_own(query, session, parent):
-            query.interest.saw_entry(stream, parent, None)
+            query.interest.saw_name(stream, parent, name)
             wire.encode_error(stream.frame, r.id, error)
             return
         raise
     if m.hold:
         _hold(query, session, inode.ino)
-    query.interest.saw_entry(stream, parent, inode)
+    query.interest.saw_name(stream, parent, name, inode)
     stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode))
 
 
 def _getattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     inode = _shown(query, session, stream, r.getattr.ino)
+    if r.getattr.own_watch:
+        query.interest.watch_inode(stream, inode.ino)
     stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode))
 
 
-def _readlink(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _readlink(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     _shown(query, session, stream, r.readlink.ino)
     stream.frame.responses.add(id=r.id, data=reads.readlink(query.txn, r.readlink.ino))
-    stream.account(0)
+    return 0
 
 
 def page_limit(stream: Stream, m: meta_pb2.ReadDir) -> int:
@@ -223,12 +230,11 @@ def page_limit(stream: Stream, m: meta_pb2.ReadDir) -> int:
     return limit if is_live(m.ino) else min(limit, _SNAPSHOT_ENTRIES_MAX)
 
 
-def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     m = r.readdir
     directory, unlisted = reads.listable(query.txn, m.ino, wire.decode_cred(m.cred))
     ino, interest = _own(session, directory).ino, query.interest
     interest.saw(stream, directory)
-    interest.watch(stream, ino)
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(directory))
     key = PageKey(ino, m.after, page_limit(stream, m), m.attrs, unlisted)
     hidden_among = partial(query.obstacles.hidden_among, stream)
@@ -239,12 +245,11 @@ def _readdir(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
         linked, size = query.pages.answer_with_chunks(response, key, hidden_among)
     else:
         linked, size = query.pages.answer(response, key, m.packed_limit, hidden_among)
-    for one in linked:
-        interest.watch(stream, one)
-    stream.account(size)
+    interest.saw_listing(stream, ino, linked)
+    return size
 
 
-def _open(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _open(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     m = r.open
     inode = _own(session, reads.open_check(query.txn, m.ino, m.flags, wire.decode_cred(m.cred)))
     is_read_only = query.txn.is_read_only(inode.ino)
@@ -253,14 +258,13 @@ def _open(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Requ
     query.authority.require_openable(inode)
     slices = reads.read_slices(query.txn, inode.ino, 0, 1) if m.want_slices and inode.is_reg else None
     _hold(query, session, inode.ino)
-    query.interest.saw(stream, inode)
+    query.interest.saw_open(stream, inode)
     removed = not is_read_only and reads.is_removed(query.txn, inode)
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), removed=removed)
-    if slices is not None:
-        stream.account(wire.encode_slices(response, slices))
+    return 0 if slices is None else wire.encode_slices(response, slices)
 
 
-def _read_slices(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _read_slices(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     m = r.read_slices
     if not 1 <= m.chunks <= CHUNKS_MAX:
         raise FsError(errno.EINVAL, f"1..{CHUNKS_MAX} chunks at a time")
@@ -271,18 +275,18 @@ def _read_slices(query: Queries, session: LiveSession, stream: Stream, r: meta_p
     if m.owners:
         response.owners.update(reads.shared_slices(query.txn, slices))
         response.classes.update(reads.classes_of_slices(query.txn, slices))
-    stream.account(wire.encode_slices(response, slices))
+    return wire.encode_slices(response, slices)
 
 
-def _read_digests(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _read_digests(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     m = r.read_digests
     inode = _own(session, reads.getattr(query.txn, m.ino))
     found = digests.around(query.txn, inode.ino, m.chunk, m.slice)
     stream.frame.responses.add(id=r.id, digests=found)
-    stream.account(16 * len(found) + sum(map(len, found.values())))
+    return 16 * len(found) + sum(map(len, found.values()))
 
 
-def _getxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _getxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     m = r.getxattr
     inode = _shown(query, session, stream, m.ino)
     virtual = _VIRTUAL.get(m.name)
@@ -298,14 +302,14 @@ def _getxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.
     if virtual is not None and not value:
         raise FsError(errno.ENODATA, "the directory has no such account")
     stream.frame.responses.add(id=r.id, data=value)
-    stream.account(len(value))
+    return len(value)
 
 
-def _listxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _listxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     _shown(query, session, stream, r.listxattr.ino)
     names = b"".join([name + b"\0" for name in reads.listxattr(query.txn, r.listxattr.ino)])
     stream.frame.responses.add(id=r.id, data=names)
-    stream.account(len(names))
+    return len(names)
 
 
 def _statfs(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
@@ -321,35 +325,35 @@ def _statfs(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Re
     made.inodes_total, made.inodes_used = inodes
 
 
-def _list_removed(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _list_removed(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     guard, m = stream.guard, r.list_removed
     response = stream.frame.responses.add(id=r.id)
     OwnTrash(query.txn, None if guard is None else guard.subtree).page(session.volume, m.after, m.cred.uid, response)
-    stream.account(response.ByteSize())
+    return response.ByteSize()
 
 
-def _list_snapshots(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _list_snapshots(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     _own(session, reads.getattr(query.txn, r.list_snapshots.ino))
     response = meta_pb2.Response(id=r.id)
     snapshot_list.page(query.txn, stream.guard, r.list_snapshots, response)
     stream.frame.responses.append(response)
-    stream.account(response.ByteSize())
+    return response.ByteSize()
 
 
-def _list_changed(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _list_changed(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     _own(session, reads.getattr(query.txn, r.list_changed.ino))
     response = meta_pb2.Response(id=r.id)
     snapshot_changes.page(query.txn, stream.guard, r.list_changed, response)
     stream.frame.responses.append(response)
-    stream.account(response.ByteSize())
+    return response.ByteSize()
 
 
-def _take_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _take_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     taken = query.authority.take_deletes(session, r.take_deletes.limit)
     response = stream.frame.responses.add(id=r.id)
     for slice_ in taken:
         response.pending_deletions.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)
-    stream.account(24 * len(taken))
+    return 24 * len(taken)
 
 
 def _access(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
@@ -440,8 +444,9 @@ def _object_request(query: Queries, session: LiveSession, stream: Stream, r: met
     query.objects.begin(stream, r, partial(query.damaged, session))
 
 
-#: The function for each read has its name. requests.py answers `await_acknowledged`, which reads no state.
-QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Request], None]]] = {
+#: The function for each read has its name, and returns the size of an answer that may be large.
+#: requests.py answers `await_acknowledged`, which reads no state.
+QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Request], int | None]]] = {
     kind: _object_request if kind in object_requests.ANSWERS else globals()[f"_{kind}"]
     for kind in READS
     if kind != "await_acknowledged"

@@ -43,7 +43,7 @@ class SessionTables:
         self.shown: Final = WithSnapshots(store)  # the state as sessions see it
         self.locks: Final = LockCounts(store)
         self.permits: Final = Permits(self.shown, resources.policy, self.open_files)
-        self.acknowledgements: Final = Acknowledgements(clock, self._too_slow, self._delayed)
+        self.acknowledgements: Final = Acknowledgements(clock, self._too_slow, self._delayed, lambda: store.index_applied)
         self.interest: Final = CacheInterest(
             resources.config.watches_per_stream, self.acknowledgements, self.open_files, is_leased
         )

@@ -2,7 +2,8 @@
 
 The streams that may have cached what an operation changes are sent invalidations (cache_interest.py). A client that attached
 with `acknowledges` reports when they are in effect, in its own caches and in its kernel's. Rules:
-- A change waits only for the streams that were notified because of it. Most changes concern no other mount.
+- A change waits for the streams that were notified because of it. Most changes concern no other mount.
+- It also waits for the last change of each of its subjects, whose invalidations have ended the watches that it would use.
 - It waits at most until the lease ends that the stream had at that moment. By then the client has dropped its caches, or has
   got a renewal, and the invalidations before it. The stream of a client that has not acknowledged by then ends.
 - A change of contents is answered at once. Its author waits with a request of its own (AwaitAcknowledged).
@@ -15,28 +16,52 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from keelfs.metaserver.session.outbox import Exclusive
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.lease_times import LEASE_S
 
 _LOOK_S: Final = LEASE_S / 8
 SLOW_S: Final = 0.5
 
+#: What a change concerns: a directory and a name, or an inode and one of the following, which cannot be names.
+Subject = tuple[int, bytes]
+ATTRIBUTES: Final = b"/attributes"  # including the contents, but not what a directory's entries change
+TIMES: Final = b"/times"  # part of every change of the inode
+LISTING: Final = b"/listing"  # any entry of a directory, or its attributes. Changes that share only this are independent
+WATCHES: Final = b"/watches"  # watches on the inode have ended
+#: Of each change without a seq. A proxy has no other way to find such a change.
+SERVICE: Final[Subject] = (0, LISTING)
+
 
 @dataclass(eq=False, slots=True)
-class _Unacknowledged:
+class _Countdown:
+    """Waits for `missing` acknowledgements or other countdowns. Then it calls `answers`, and counts its `dependents` down."""
+
+    missing: int
+    subjects: Collection[Subject] = ()
+    answers: list[Callable[[], None]] = field(default_factory=list)
+    dependents: list[_Countdown] = field(default_factory=list)
+
+    def wait_for(self, others: Iterable[_Countdown]) -> None:
+        for other in others:
+            other.dependents.append(self)
+            self.missing += 1
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class _Unacknowledged(_Countdown):
     """An applied change, by session and seq, whose invalidations are not all acknowledged. `answers` are added once its result
     is known."""
 
     key: tuple[int, int]
-    missing: int
+    index: int  # of its entry
     since_s: float
     moved: Sequence[int]
-    answers: list[Callable[[], None]] = field(default_factory=list)
     holds_s: float = 0.0  # how long the Opens may take that were announced with the acknowledgements
 
 
@@ -63,14 +88,17 @@ class Acknowledgements:
         clock: Callable[[], float],
         too_slow: Callable[[Stream], None],
         delayed: Callable[[list[Stream], float], None] = lambda streams, seconds: None,
+        index: Callable[[], int] = lambda: 0,
     ) -> None:
         """`clock`: monotonic seconds. `too_slow` ends the stream of a client that does not acknowledge. `delayed` is told for
-        how many more seconds slow streams have kept changes waiting."""
+        how many more seconds slow streams have kept changes waiting. `index`: of the last applied entry."""
+        self._index = index
         self._delayed = delayed
         self._looked_s = clock()
-        self._clock = clock
+        self.clock: Final = clock
         self._too_slow = too_slow
-        self._changes: dict[tuple[int, int], _Unacknowledged] = {}
+        self._changes: OrderedDict[tuple[int, int], _Unacknowledged] = OrderedDict()
+        self._pending: dict[Subject, _Countdown] = {}  # each ends when all changes of its subject are acknowledged
         self._waiting: dict[Stream, _Waiting] = {}
         self.own_seqs: Final = itertools.count(-1, -1)  # to wait for acknowledgements without a session's change
 
@@ -79,24 +107,63 @@ class Acknowledgements:
         """How many changes lack an acknowledgement."""
         return len(self._changes)
 
+    @property
+    def acknowledged_index(self) -> int:
+        """The index of the entry up to which all changes are acknowledged."""
+        return next(iter(self._changes.values())).index - 1 if self._changes else self._index()
+
     def notified(
-        self, session: int, seq: int, streams: Iterable[Stream], evicted: Sequence[int] = (), moved: Sequence[int] = ()
+        self,
+        session: int,
+        seq: int,
+        streams: Iterable[Stream],
+        exclusive: Exclusive | None = None,
+        moved: Sequence[int] = (),
+        subjects: Collection[Subject] = (),
+        earlier: Iterable[Subject] = (),
     ) -> None:
-        """Make an applied operation wait for these streams to acknowledge its queued invalidations. `evicted`: they prepare an
-        exclusive lease on these inodes instead. `moved`: the files that have lost a name."""
-        now_s = self._clock()
+        """Make an applied operation wait for these streams to acknowledge its queued invalidations.
+
+        exclusive the streams prepare this lease instead
+        moved     the files that have lost a name
+        subjects  what the operation has changed
+        earlier   more subjects for whose changes it must wait
+        """
+        now_s, pending = self.clock(), self._pending
         waiting = [one for one in streams if one.acknowledges and one.session != session and one.awaited_until_s(now_s) > now_s]
-        if not waiting or not seq:
+        before = self._countdowns([*earlier, *(subject for subject in subjects if subject[1] != LISTING)]) if pending else ()
+        if not (waiting or before):
             return
-        change = self._changes[session, seq] = _Unacknowledged((session, seq), len(waiting), now_s, moved)
+        change = _Unacknowledged(len(waiting), subjects, key=(session, seq), index=self._index(), since_s=now_s, moved=moved)
+        change.wait_for(before)
+        self._changes[session, seq] = change
+        for subject in sorted(subjects):  # so that simulations repeat exactly
+            previous, pending[subject] = pending.get(subject), change
+            if previous is not None and previous not in before:
+                pending[subject] = both = _Countdown(0, (subject,))
+                both.wait_for((previous, change))
         for stream in waiting:
             awaited = _Awaited(stream.next_notice, stream.awaited_until_s(now_s), change)
             self._waiting.setdefault(stream, OrderedDict())[change] = awaited
-            stream.awaited(session, seq, evicted)
+            stream.awaited(session, seq, exclusive)
+
+    def _countdowns(self, subjects: Iterable[Subject]) -> list[_Countdown]:
+        return list(dict.fromkeys(filter(None, map(self._pending.get, subjects))))
+
+    def is_pending(self, subjects: Sequence[Subject]) -> bool:
+        """Whether another mount may still show an older state of any of the subjects."""
+        return not self._pending.keys().isdisjoint(subjects)
+
+    def when_acknowledged(self, stream: Stream | None, subjects: Sequence[Subject], then: Callable[[], None]) -> None:
+        """Call `then` once all changes of the subjects so far are acknowledged: now or later."""
+        if countdowns := self._countdowns(subjects):
+            _Countdown(0, answers=[then]).wait_for(countdowns)
+        else:
+            then()
 
     def ping(self, stream: Stream, then: Callable[[], None]) -> None:
         """Call `then` when the client has acknowledged everything up to now, or when its stream has ended instead."""
-        now_s = self._clock()
+        now_s = self.clock()
         if stream.awaited_until_s(now_s) <= now_s:
             self._too_slow(stream)
         stream.ask_for_acknowledgement()
@@ -152,7 +219,7 @@ class Acknowledgements:
 
     def look(self) -> float:
         """End the streams of clients that have not acknowledged in time. Returns the seconds until the next call is due."""
-        now_s = self._clock()
+        now_s = self.clock()
         passed_s, self._looked_s = now_s - self._looked_s, now_s
         if passed_s <= _LOOK_S + SLOW_S:  # otherwise the leader itself was late
             slow = [one for one, waiting in self._waiting.items() if _oldest(waiting).change.since_s < now_s - SLOW_S]
@@ -169,15 +236,22 @@ class Acknowledgements:
         if not waiting:
             del self._waiting[stream]
         if holds_follow and stream.cached_opens:
-            change.holds_s = max(change.holds_s, stream.lease_ends_s - self._clock())
+            change.holds_s = max(change.holds_s, stream.lease_ends_s - self.clock())
         self._finish(change)
 
     def _finish(self, change: _Unacknowledged) -> None:
-        """Count one stream's acknowledgement of a change. After the last one, answer the change if its result is known."""
-        change.missing -= 1
-        if change.missing:
-            return
-        if self._changes.get(change.key) is change:  # otherwise it was sent again, and applied a second time without effect
-            del self._changes[change.key]
-        for answer in change.answers:
-            answer()
+        """Count one stream's acknowledgement of a change. After the last one, answer all that has waited for the change."""
+        due: deque[_Countdown] = deque([change])  # not recursive: thousands of changes of one directory can form a chain
+        while due:
+            countdown = due.popleft()
+            countdown.missing -= 1
+            if countdown.missing:
+                continue
+            if isinstance(countdown, _Unacknowledged) and self._changes.get(countdown.key) is countdown:
+                del self._changes[countdown.key]
+            for subject in countdown.subjects:
+                if self._pending.get(subject) is countdown:
+                    del self._pending[subject]
+            for answer in countdown.answers:
+                answer()
+            due.extend(countdown.dependents)

@@ -21,7 +21,7 @@ from keelfs.metaserver.limits.owners import CERTIFICATE, TokenOwner, excess, lar
 from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, ORDINARY_S, Throttle
 from keelfs.metaserver.session import open_files
 from keelfs.metaserver.session.cache_interest import CacheInterest
-from keelfs.metaserver.session.endings import CACHES_AGAIN, OVERWATCHED, UNCACHED
+from keelfs.metaserver.session.endings import CACHES_AGAIN, UNCACHED
 from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
@@ -31,12 +31,13 @@ from keelfs.protos.lease_times import LEASE_S
 
 _log = get_logger(__name__)
 
-WATCHES_MAX: Final = 1 << 23
+WATCHES_MAX: Final = 1 << 22
 OPEN_MAX: Final = 1 << 20
 LOCKS_MAX: Final = 1 << 18
 #: Journals and resumed sessions cannot be refused. Above this number of open files, sessions are closed.
 OPEN_FENCED: Final = 2 * OPEN_MAX
 SURVEY_S: Final = 1.0
+_EVICTIONS_PER_SURVEY: Final = 1 << 16
 _SESSIONS_PER_SURVEY: Final = 512  # with more, surveys are less frequent
 
 
@@ -185,11 +186,13 @@ class Budgets:
                 await self._limit_locks(budget, {number: one for number, one in callers.items() if self.sessions.get(number)})
 
     def _limit_watches(self, streams: list[Stream]) -> None:
+        """Evict the oldest watches of the largest streams. Mounts that watch the same inodes share the memory for them."""
         count = self.interest.count
-        if sum(map(count, streams)) > WATCHES_MAX:
+        if min(self.interest.watches, sum(map(count, streams))) > WATCHES_MAX:
             for own, part in excess([(one.lane.token, one) for one in streams], count, WATCHES_MAX):
-                for stream in largest(own, count, part):
-                    stream.end(OVERWATCHED)
+                largest_streams = list(largest(own, count, part))
+                step = -(-_EVICTIONS_PER_SURVEY // max(len(largest_streams), 1))
+                self.interest.evict({stream: max(count(stream) - step, int(part) // len(own)) for stream in largest_streams})
 
     def _limit_open_files(self, callers: dict[int, RemoteCaller], fence: Callable[[int, str], None]) -> None:
         count = self.open_files.count_of_session

@@ -13,9 +13,9 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from functools import partial
-from itertools import chain
+from itertools import chain, count
 from typing import Final
 
 from keelfs.core.errors import FsError
@@ -43,37 +43,36 @@ class OpenFiles:
         self._openers: dict[int, int | set[int]] = {}
         #: Sessions with the inodes for which `_openers` is not up to date yet. These count as held.
         self._stale: deque[tuple[int, set[int]]] = deque()
-        self._presumed: dict[int, int] = {}  # inode -> number of presumptions
-        self._presumed_by: dict[int, dict[int, int]] = {}  # the same for each session
+        #: inode -> the sessions of each presumption, by its number. The files of one directory share these sets.
+        self._presumed: dict[int, dict[int, Container[int]]] = {}
+        self._numbers = count()
+        self._attached: dict[int, int] = {}  # session -> the presumptions with lower numbers are older than its last attach
 
     def held(self, ino: int) -> bool:
         return ino in self._openers or ino in self._presumed or any(ino in inodes for _, inodes in self._stale)
 
-    def presume(self, ino: int, sessions: Iterable[int]) -> Callable[[], None]:
+    def presume(self, ino: int, sessions: Container[int]) -> Callable[[], None]:
         """Treat the inode as open in these sessions until the returned function is called."""
-        tables = {session: self._presumed_by.setdefault(session, {}) for session in sessions}
-        for table in (self._presumed, *tables.values()):
-            table[ino] = table.get(ino, 0) + 1
-        return partial(self._end_presumption, ino, tables)
+        self._presumed.setdefault(ino, {})[number := next(self._numbers)] = sessions
+        return partial(self._end_presumption, ino, number)
 
-    def _end_presumption(self, ino: int, tables: dict[int, dict[int, int]]) -> None:
-        for table in (self._presumed, *tables.values()):
-            table[ino] -= 1
-            if not table[ino]:
-                del table[ino]
-        for session, table in tables.items():
-            if not table and self._presumed_by.get(session) is table:  # `attach` may have dropped it
-                del self._presumed_by[session]
-        if ino not in self._presumed:
+    def _end_presumption(self, ino: int, number: int) -> None:
+        del self._presumed[ino][number]
+        if not self._presumed[ino]:
+            del self._presumed[ino]
             self.on_free(ino)
 
     def presumed_among(self, session: int, inodes: Iterable[int]) -> set[int]:
         """Those of the inodes that are presumed open in the session."""
-        return table.keys() & inodes if (table := self._presumed_by.get(session)) else set()
+        return {ino for ino in self._presumed.keys() & inodes if self._is_presumed(session, ino)} if self._presumed else set()
+
+    def _is_presumed(self, session: int, ino: int) -> bool:
+        attached = self._attached.get(session, -1)
+        return any(number > attached and session in sessions for number, sessions in self._presumed[ino].items())
 
     def may_be_open(self, session: int, ino: int) -> bool:
         """Whether the session holds the inode, or is presumed to."""
-        return self.is_open(session, ino) or ino in self._presumed_by.get(session, ())
+        return self.is_open(session, ino) or (ino in self._presumed and self._is_presumed(session, ino))
 
     def __len__(self) -> int:
         return len(self._openers) + sum([len(inodes) for _, inodes in self._stale])
@@ -141,7 +140,7 @@ class OpenFiles:
     def attach(self, session: int, listed: set[int]) -> None:
         """Add the open inodes that a client lists when it reconnects. The others stay until `confirm`, because the client may
         have given this attach up, and opened them since."""
-        self._presumed_by.pop(session, None)  # the session may have another grant now
+        self._attached[session] = next(self._numbers)  # the session may have another grant now
         before = self._by_session.get(session, set())
         held = before - self._newly_listed.get(session, set())
         self._doubted[session], self._newly_listed[session] = held - listed, listed - held
@@ -157,6 +156,7 @@ class OpenFiles:
 
     def drop_session(self, session: int) -> None:
         self._restricted.discard(session)
+        self._attached.pop(session, None)
         self._doubted.pop(session, None)
         self._newly_listed.pop(session, None)
         self._changed(session, self._by_session.pop(session, set()))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.session.endings import (
@@ -26,6 +26,13 @@ BACKLOG_END_BYTES: Final = 256 << 20
 
 _RESPONSE_BYTES: Final = 300  # a typical answer; code that writes larger ones accounts for them
 _NOTIFICATION_BYTES: Final = 24
+
+
+class Exclusive(NamedTuple):
+    """An exclusive lease that is being prepared; see CacheInterest.make_exclusive."""
+
+    inodes: Sequence[int]  # the directory, and then its files
+    worth: int
 
 
 class Outbox:
@@ -100,16 +107,16 @@ class Outbox:
         note.name = name
         self._notified()
 
-    def notify_directory(self, ino: int) -> None:
-        """Queue InvalDirectory."""
-        self.frame.notifications.add().inval_directory.ino = ino
+    def notify_watch_ended(self, ino: int, entries: bool) -> None:
+        """Queue WatchEnded."""
+        self.frame.notifications.add(watch_ended=meta_pb2.WatchEnded(ino=ino, entries=entries))
         self._notified()
 
     def ask_for_acknowledgement(self) -> None:
         """Give the next frame a notice, even if it has no invalidations."""
         self._notified()
 
-    def awaited(self, session: int, seq: int, evicted: Sequence[int]) -> None:
+    def awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:
         """Called when a change waits for the acknowledgement of `next_notice`. Only a proxy cares (protos/link.proto)."""
 
     def notify(self, notification: meta_pb2.Notification) -> None:

@@ -94,7 +94,7 @@ class Stream(Outbox):
         self.guard: Final = guard
         self.barrier: Final = barrier
         self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.token, throttle)
-        self.slot = 0  # identifies the stream in the table of watches (cache_interest.py)
+        self.slot = 0  # identifies the stream in the table of watches (watches.py)
         self.bit = 0  # 1 << slot
         self.watcher: Stream | None = None  # stands for it in that table, if it comes through a proxy
         self.process = 0  # as in Attach

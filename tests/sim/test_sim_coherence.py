@@ -56,6 +56,8 @@ def test_a_seed_repeats_its_run(monkeypatch: pytest.MonkeyPatch) -> None:
 FINDINGS = {
     "answers-from-old-state": (["delay"], "no mount shows an old state|the current ACL"),
     "reads-without-lease": ([], "no mount shows an old state"),
+    "shows-changes-early": (["delay"], "no mount goes behind another"),
+    "keeps-unwatched-attributes": (["drift_clocks"], "old state|goes behind|the current ACL"),
     "keeps-permissions": (["drift_clocks"], "every mount enforces the current ACL"),
     "misses-new-acls": (["drift_clocks"], "every mount shows the current ACL"),
     "inherits-only-modes": ([], "a new file inherits the current default ACL"),

@@ -1,7 +1,7 @@
 """The attribute cache: attributes that this mount knows to be current.
 
 Rules
- - Entries are valid until a notification (`drop`) or the end of the stream (`clear`). They do not time out.
+ - Entries are valid until a notification (`drop`, `drop_children`) or the end of the stream (`clear`). They do not time out.
  - An older version never replaces a newer one. Within a version the access time only moves forward, because reads are
    reported to the service later.
  - An answer that an invalidation has overtaken is not cached: `put` takes the `tick` at which the request was sent.
@@ -15,10 +15,12 @@ directory when the metadata service has already deleted its inode.
 
 from __future__ import annotations
 
+from array import array
+from collections import OrderedDict
 from typing import Final
 
 from keelfs.base.bounded import Recent
-from keelfs.client.attr import Attr, type_of, with_later_atime
+from keelfs.client.attr import Attr, parent_of, type_of, with_later_atime
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import is_live
@@ -29,10 +31,14 @@ _FORMER_MAX: Final = 20_000
 
 
 class AttrCache:
-    __slots__ = ("_attrs", "_overtakes", "former", "pinned", "tick")
+    __slots__ = ("_attrs", "_children", "_indexed", "_limit", "_overtakes", "former", "pinned", "tick")
 
     def __init__(self, limit: int = LIMIT) -> None:
         self._attrs: Recent[int, Attr] = Recent(limit)
+        #: The inodes by their `parent`. Those that have been dropped or moved stay until `_prune`.
+        self._children: OrderedDict[int, array[int]] = OrderedDict()
+        self._indexed = 0
+        self._limit = limit
         self._overtakes: Overtakes[int] = Overtakes()
         self.former: Recent[int, Attr] = Recent(_FORMER_MAX)
         self.pinned: dict[int, bytes] = {}
@@ -67,7 +73,49 @@ class AttrCache:
         self._attrs.put(ino, attr)
         if ino in self.pinned:
             self.pinned[ino] = attr.raw
+        if known is None or parent_of(known) != parent_of(attr):
+            self._index(ino, parent_of(attr))
         return attr
+
+    def _index(self, ino: int, parent: int) -> None:
+        if (children := self._children.get(parent)) is None:
+            children = self._children[parent] = array("Q")
+        children.append(ino)
+        self._indexed += 1
+        if self._indexed > 2 * (self._limit + len(self.pinned)):
+            self._prune(next(iter(self._children)))
+
+    def _prune(self, parent: int) -> None:
+        if cached := array("Q", [ino for ino in self._take_children(parent) if self._parent_of(ino) == parent]):
+            self._children[parent] = cached
+            self._indexed += len(cached)
+
+    def _parent_of(self, ino: int) -> int | None:
+        attr = self._attrs.peek(ino) or (Attr(self.pinned[ino]) if ino in self.pinned else None)
+        return None if attr is None else parent_of(attr)
+
+    def _take_children(self, parent: int) -> set[int]:
+        children = self._children.pop(parent, ())
+        self._indexed -= len(children)
+        return set(children)
+
+    def drop_children(self, parent: int) -> set[int]:
+        """Invalidate the inodes in a directory, and all answers under way. Returns the inodes that may have been cached."""
+        for ino in (children := self._take_children(parent)):
+            self._retire(self._attrs.peek(ino))
+            self._attrs.drop(ino)
+            self.pinned.pop(ino, None)
+        self.distrust_answers()
+        return children
+
+    def distrust_answers(self) -> None:
+        """Cache no answer that is under way."""
+        self._overtakes.mark_all()
+        self.tick = self._overtakes.tick
+
+    def may_lack_watch(self, tick: int) -> bool:
+        """Whether the watch of an answer, requested at `tick`, may have ended without naming its inode."""
+        return self._overtakes.hits_all(tick)
 
     def fresh(self, ino: int, tick: int) -> bool:
         """Whether an answer about `ino`, requested at `tick`, is still current."""
@@ -100,8 +148,9 @@ class AttrCache:
             self._retire(self.get(ino))
         self._attrs.clear()
         self.pinned.clear()
-        self._overtakes.mark_all()
-        self.tick = self._overtakes.tick
+        self._children.clear()
+        self._indexed = 0
+        self.distrust_answers()
 
     def __len__(self) -> int:
         return len(self._attrs)

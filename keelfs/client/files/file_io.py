@@ -23,6 +23,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, lacks_xattrs, mode_of, nlink_of, size_of
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
+from keelfs.client.files.ended_watches import watch_again
 from keelfs.client.files.file_table import SYSTEM, FileTable
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
@@ -69,6 +70,8 @@ class FileIo:
                 await self._require_open(attr, flags, caller)
                 if flags & os.O_TRUNC:
                     attr = await self._cut(file, flags, caller)
+                else:
+                    await self._ensure_watch(file, tick)
         except BaseException:
             self._table.closed(file)
             raise
@@ -119,14 +122,22 @@ class FileIo:
                 return opened
         if writes and self.terms is not None:
             self._require_mode(attr or await self._ask_attr(ino), flags)
+        tick = self._attrs.tick
         file, attr = await self._table.ask_open(ino, flags, caller)
         try:
             if flags & os.O_TRUNC:
                 attr = await self._cut(file, flags, caller)
+            else:
+                await self._ensure_watch(file, tick)
         except BaseException:
             self._table.closed(file)
             raise
         return self._opened(file, flags, attr)
+
+    async def _ensure_watch(self, file: OpenFile, tick: int) -> None:
+        """Check a file again if the kernel may keep its pages, and its watch may have ended while it was being opened."""
+        if self._attrs.may_lack_watch(tick) and self._cache.pages.get(file.ino) is not None:
+            await watch_again(self._cache, [file])
 
     def _listed(self, attr: Attr) -> Described | None:
         """What a listing has said about a file that is opened for the first time."""

@@ -60,8 +60,9 @@ class FileTable:
         if known is not None and self._cache.pages.get(ino) == data_version_of(known):
             wanted = False  # the kernel probably has the pages, and sends no read
         asking = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wanted, cred=cred_of(caller))
+        holds_pages = caller is SYSTEM or bool(flags & os.O_TRUNC)
         try:
-            response = await self._meta.read(pb.Request(open=asking))
+            response = await self._meta.read(pb.Request(open=asking, at_once=holds_pages))
         except FsError:
             self._attrs.drop(ino)  # if the file is gone, the kernel repeats the lookup, which must not find it in the cache
             raise
@@ -111,7 +112,7 @@ class FileTable:
     async def _hold(self, file: OpenFile) -> None:
         try:
             tick = self._attrs.tick
-            response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(SYSTEM))))
+            response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(SYSTEM)), at_once=True))
             self._meta.release(file.ino)  # the answer has added a second hold
             self._cache.learn(response.attr, tick)
         except FsError:
@@ -166,8 +167,7 @@ class FileTable:
     async def refresh(self, file: OpenFile) -> None:
         """Fetch the file's attributes. The caller holds `file.exclusive`."""
         tick = self._attrs.tick
-        response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=file.ino)))
-        self._cache.learn(response.attr, tick)
+        await self._cache.watch_file(file.ino)
         file.stale = not self._attrs.fresh(file.ino, tick)
 
     def fence(self, fh: int) -> None:

@@ -7,7 +7,8 @@ while the directory is in use.
 While programs read files for the first time, pages also bring the first chunks of small files (lookahead.py), so that these
 open and read without a request. The mount then lists the directories of those files, and their subdirectories.
 
-A directory that is too large for the cache (dir_cache.py) is listed through a window that belongs to the handle.
+A directory that is too large for the cache (dir_cache.py) is listed through a window that belongs to the handle. In a
+directory that many mounts change, the watch may end before each page arrives. Its readers then bypass the cache.
 
 The kernel keeps a listing while the directory is unchanged, but no longer than the names that came with it: one READDIRPLUS
 renews many names, which would otherwise cost a LOOKUP each. An invalidation drops the kernel's copy. But it may overtake an
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
@@ -31,7 +33,7 @@ from keelfs.client.cache.directory import END, CachedDirectory
 from keelfs.client.cache.lookahead import Lookahead
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.metadata_cache import MetadataCache
-from keelfs.client.files.open_files import DirHandle, KernelListing
+from keelfs.client.files.open_files import DirHandle, KernelListing, UncachedPage
 from keelfs.client.operations import Caller, DirItem, Opened
 from keelfs.client.session.slice_service import first_map
 from keelfs.core.model import DIRECTORY_TYPE
@@ -133,6 +135,8 @@ class Listings:
         handle = self._handles.dirs.get(fh)
         if handle is None:
             handle = self._handles.dirs[fh] = DirHandle(ino)
+        if not cookie:
+            handle.uncached = None
         if handle.fills is not None:
             if cookie and not self._attrs.fresh(ino, handle.tick):
                 return self._drop_and_read(handle, cookie, plus)
@@ -164,15 +168,30 @@ class Listings:
         """Read pages until one has entries after `cookie`. A page that changed while it was being read is good enough for this
         reader, which started before the change."""
         strict = True
-        while True:
+        while handle.uncached is None:
             directory = self._source(handle, cookie, strict)
             if directory.covers(cookie) and (directory.exact or not strict):
                 items, _ = self._serve(handle, directory, cookie, plus)
                 items = directory.with_withheld(items, cookie)
                 if items or directory.cursor == END:
                     return items
+            era, was_huge = directory.era, directory.huge
             await self.page(directory, raising=True)
+            if era != directory.era and was_huge == directory.huge:  # the page was discarded, and the next one may be too
+                break
             strict = False
+        return await self._read_uncached(handle, cookie)
+
+    async def _read_uncached(self, handle: DirHandle, cookie: int) -> Sequence[DirItem]:
+        page = handle.uncached
+        if page is None or not page.covers(cookie):
+            after = 0 if cookie <= _DOTS_END else cookie
+            response = await self._meta.read(
+                pb.Request(readdir=pb.ReadDir(ino=handle.ino, after=after, limit=self._page_entries))
+            )
+            items = [DirItem(entry.name, entry.ino, entry.type, entry.cookie, None) for entry in response.entries]
+            handle.uncached = page = UncachedPage(after, items, response.eof or not items)
+        return self._dots(handle.ino, cookie) + page.items[bisect_right(page.items, cookie, key=lambda item: item.cookie) :]
 
     def _source(self, handle: DirHandle, cookie: int, strict: bool) -> CachedDirectory:
         """The listing in which the reader at `cookie` continues: the shared one, or a window of its own."""

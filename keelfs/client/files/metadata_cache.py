@@ -1,7 +1,7 @@
 """The caches of a mount, and how they are updated: by answers, by the mount's own changes, and by notifications.
 
 The parts of the file system share one object (namespace.py, attributes.py, file_io.py, listings.py). It keeps the caches
-consistent with each other and invalidates those of the kernel. It sends no requests itself.
+consistent with each other and invalidates those of the kernel.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class MetadataCache:
         """Drop the kernel's pages of a file: it has cached appended data at a wrong offset, or data that is discarded."""
         self.pages.drop(ino)
         if self.kernel is not None:
-            self.kernel.invalidate_inode(ino, data=True, old_size=self._shown_size(ino))
+            self.kernel.invalidate_inode(ino, data=True, old_size=self.shown_size(ino))
 
     def resized(self, attr: Attr) -> None:
         """Record this mount's change of a size or a range. The kernel has already dropped the pages concerned."""
@@ -185,8 +185,6 @@ class MetadataCache:
             self.reservation.limits_changed(notification.limits_changed.limited)
         elif what == "quota_wanted":
             self.reservation.wanted(notification.quota_wanted.pool)
-        elif what == "inval_directory":
-            self._leased_elsewhere(notification.inval_directory.ino)
         elif what == "inval_entry":
             entry = notification.inval_entry
             parent, name = entry.parent, entry.name
@@ -200,7 +198,7 @@ class MetadataCache:
         nothing. The caches here are current already, the kernel's need a moment."""
         if self.kernel is None:
             return None
-        inodes = {one.inval_inode.ino or one.inval_entry.parent for one in notifications}
+        inodes = {one.inval_inode.ino or one.inval_entry.parent or one.watch_ended.ino for one in notifications}
         return self.kernel.cleared([ino for ino in inodes if ino])
 
     def holds_follow(self, notifications: Sequence[pb.Notification]) -> bool:
@@ -208,26 +206,43 @@ class MetadataCache:
         late = self.late_holds.files
         return bool(late) and any(self.files.get(one.inval_inode.ino) in late for one in notifications)
 
-    def _leased_elsewhere(self, ino: int) -> None:
-        """Forget a directory's entries, because another mount will change them without further notice."""
+    def forget(self, ended: pb.WatchEnded) -> set[int]:
+        """Forget the names and attributes that a watch has covered. Returns the inodes of the entries."""
+        self._changed(ino := ended.ino, False)
+        if not ended.entries:
+            self.attrs.distrust_answers()
+            return set()
         self.dirs.forget(ino)
+        self.xattrs.clear()
+        for child in (children := self.attrs.drop_children(ino)):
+            self.opens.drop(child)
         if self.kernel is not None:
             self.kernel.expire_directory(ino)
+        return children
+
+    async def watch_file(self, ino: int) -> Attr:
+        """Fetch an open file's attributes, with a watch of its own. This waits for no other mount, so it can hold pages."""
+        tick = self.attrs.tick
+        return self.learn(
+            (await self.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino, own_watch=True), at_once=True))).attr, tick
+        )
 
     def _changed(self, ino: int, data: bool) -> None:
-        old_size = self._shown_size(ino) if data else 0
+        old_size = self.shown_size(ino) if data else 0
         self.attrs.drop(ino)
         self.xattrs.drop(ino)
         self.opens.drop(ino)
         file = self.files.get(ino)
         if file is not None:
-            file.stale = True
+            file.stale, file.has_own_watch = True, False
+        elif (directory := self.dirs.get(ino)) is not None:
+            directory.misses = 0  # a listing is not worth prefetching while another mount changes it
         if data:
             self.pages.drop(ino)
         if self.kernel is not None:
             self.kernel.invalidate_inode(ino, data=data, old_size=old_size)
 
-    def _shown_size(self, ino: int) -> int:
+    def shown_size(self, ino: int) -> int:
         """The largest size that the kernel may have got for a file since its last change; 0 if it has got none."""
         attr, file = self.attrs.get(ino), self.files.get(ino)
         size = size_of(attr) if attr is not None and type_of(attr) != DIRECTORY_TYPE else 0
@@ -259,9 +274,9 @@ class MetadataCache:
         self.xattrs.clear()
         self.opens.clear()
         for file in self.files.values():
-            file.stale = True
+            file.stale, file.has_own_watch = True, False
             if self.kernel is not None:
-                self.kernel.invalidate_inode(file.ino, data=True, old_size=self._shown_size(file.ino))
+                self.kernel.invalidate_inode(file.ino, data=True, old_size=self.shown_size(file.ino))
 
     def kernel_is_behind(self) -> bool:
         """Whether the kernel may still have an outdated name in its cache."""
@@ -277,14 +292,15 @@ class MetadataCache:
             for ino in {self.root, *self.attrs.former.keys()}:
                 self.kernel.invalidate_inode(ino, data=False)
         if self.kernel is not None and doubted:
-            self.run_in_background(self._expire(self.kernel, doubted), "invalidating the kernel's cache")
+            self.run_in_background(self.expire_attributes(doubted), "invalidating the kernel's cache")
 
-    async def _expire(self, kernel: KernelCache, inodes: list[int]) -> None:
-        """Invalidate in pieces: there may be many inodes, and other work must not wait for all of them."""
-        for at in range(0, len(inodes), _PIECE):
-            for ino in inodes[at : at + _PIECE]:
-                kernel.invalidate_inode(ino, data=False)
-            await asyncio.sleep(0)
+    async def expire_attributes(self, inodes: list[int]) -> None:
+        """Invalidate the kernel's attributes, in pieces: there may be many inodes, and other work must not wait for all."""
+        if self.kernel is not None:
+            for count, ino in enumerate(inodes, 1):
+                self.kernel.invalidate_inode(ino, data=False)
+                if not count % _PIECE:
+                    await asyncio.sleep(0)
 
     # background work
 

@@ -22,7 +22,7 @@ from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr, data_version_of, size_of, with_local_writes
 from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.data.data_api import DataPath, FileData
-from keelfs.client.operations import FIXED_FL
+from keelfs.client.operations import FIXED_FL, DirItem
 from keelfs.objects.slices import ChunkMap
 
 _ACCMODE: Final = 3
@@ -53,6 +53,7 @@ class OpenFile:
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     # the inode at the server
     stale: bool = False  # another client changed the file: fetch its attributes before using it
+    has_own_watch: bool = False  # its changes are announced even without a watch on its directory
     unlinked: bool = False  # no name is left: dirty data need not be stored at the last close
     fixed: int = 0  # its immutable and append-only flags
     # reading
@@ -199,6 +200,18 @@ class KernelListing:
     until_s: float = 0.0  # when the names that came with it expire
 
 
+@dataclass(frozen=True, slots=True)
+class UncachedPage:
+    """The entries that followed the cookie `after` at some time since their reader began. They have no attributes."""
+
+    after: int
+    items: list[DirItem]
+    is_last: bool
+
+    def covers(self, cookie: int) -> bool:
+        return self.after <= cookie and (self.is_last or cookie < self.items[-1].cookie)
+
+
 @dataclass(slots=True, eq=False)
 class DirHandle:
     """An open directory: the reader's batch size, and a listing of its own if the directory is too large to cache."""
@@ -207,6 +220,7 @@ class DirHandle:
     batch: int = 64
     expected: int = 0  # the cookie of the last entry returned
     window: CachedDirectory | None = None
+    uncached: UncachedPage | None = None  # the last page, if the listing could not be cached
     fills: KernelListing | None = None
     tick: int = 0  # when the kernel's copy was last known to have no outdated entry from this handle
 

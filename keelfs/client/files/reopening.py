@@ -147,7 +147,7 @@ class Reopening:
 
     async def _open(self, file: OpenFile) -> Attr:
         tick = self._attrs.tick
-        response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred())))
+        response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred()), at_once=True))
         file.holds += 1
         return self._cache.learn(response.attr, tick)
 

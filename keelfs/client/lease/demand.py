@@ -74,6 +74,10 @@ class Demand:
             self._known.drop(ino)
             self._tree_directories = TREE_DIRECTORIES
 
+    def has_changed(self, ino: int) -> bool:
+        """Whether this is a directory that the mount has changed lately."""
+        return self._known.peek(ino) is not None
+
     def changed_elsewhere(self, ino: int) -> None:
         """Mark a directory that another mount has changed as contended."""
         history = self._history(ino)

@@ -54,12 +54,14 @@ class HeldDirectories:
         self.live_gate = 0  # the same, without the inodes that have left because they were removed
         self._listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
         self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
+        self._unwatched: Overtakes[int] = Overtakes()  # inodes whose watches have ended, for leases under way
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
         self._link = link
         self._stream: object | None = object()  # stands for the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
         self._renewals: set[_Answer] = set()  # of quota reservations, while they are unanswered
         self._touched: dict[object, set[int]] = {}  # for each lease or load on its way: what such changes have named meanwhile
+        link.events.notification.subscribe(self._return_unwatched)  # before the caches, which may ask for inodes again
 
     # --- taking ---
 
@@ -83,7 +85,8 @@ class HeldDirectories:
             if reached is not None:
                 await reached
             request = pb.Request(acquire_lease=pb.AcquireLease(ino=ino, entries_max=entries_max, partial=is_partial))
-            self._take((await self._link.sender.send(request, change=False)).lease, self._touched[ino])
+            tick = self._unwatched.tick
+            self._take((await self._link.sender.send(request, change=False)).lease, self._touched[ino], tick)
         except FsError as error:
             _log.debug("no lease", directory=ino, why=str(error))
         finally:
@@ -135,16 +138,16 @@ class HeldDirectories:
     def follow(self, answer: _Answer, kind: str, named: list[int]) -> None:
         """Follow a change that the service decides. Its answer may bring a lease, or make one outdated."""
         self._remote[answer] = named
-        answer.add_done_callback(partial(self._decided, kind, answer.get_loop().time()))
+        answer.add_done_callback(partial(self._decided, kind, answer.get_loop().time(), self._unwatched.tick))
 
-    def _decided(self, kind: str, sent_s: float, answer: _Answer) -> None:
+    def _decided(self, kind: str, sent_s: float, tick: int, answer: _Answer) -> None:
         named = self._remote.pop(answer)
         if not answer.cancelled() and answer.exception() is None:
             response = answer.result()
             if response.parent_attr:
                 self.rotation.count_remote_change(named[0], sent_s)
             if kind == "mkdir" and response.HasField("lease"):
-                self._take(response.lease, set())
+                self._take(response.lease, set(), tick)
             elif kind in _MOVING:  # without the parent's lease, only the answer tells which inodes these were
                 moved = [Attr(raw).ino for raw in (response.attr, response.other_attr) if raw]
                 self.hand_over(moved)
@@ -154,12 +157,13 @@ class HeldDirectories:
         for touched in self._touched.values():
             touched.update(named)
 
-    def _take(self, lease: pb.Lease, touched: set[int]) -> None:
+    def _take(self, lease: pb.Lease, touched: set[int], tick: int) -> None:
         """Load a granted lease, or give it back. `touched`: inodes that this mount may have changed since it asked for it."""
         if self._stream is None:
             return
         touched = touched.union(*self._remote.values())
-        if lease.ino in touched or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
+        is_outdated = lease.ino in touched or self._unwatched.hit(lease.ino, tick)
+        if is_outdated or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
         settings = self._link.attachment.settings
@@ -172,13 +176,19 @@ class HeldDirectories:
 
     def notified(self, notification: pb.Notification) -> None:
         """Call this after delivering the answers of the same frame."""
-        if notification.HasField("inval_entry"):
-            self.demand.changed_elsewhere(notification.inval_entry.parent)
-            self.rotation.changed_elsewhere(notification.inval_entry.parent, overlaps=bool(self._remote))
-        elif notification.HasField("inval_directory"):
-            self.rotation.changed_elsewhere(notification.inval_directory.ino, overlaps=bool(self._remote))
+        changed = notification.inval_entry.parent or notification.inval_inode.ino or notification.watch_ended.ino
+        if changed:
+            if notification.HasField("inval_entry") or self.demand.has_changed(changed):
+                self.demand.changed_elsewhere(changed)
+            self.rotation.changed_elsewhere(changed, overlaps=bool(self._remote))
         elif notification.HasField("recall"):  # after the answers' callbacks, which may take the lease
             asyncio.get_running_loop().call_soon(self.recall, notification.recall.ino)
+
+    def _return_unwatched(self, notification: pb.Notification) -> None:
+        """Return an inode whose watch has ended. The local state would fill the caches again, and these outlast the lease."""
+        if ino := notification.watch_ended.ino:
+            self.hand_over((ino,))
+            self._unwatched.mark(ino)
 
     def recall(self, what: int) -> None:
         """Answer the recall of a directory, a report, or everything. A directory that is not here is on its way back."""
@@ -220,8 +230,8 @@ class HeldDirectories:
 
     def _invalidate_trash(self) -> None:
         while self._listed_trash:
-            self.invalidate(listed := self._listed_trash.pop())
-            self._link.events.notification.emit(pb.Notification(inval_directory=pb.InvalDirectory(ino=listed)))
+            listed = self._listed_trash.pop()
+            self._link.events.notification.emit(pb.Notification(watch_ended=pb.WatchEnded(ino=listed, entries=True)))
 
     def return_all(self) -> None:
         """Return every directory, without relying on the records in the local state."""

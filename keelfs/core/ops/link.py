@@ -1,4 +1,4 @@
-"""link: add a name to a file of any type except a directory. Result: inode, parent.
+"""link: add a name to a file of any type except a directory. Result: inode, parent, former_parent.
 
 Order of errors: ENOENT for the inode, then those of the directory's lookup, EEXIST, EXDEV, EACCES, EPERM for a directory,
 ENOENT for a file that lost its last name, also to the trash (a file that never had a name gets its first), EMLINK.
@@ -44,13 +44,13 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
         ctx.accounting.require_further_name(inode.volume)
     cost = directory.cost_to_gain(txn, ctx, inode, op.parent)
     ctx.accounting.require_directories(((op.parent, cost),), orphans=bool(inode.nlink))
-    cookie = parent.next_cookie
+    cookie, former_parent = parent.next_cookie, inode.parent
     parent = directory.touched(parent, ctx, next_cookie=cookie + 1)
     inode = directory.gain_name(txn, ctx, inode, op.parent)
     directory.put_entry(txn, op.parent, op.name, inode.ino, inode.mode >> 12, cookie)
     directory.store(txn, inode)
     directory.store(txn, parent)
-    return Result(0, "", inode, parent, first=cookie)
+    return Result(0, "", inode, parent, first=cookie, former_parent=former_parent)
 
 
 def _is_removed(txn: ReadTxn, ctx: Context, inode: Inode) -> bool:

@@ -128,6 +128,7 @@ class Node:
             statistics=False,
             changelog_bytes=0,
             session_ttl_s=SESSION_TTL_S,
+            watches_per_stream=16 if self._network.world.seed % 2 else 100_000,
         )
         self.server = server.Server(config, make_replication=self._replication)
         await self.server.start()

@@ -8,6 +8,7 @@ from functools import partial
 from jepsen import defects
 from jepsen.defects import patch
 from keelfs.api import client
+from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.xattr_cache import AbsentXattrs
 from keelfs.client.lease.journal import Journal
 from keelfs.client.session import meta_client
@@ -15,6 +16,7 @@ from keelfs.core import codec
 from keelfs.core.inode import acl, acl_store
 from keelfs.core.space import quotas
 from keelfs.core.space.accounting import UsageAccounting
+from keelfs.metaserver.serving import queries
 from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.metaserver.store import layered
@@ -103,7 +105,18 @@ def diverges() -> None:
     patch(layered, fold=lambda digest, *_: digest)
 
 
+def shows_changes_early() -> None:
+    """A read does not wait until the changes that it shows are acknowledged."""
+    patch(queries, hold_last_answer=lambda *_: False)
+
+
+def keeps_unwatched_attributes() -> None:
+    """When a directory's watch ends, the client forgets its names, but not the attributes of its files."""
+    patch(AttrCache, drop_children=lambda *_: set())
+
+
 _OWN = (
+    *(shows_changes_early, keeps_unwatched_attributes),
     *(keeps_permissions, misses_new_acls, inherits_only_modes),
     *(ignores_limits, charges_half, recalls_no_reservations, keeps_dead_reservations),
     *(syncs_nothing, closes_dormant_sessions, gives_up_waiting, leaks_acls, diverges),

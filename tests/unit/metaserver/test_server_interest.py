@@ -52,6 +52,7 @@ class Reader:
         self.attrs = {}  # ino -> Inode
         self.entries = {}  # (parent, name) -> ino or None
         self.pages = {}  # ino -> data_version
+        self.parents = {}  # by inode, as last seen
         world.interest.join(self.stream)
 
     def getattr(self, ino, _name):
@@ -72,7 +73,7 @@ class Reader:
             inode = None
         if not directory.is_dir:
             return
-        self.world.interest.saw_entry(self.stream, parent, inode)
+        self.world.interest.saw_name(self.stream, parent, name, inode)
         self.entries[parent, name] = inode and inode.ino
         if inode is not None:
             self.attrs[inode.ino] = inode
@@ -80,13 +81,12 @@ class Reader:
     def readdir(self, ino, _name):
         page = reads.readdir(self.world.bench.store, ino, 0, 100, True)
         self.world.interest.saw(self.stream, page.directory)
-        self.world.interest.watch(self.stream, ino)
+        linked = [entry.inode.ino for entry in page.entries if entry.inode.parent != ino]
+        self.world.interest.saw_listing(self.stream, ino, linked)
         self.attrs[ino] = page.directory
         for name in NAMES:
             self.entries[ino, name] = None
         for entry in page.entries:
-            if entry.inode.parent != ino:
-                self.world.interest.watch(self.stream, entry.inode.ino)
             self.entries[ino, entry.name] = entry.inode.ino
             self.attrs[entry.inode.ino] = entry.inode
 
@@ -110,14 +110,23 @@ class Reader:
         self.__init__(self.world, self.session)
 
     def take_notes(self):
+        self.parents.update({ino: inode.parent for ino, inode in self.attrs.items()})
         for note in self.stream.frame.notifications:
-            if note.HasField("inval_inode"):
+            if note.HasField("watch_ended"):
+                self.forget(note.watch_ended.ino, note.watch_ended.entries)
+            elif note.HasField("inval_inode"):
                 self.attrs.pop(note.inval_inode.ino, None)
                 if note.inval_inode.data:
                     self.pages.pop(note.inval_inode.ino, None)
             else:
                 self.entries.pop((note.inval_entry.parent, note.inval_entry.name), None)
         self.stream.gather()
+
+    def forget(self, ino, with_entries):
+        for gone in [ino, *(child for child, parent in self.parents.items() if with_entries and parent == ino)]:
+            self.attrs.pop(gone, None)
+            self.pages.pop(gone, None)
+        self.entries = {place: child for place, child in self.entries.items() if not (with_entries and place[0] == ino)}
 
     def check(self):
         store = self.world.bench.store
@@ -157,7 +166,7 @@ def named(op):
 class World:
     def __init__(self, bench, watches_max):
         self.bench = bench
-        self.interest = CacheInterest(watches_max, Acknowledgements(lambda: 0.0, lambda stream: None), OpenFiles())
+        self.interest = CacheInterest(watches_max, Acknowledgements(lambda: bench.now_s, lambda stream: None), OpenFiles())
         self.inodes = [bench.volume.root]
         bench.state.observers.add(self.interest)
 
@@ -206,6 +215,7 @@ async def run(steps, watches_max, trash_days=0):
             method = {"pages": "pages_of"}.get(kind, kind)
             with contextlib.suppress(FsError):
                 getattr(readers[who], method)(world.inodes[at % len(world.inodes)], name)
+            readers[who].take_notes()
             continue
         kind, who, *rest = step
         author = readers[who]
@@ -232,7 +242,7 @@ async def run(steps, watches_max, trash_days=0):
 @pytest.mark.budget(full_s=15)
 def test_no_stream_keeps_stale_metadata(budget: Budget) -> None:
     @settings(max_examples=100)
-    @given(st.lists(READS | CHANGES | CHANGES, max_size=12))
+    @given(st.lists(READS | CHANGES | CHANGES, min_size=10, max_size=40))
     def check(steps):
         asyncio.run(run(steps, 1000))
 
@@ -336,5 +346,5 @@ def test_a_stream_in_a_snapshot_has_one_watch():
     stream.snapshot = slot = 7
     interest.join(stream)
     for ino in range(2, 50):
-        interest.watch(stream, number_in(slot, ino))
+        interest.watch_inode(stream, number_in(slot, ino))
     assert interest.count(stream) == 1

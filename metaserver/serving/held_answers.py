@@ -1,0 +1,61 @@
+"""Holds back an answer that shows a change, until no other mount shows the state before it (invariant L12).
+
+Otherwise a program could see a marker, and tell a program on another mount, which then misses it. The answer is computed at
+once and waits as it is. Repeating the request instead would never end for a file that keeps changing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+
+from keelfs.core.model import NAME_MAX
+from keelfs.metaserver.session.acknowledgements import ATTRIBUTES, LISTING, Subject
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protos import meta_pb2
+
+#: The reads whose answers may wait. `read_slices` must not: a read holds pages, which its mount may have to drop.
+MAY_WAIT: Final = frozenset(("lookup", "getattr", "readdir", "open", "access", "getxattr", "listxattr", "resolve"))
+_HELD_BYTES: Final = 1024  # memory of an answer that waits, beyond its bytes
+
+
+class PendingChanges(Protocol):
+    """Knows which changes may be unacknowledged: session/acknowledgements.py, or proxy/recent_changes.py."""
+
+    def is_pending(self, subjects: Sequence[Subject]) -> bool:
+        """Whether another mount may still show an older state of any of the subjects."""
+
+    def when_acknowledged(self, stream: Stream, subjects: Sequence[Subject], then: Callable[[], None]) -> None:
+        """Call `then` when the changes of the subjects so far are acknowledged, or some time after the stream has ended."""
+
+
+def subjects_of(message: Any, response: meta_pb2.Response) -> list[Subject]:
+    """What an answer may reveal. `message`: a read, or an operation that has changed nothing."""
+    subjects = [(int.from_bytes(response.attr[:8], "little"), ATTRIBUTES)] if response.attr else []
+    if ino := getattr(message, "ino", 0):
+        subjects.append((ino, LISTING if isinstance(message, meta_pb2.ReadDir) else ATTRIBUTES))
+    for parent, name in (("parent", "name"), ("parent2", "name2")):
+        if directory := getattr(message, parent, 0):
+            subjects.append((directory, getattr(message, name, b"")[: NAME_MAX + 1]))
+    return subjects
+
+
+def hold_last_answer(changes: PendingChanges, stream: Stream, message: Any) -> bool:
+    """Take the last answer out of the stream's frame if it has to wait, and return whether it does."""
+    responses = stream.frame.responses
+    subjects = subjects_of(message, responses[-1])
+    if not changes.is_pending(subjects):
+        return False
+    encoded = responses.pop().SerializeToString()
+    stream.lane.suspend(len(encoded) + _HELD_BYTES)
+    changes.when_acknowledged(stream, subjects, partial(_send, stream, encoded))
+    return True
+
+
+def _send(stream: Stream, encoded: bytes) -> None:
+    if stream.ending is None:
+        stream.frame.responses.add().MergeFromString(encoded)
+        stream.account(len(encoded))
+        stream.wake()
+    stream.lane.release(len(encoded) + _HELD_BYTES)

@@ -1,0 +1,223 @@
+"""Sends the invalidations of one change, and ends the watches that they use up (watches.py).
+
+A stream that sees only a subtree hears nothing about the rest (invariant A2). If something that it watches leaves its subtree,
+the next change there ends the watch, with one notification without names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, Protocol
+
+from keelfs.core import entry as ops
+from keelfs.core.declaration import Does
+from keelfs.core.entry import Op, Result
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode.permission import READ
+from keelfs.core.model import Inode
+from keelfs.core.operations import OPERATIONS, types_that
+from keelfs.metaserver.session.acknowledgements import ATTRIBUTES, LISTING, TIMES, WATCHES, Subject
+from keelfs.metaserver.session.streams import Stream
+from keelfs.metaserver.session.watches import ProxyWatches, WatchTable, slots
+
+_WRITING: Final = types_that(Does.WRITE)
+
+
+@dataclass(slots=True)
+class Invalidations:
+    """Collects what one change has to wait for. `streams`: by slot. `proxies`: their watchers in the change's volume.
+    The argument `others` always has the bits of the streams that may be notified."""
+
+    table: WatchTable
+    streams: Mapping[int, Stream]
+    proxies: Mapping[Stream, ProxyWatches]
+    notified: set[Stream] = field(default_factory=set)
+    subjects: set[Subject] = field(default_factory=set)
+    watched: set[int] = field(default_factory=set)  # the inodes whose watches would cover the subjects
+    #: The files that have lost a name, each with that name's directory and the sessions that may have opened it by the name.
+    moved: list[tuple[int, int, set[int]]] = field(default_factory=list)
+    #: The inodes on which watches have ended without naming what they covered, each with the sessions that had them.
+    ended: list[tuple[int, set[int]]] = field(default_factory=list)
+
+    def entry(self, others: int, directory: Inode, name: bytes) -> int:
+        """Invalidate a name, and the times of its directory. Returns the streams that had a watch on just this name."""
+        ino = directory.ino
+        self.subjects.update(((ino, name), (ino, LISTING)))
+        covered = self._charge(self.table.of(ino).directory & others, ino)
+        by_name, outside = self.table.end_name_watches(others, ino, name), 0
+        for slot in slots(by_name | covered):
+            stream = self.streams[slot]
+            if _sees(stream, directory, READ):
+                stream.notify_entry(ino, name)
+                self.notified.add(stream)
+            else:
+                outside |= stream.bit
+        self.end_watches(outside, ino)
+        self.attributes(others, directory, directory.parent)
+        return by_name & ~outside
+
+    def inode(self, others: int, inode: Inode, *, data: bool = False) -> None:
+        """Invalidate an inode's attributes, and with `data` its contents."""
+        self.subjects.update(((inode.ino, ATTRIBUTES), (inode.parent or inode.ino, LISTING)))
+        self.attributes(others, inode, inode.parent, data=data)
+
+    def new_child(self, others: int, inode: Inode) -> None:
+        """Record that no other stream can have cached this inode under a watch on its parent."""
+        if self.table.of(inode.parent).directory & others:
+            self.table.exclude(inode.parent, inode.ino)
+
+    def reparented(self, others: int, inode: Inode, former_parent: int, by_name: int = 0) -> None:
+        """Invalidate an inode whose `parent` may have changed. `by_name`: the result of `entry` for the name that it lost."""
+        self.subjects.update(((inode.ino, ATTRIBUTES), (former_parent, LISTING)))
+        # A mount that has dropped the attributes may still have a cached open to report, so all who knew the name are told.
+        self.table.include(former_parent, inode.ino)
+        told = self.attributes(others, inode, former_parent, by_name=by_name)
+        if inode.parent != former_parent:
+            self.table.include(former_parent, inode.ino)
+            self.new_child(others, inode)
+        for watches in self.proxies.values():
+            if watches.covers(former_parent):
+                watches.add(inode.ino, inode.parent)
+        if inode.is_reg:
+            self.moved.append((inode.ino, former_parent, {stream.session for stream in told if stream.cached_opens}))
+
+    def end_watches(self, streams: int, ino: int) -> None:
+        """Have these streams forget an inode and, for a directory, its entries and their attributes."""
+        if not streams:
+            return
+        with_entries = self.table.of(ino).of_entries
+        self.table.end_all_watches(streams, ino)
+        self.subjects.add((ino, WATCHES))
+        told = [self.streams[slot] for slot in slots(streams)]
+        for stream in told:
+            stream.notify_watch_ended(ino, bool(with_entries & stream.bit))
+        self.notified.update(told)
+        self.ended.append((ino, {stream.session for stream in told if stream.cached_opens}))
+
+    def _charge(self, streams: int, directory: int) -> int:
+        """Pay for an invalidation to each of these directory watches, or else end them. Returns those that remain."""
+        if streams and not self.table.spend_credit(directory, streams.bit_count()):
+            self.end_watches(streams, directory)
+            return 0
+        return streams
+
+    def attributes(self, others: int, inode: Inode, parent: int, *, data: bool = False, by_name: int = 0) -> list[Stream]:
+        """Send InvalInode to the watchers of an inode, and to those of `parent` that cover it. Returns who was told."""
+        table, ino, keep_pages = self.table, inode.ino, inode.is_reg and not data
+        self.subjects.add((ino, TIMES))
+        self.watched.update((ino, parent))
+        covered = self._charge(table.of(parent).covering(ino) & others, parent)
+        direct = table.end_inode_watches(others, ino, keep_pages=keep_pages)
+        saw_it_leave = covered | by_name if parent != inode.parent else 0
+        told = [proxy for proxy, watches in self.proxies.items() if watches.covers(ino, parent, inode.parent)]
+        outside = 0
+        for slot in slots(covered | direct | by_name):
+            stream = self.streams[slot]
+            if saw_it_leave & stream.bit or _sees(stream, inode):
+                stream.notify_inode(ino, data)
+                told.append(stream)
+            else:
+                outside |= stream.bit
+        self.notified.update(told)
+        self.end_watches(outside & direct, ino)
+        self.end_watches(outside & covered, parent)
+        if covered := covered & ~outside:
+            table.exclude(parent, ino)
+            if keep_pages:
+                table.watch_inode(covered, ino, only_pages=True)
+        return told
+
+
+def _sees(stream: Stream, inode: Inode, mask: int = 0) -> bool:
+    """Whether the stream's grant shows the inode, with these permissions."""
+    guard = stream.guard
+    try:
+        return guard is None or (guard.sees(inode) and guard.subtree.permits(inode, mask))
+    except CorruptState:  # an observer must not fail
+        return False
+
+
+# --- invalidations for each operation --------------------------------------------------------------------------------
+
+Invalidate = Callable[[Invalidations, int, Any, Result], None]
+
+
+class _Named(Protocol):
+    parent: int
+    name: bytes
+
+
+def nothing(invalidate: Invalidations, others: int, op: Op, result: Result) -> None:
+    """Send nothing: no other stream can have cached the inode, or it has not changed. Only the author gets its attributes."""
+
+
+def _made(invalidate: Invalidations, others: int, op: _Named, result: Result) -> None:
+    assert result.inode is not None
+    if not result.existed and result.parent is not None:
+        invalidate.entry(others, result.parent, op.name)
+        invalidate.new_child(others, result.inode)
+
+
+def _linked(invalidate: Invalidations, others: int, op: _Named, result: Result) -> None:
+    assert result.inode is not None
+    if result.parent is not None:
+        invalidate.entry(others, result.parent, op.name)
+    if result.former_parent:
+        invalidate.reparented(others, result.inode, result.former_parent)
+    else:
+        invalidate.inode(others, result.inode)
+
+
+def _removed(invalidate: Invalidations, others: int, op: _Named, result: Result) -> None:
+    assert result.inode is not None
+    by_name = invalidate.entry(others, result.parent, op.name) if result.parent is not None else 0
+    invalidate.reparented(others, result.inode, op.parent, by_name)
+
+
+def _renamed(invalidate: Invalidations, others: int, op: ops.Rename, result: Result) -> None:
+    assert result.inode is not None
+    by_name = by_name2 = 0
+    if result.parent is not None:
+        # The new name first: the kernel invalidates names in order, and a program that misses the old one looks for the new
+        # one.
+        by_name2 = invalidate.entry(others, result.parent2 or result.parent, op.name2)
+        by_name = invalidate.entry(others, result.parent, op.name)
+    invalidate.reparented(others, result.inode, op.parent, by_name)
+    if result.other is not None:
+        invalidate.reparented(others, result.other, op.parent2, by_name2)
+
+
+def _changed(invalidate: Invalidations, others: int, op: Op, result: Result) -> None:
+    assert result.inode is not None
+    invalidate.inode(others, result.inode, data=changes_data(op))
+
+
+def _attached(invalidate: Invalidations, others: int, op: ops.SetJunction, result: Result) -> None:
+    assert result.parent is not None
+    invalidate.entry(others, result.parent, op.name)
+    _changed(invalidate, others, op, result)
+
+
+def changes_data(op: Op) -> bool:
+    """Whether the operation changes what a file contains, or its size."""
+    return type(op) in _WRITING or (isinstance(op, ops.SetAttr) and bool(op.valid & ops.SetAttrValid.SIZE))
+
+
+def _invalidation(op: type[Op]) -> Invalidate | None:
+    """Choose the function that tells other mounts what to forget after an operation. It runs only if the result has an inode.
+    None: the service's own operation changes no name, so it has a handler of its own or needs none."""
+    does = op.declared.does
+    if Does.REMOVE_NAME in does:
+        return _renamed if Does.ADD_NAME in does else _removed
+    if Does.ADD_NAME in does:
+        if Does.SET_ATTRIBUTES in does:  # the name may exist already, as that of a junction
+            return _attached
+        return _made if does & (Does.MAKE_INODE | Does.COPY_TREE) else _linked
+    if op.declared.sent is None and Does.SET_ATTRIBUTES not in does:
+        return None
+    return _changed if does & (Does.WRITE | Does.SET_ATTRIBUTES | Does.RESIZE | Does.ADD_SLICES) else nothing
+
+
+#: Every operation whose result may have an inode that the author of the operation may cache.
+INVALIDATIONS: Final = {op: invalidate for op in OPERATIONS.values() if (invalidate := _invalidation(op))}

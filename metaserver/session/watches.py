@@ -1,0 +1,225 @@
+"""The table of watches: what each stream may have cached (decision 0092). It sends nothing; cache_interest.py does that.
+
+A set of streams is an integer with a bit for each, so a thousand readers of a data set need little more memory than one.
+The invariant (L11) is that a stream may have cached
+
+    a name, or its absence     only with a watch on that name, or a directory watch
+    a listing                  only with a directory watch
+    an inode                   only with a watch on it, or a directory watch on its `parent` that does not exclude it
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+#: The credit of a new directory watch: enough for one file to be created, written and renamed.
+FIRST_CREDIT: Final = 4
+#: For each stream. Months of lookups must not keep a writer from an exclusive lease for hours.
+CREDIT_MAX: Final = 1 << 14
+#: A listing watches each excluded child, so they must be few.
+_EXCLUDED_MAX: Final = 8
+
+
+def slots(streams: int) -> Iterator[int]:
+    """Yield the positions of the bits that are set."""
+    while streams:
+        slot = streams.bit_length() - 1
+        yield slot
+        streams ^= 1 << slot
+
+
+@dataclass(slots=True)
+class Watchers:
+    """The streams that watch one inode."""
+
+    inode: int = 0
+    attributes: int = 0  # a subset of `inode`; the others have dropped a file's attributes, but kept its pages
+    directory: int = 0
+    credit: int = 0  # the invalidations that the directory watches may still cause together
+    excluded: tuple[int, ...] = ()  # children that have changed lately, which the directory watches do not cover
+    names: dict[bytes, int] | None = None
+
+    @property
+    def of_entries(self) -> int:
+        """The streams that may have cached any of the directory's names."""
+        streams = self.directory
+        for of_name in self.names.values() if self.names else ():
+            streams |= of_name
+        return streams
+
+    def covering(self, child: int) -> int:
+        """The streams whose directory watches cover a child."""
+        return 0 if child in self.excluded else self.directory
+
+
+_NOBODY: Final = Watchers()
+
+
+def _union(streams: int, more: int) -> int:
+    return streams | more if streams else more  # a high bit is a large object, which many watches can share
+
+
+class WatchTable:
+    """`counts`: the number of watches of each slot."""
+
+    def __init__(self) -> None:
+        self._watchers: dict[int, Watchers] = {}  # by inode; the least recently watched first
+        self._name_count = 0
+        self.counts: Final[Counter[int]] = Counter()
+
+    def __len__(self) -> int:
+        """The number of watched inodes and names, which determines the table's memory."""
+        return len(self._watchers) + self._name_count
+
+    def has(self, ino: int) -> bool:
+        return ino in self._watchers
+
+    def of(self, ino: int) -> Watchers:
+        """The watchers of an inode. Do not change the result."""
+        return self._watchers.get(ino, _NOBODY)
+
+    # --- adding ---
+
+    def watch_inode(self, streams: int, ino: int, *, only_pages: bool = False) -> None:
+        watchers = self._renew(ino)
+        self._count(streams & ~watchers.inode, 1)
+        watchers.inode = _union(watchers.inode, streams)
+        if not only_pages:
+            watchers.attributes = _union(watchers.attributes, streams)
+
+    def watch_name(self, stream: int, directory: int, name: bytes) -> None:
+        watchers = self._renew(directory)
+        if watchers.names is None:
+            watchers.names = {}
+        before = watchers.names.get(name, 0)
+        self._name_count += not before
+        self._count(stream & ~before, 1)
+        watchers.names[name] = _union(before, stream)
+
+    def watch_directory(self, stream: int, ino: int, credit: int = 0) -> None:
+        watchers = self._renew(ino)
+        if not watchers.directory & stream:
+            self._count(stream, 1)
+            watchers.directory = _union(watchers.directory, stream)
+            credit += FIRST_CREDIT
+        watchers.credit = min(watchers.credit + credit, CREDIT_MAX * watchers.directory.bit_count())
+
+    def exclude(self, directory: int, child: int) -> None:
+        """Stop covering a child with the directory watches. Each stream that still caches it needs a watch on it."""
+        if (watchers := self.of(directory)).covering(child):
+            watchers.excluded = (*watchers.excluded[1 - _EXCLUDED_MAX :], child)
+
+    def include(self, directory: int, child: int | None = None) -> None:
+        """Undo `exclude` for one child, or for all."""
+        if (watchers := self.of(directory)).excluded:
+            watchers.excluded = () if child is None else tuple([ino for ino in watchers.excluded if ino != child])
+
+    # --- ending ---
+
+    def spend_credit(self, directory: int, invalidations: int) -> bool:
+        """Take credit from a directory's watches. False if they have too little."""
+        watchers = self._watchers[directory]
+        if watchers.credit < invalidations:
+            return False
+        watchers.credit -= invalidations
+        return True
+
+    def end_inode_watches(self, streams: int, ino: int, *, keep_pages: bool = False) -> int:
+        """End these streams' watches on an inode. Returns those that need an invalidation."""
+        watchers = self.of(ino)
+        ended = streams & (watchers.attributes if keep_pages else watchers.inode)
+        if ended:
+            watchers.attributes &= ~ended
+            if not keep_pages:
+                watchers.inode ^= ended
+                self._count(ended, -1)
+                self._drop_if_empty(ino)
+        return ended
+
+    def end_name_watches(self, streams: int, directory: int, name: bytes) -> int:
+        """End these streams' watches on a name. Returns those that had one."""
+        names = self.of(directory).names
+        if names is None or not (ended := streams & names.get(name, 0)):
+            return 0
+        self._count(ended, -1)
+        names[name] ^= ended
+        if not names[name]:
+            del names[name]
+            self._name_count -= 1
+            self._drop_if_empty(directory)
+        return ended
+
+    def end_all_watches(self, streams: int, ino: int) -> int:
+        """End these streams' watches of all kinds on an inode. Returns those that had any."""
+        watchers = self.of(ino)
+        if ended := streams & watchers.directory:
+            remaining = watchers.directory ^ ended
+            watchers.credit = watchers.credit * remaining.bit_count() // watchers.directory.bit_count()
+            watchers.directory = remaining
+            self._count(ended, -1)
+            self._drop_if_empty(ino)
+        for name in [name for name, of_name in watchers.names.items() if of_name & streams] if watchers.names else ():
+            ended |= self.end_name_watches(streams, ino, name)
+        return ended | self.end_inode_watches(streams, ino)
+
+    def remove_streams(self, streams: int) -> None:
+        """End all watches of these streams. This visits the whole table."""
+        for ino in [ino for ino, of in self._watchers.items() if of.names or (of.inode | of.directory) & streams]:
+            self.end_all_watches(streams, ino)
+
+    def oldest(self, excess: Mapping[int, int]) -> list[tuple[int, int]]:
+        """Choose the watches to evict, given a number for each slot. Returns inodes, each with its streams."""
+        missing = {slot: count for slot, count in excess.items() if count > 0}
+        streams, chosen = sum(1 << slot for slot in missing), []
+        for ino, watchers in self._watchers.items():
+            if not streams:
+                break
+            if ino < 0 or not (evicted := streams & (watchers.inode | watchers.of_entries)):  # negative: a whole snapshot
+                continue
+            chosen.append((ino, evicted))
+            for watching in (watchers.inode, watchers.directory, *(watchers.names or {}).values()):
+                for slot in slots(watching & streams):
+                    missing[slot] -= 1
+                    if not missing[slot]:
+                        streams ^= 1 << slot
+        return chosen
+
+    def _renew(self, ino: int) -> Watchers:
+        self._watchers[ino] = watchers = self._watchers.pop(ino, None) or Watchers()
+        return watchers
+
+    def _drop_if_empty(self, ino: int) -> None:
+        watchers = self._watchers[ino]
+        if not watchers.directory:
+            watchers.excluded = ()
+            if not (watchers.inode or watchers.names):
+                del self._watchers[ino]
+
+    def _count(self, streams: int, by: int) -> None:
+        if streams:
+            for slot in slots(streams):
+                self.counts[slot] += by
+
+
+@dataclass(slots=True)
+class ProxyWatches:
+    """At the leader: what the mounts of one proxy may have cached in one volume. Each inode covers its children too.
+
+    These watches need not end, because a change costs at most one message for each node."""
+
+    limit: int
+    inodes: set[int] | None  # None: everything
+    has_subtrees: bool = False  # one of the mounts sees only a subtree
+
+    def add(self, ino: int, parent: int = 0) -> None:
+        if self.inodes is not None and parent not in self.inodes and ino:
+            self.inodes.add(ino)
+            if len(self.inodes) > self.limit:
+                self.inodes = None
+
+    def covers(self, *inodes: int) -> bool:
+        """Whether any of these inodes is watched."""
+        return self.inodes is None or not self.inodes.isdisjoint(inodes)

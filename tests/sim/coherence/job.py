@@ -1,0 +1,92 @@
+"""The ranks of a job, which share one directory and also talk to each other directly.
+
+Whatever one mount has shown, no other mount may deny afterwards, even while the change has not returned (invariant L12).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+
+from keelfs.api.async_volume import AsyncVolume
+from tests.sim.coherence.cluster import Cluster
+from tests.sim.coherence.hosts import pause
+from tests.sim.coherence.mounts import Killed, Mount
+from tests.sim.world import Violation
+
+_RANKS = 3
+_STEPS = 6  # in one directory
+
+
+async def _prepare(volume: AsyncVolume, directory: str) -> None:
+    await volume.mkdir(directory)
+    for rank in range(_RANKS):
+        await volume.write_bytes(f"{directory}/{rank}.0", b"")
+        await volume.write_bytes(f"{directory}/log{rank}", b"")
+
+
+async def _save(volume: AsyncVolume, directory: str, rank: int, step: int) -> None:
+    await volume.rename(f"{directory}/{rank}.{step - 1}", f"{directory}/{rank}.{step}")
+    await volume.truncate(f"{directory}/log{rank}", step)
+
+
+async def _step_by_listing(volume: AsyncVolume, directory: str, rank: int) -> int | None:
+    steps = [int(name.split(".")[1]) for name in await volume.listdir(directory) if name.startswith(f"{rank}.")]
+    return max(steps, default=None)  # a listing may miss a file that is being renamed
+
+
+async def _step_by_lookups(volume: AsyncVolume, directory: str, rank: int) -> int:
+    for step in range(_STEPS + 1):  # in the order of the renames, so the file cannot slip past
+        if await volume.exists(f"{directory}/{rank}.{step}"):
+            return step
+    return -1
+
+
+async def _step_by_size(volume: AsyncVolume, directory: str, rank: int) -> int:
+    return (await volume.stat(f"{directory}/log{rank}")).st_size
+
+
+class Job:
+    """Each rank renames its marker and extends its log at each step. Other programs poll both through all mounts."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self._rng = cluster, cluster.world.rng("job")
+
+    async def work(self) -> None:
+        for number in itertools.takewhile(lambda _: self._cluster.is_working, itertools.count()):
+            with contextlib.suppress(Killed):
+                mount = self._rng.choice(self._cluster.mounts)
+                await mount.call(_prepare, directory := f"job{number}")
+                await mount.sync()
+                await asyncio.gather(*(self._run_rank(directory, rank) for rank in range(_RANKS)))
+
+    async def _run_rank(self, directory: str, rank: int) -> None:
+        shown = {"marker": 0, "log": 0}  # the newest steps that any mount has shown
+        author = self._rng.choice(self._cluster.mounts)
+        with contextlib.suppress(Killed):
+            for step in range(1, _STEPS + 1):
+                await pause(self._rng.uniform(0, 1))
+                polling = asyncio.ensure_future(self._poll(author, directory, rank, shown))
+                try:
+                    await author.call(_save, directory, rank, step)
+                    await author.sync()
+                    shown.update(marker=step, log=step)
+                finally:
+                    await polling
+
+    async def _poll(self, author: Mount, directory: str, rank: int, shown: dict[str, int]) -> None:
+        read = self._rng.choice((_step_by_listing, _step_by_lookups, _step_by_size))
+        what = "log" if read is _step_by_size else "marker"
+        for _ in range(6):
+            await pause(self._rng.choice((0, 0.002, 0.02)))
+            # Not the author: a leaseholder that is cut off shows changes which it cannot write back yet.
+            mount, oldest_allowed = self._cluster.other_mount(author, self._rng), shown[what]
+            if mount is author or (step := await mount.call(read, directory, rank)) is None:
+                continue
+            if step < oldest_allowed:
+                raise Violation(
+                    f"no mount goes behind another: client {mount.number} shows step {step} of rank {rank} in {directory} "
+                    f"({read.__name__}), after step {oldest_allowed} was shown"
+                )
+            shown[what] = max(shown[what], step)
