@@ -13,7 +13,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist wheel deb chart packages needs-root setup-packages setup setup-dev setup-images setup-slurm setup-full demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock test-full system upgrade-test image clouds kubernetes slurm manifests posix-suite bench bench-data bench-dlio bench-io500 bench-job bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -152,6 +152,9 @@ posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checko
 PEERS = --juicefs "$(JUICEFS)" --origins "$(or $(JUICEFS_ORIGIN),not stated)"
 bench: bench-io500 ## the table and both charts of docs/benchmarks.md; JUICEFS=its program, if it is not in PATH
 	$(BIN)/python -m bench.small_files --record $(PEERS)
+
+bench-job: setup-dev ## a training job on up to 32 real mounts against JuiceFS, and on 1,000 simulated ones; updates docs/benchmarks.md
+	$(BIN)/python -m bench.job --record $(PEERS)
 
 bench-io500: setup-dev ## the patterns of IO500 against JuiceFS and a local disk; updates docs/benchmarks.md
 	$(BIN)/python -m bench.io500 --record $(PEERS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
@@ -11,14 +12,19 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 _COLOURS: Final = ("#1f6fb5", "#8fbce0")
+_LINE_COLOURS: Final = ("#1f6fb5", "#d9822b", "#2e8b6b")
+
+
+def _stable_svg() -> AbstractContextManager[None]:
+    """Keep text as text, and the IDs of elements the same from run to run."""
+    return matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "keelfs"})
 
 
 def draw_ratios(file: Path, title: str, series: Mapping[str, Mapping[str, float]]) -> None:
     """Draw speed ratios as bars, with a line at 1. `series`: legend -> row -> ratio; one or two, with the same rows."""
     rows = list(next(iter(series.values())))
     thickness = 0.8 / len(series)
-    # Text stays text, and the IDs of elements do not change from run to run.
-    with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "keelfs"}):
+    with _stable_svg():
         figure = Figure(figsize=(8.5, 1.1 + 0.42 * len(rows)), layout="constrained")
         axes = figure.subplots()
         legend = []
@@ -33,5 +39,28 @@ def draw_ratios(file: Path, title: str, series: Mapping[str, Mapping[str, float]
         axes.margins(x=0.08, y=0.02)
         axes.spines[["top", "right"]].set_visible(False)
         axes.legend(handles=[*legend, line], frameon=False, loc="upper right")
+        figure.suptitle(title)
+        figure.savefig(file, metadata={"Date": None, "Creator": None})
+
+
+def draw_growth(file: Path, title: str, panels: Mapping[str, Mapping[str, Mapping[int, float]]]) -> None:
+    """Draw costs against nodes, on logarithmic axes. `panels`: title -> legend -> nodes -> cost, with the same legends."""
+    with _stable_svg():
+        figure = Figure(figsize=(8.5, 4), layout="constrained")
+        for axes, (name, series) in zip(figure.subplots(1, len(panels), squeeze=False)[0], panels.items(), strict=True):
+            for (legend, costs), colour in zip(series.items(), _LINE_COLOURS, strict=False):
+                axes.loglog(list(costs), list(costs.values()), "o-", color=colour, label=legend)
+                for nodes, cost in costs.items():
+                    label = f"{cost:.2g}" if cost < 10 else f"{cost:.0f}"
+                    axes.annotate(label, (nodes, cost), (-3, 5), textcoords="offset points", ha="right", color=colour, size=9)
+            sizes = sorted({nodes for costs in series.values() for nodes in costs})
+            axes.set_xticks(sizes, [f"{nodes:,}" for nodes in sizes])
+            axes.yaxis.set_major_formatter("{x:g}")
+            axes.minorticks_off()
+            axes.margins(0.12)
+            axes.set_xlabel("nodes")
+            axes.set_title(name, size=10)
+            axes.spines[["top", "right"]].set_visible(False)
+        figure.legend(handles=figure.axes[0].get_lines(), frameon=False, loc="outside lower center", ncols=3, fontsize=9)
         figure.suptitle(title)
         figure.savefig(file, metadata={"Date": None, "Creator": None})

@@ -37,6 +37,7 @@ class Setup(NamedTuple):
     s3: bool = False
     checkout: Path = Path(__file__).resolve().parents[1]  # whose code KeelFS runs
     store: str = ""  # host:port of a running S3 server with the bucket `bench`; the environment has its keys
+    objects: str = ""  # the directory of KeelFS's objects without S3, if it is not below `home`
 
     @property
     def trash_days(self) -> int:
@@ -74,6 +75,7 @@ class System(ABC):
         self.home = setup.home / f"mounted-{name}"
         self.mount = self.home / "mnt"
         self.server_pids: list[int] = []  # of the metadata servers
+        self.mount_pids: dict[Path, int] = {}  # without their children
         self._setup = setup
         self._pids: list[int] = []
         self._mounts: list[Path] = []
@@ -135,6 +137,8 @@ class System(ABC):
         self._started.callback(run, ["umount", "-l", str(path)])
         self._pids += with_descendants(child.pid)  # a current JuiceFS serves from a child process
         self._mounts.append(path)
+        self.mount_pids[path] = child.pid
+        self._started.callback(self.mount_pids.pop, path)
 
 
 class Local(System):
@@ -146,21 +150,26 @@ class Local(System):
 
 
 class KeelFS(System):
+    mount_module = "keelfs"  # runs the command `mount`
     _address = ""
 
     def _start(self) -> None:
+        self._start_volume()
+        self.add_mount(self.mount.name)
+
+    def _start_volume(self) -> None:
         with mock.patch.dict(os.environ, PYTHONPATH=str(self._setup.checkout)):
             self._address = self._start_servers()
         self.server_pids = [*self._pids]
         self.add_volume("bench")
-        self.add_mount(self.mount.name)
 
     def url(self, where: str) -> str:
         """`where`: a volume, or a path that begins with one."""
         return f"keel://{self._address}/{where}"
 
     def add_volume(self, name: str) -> None:
-        store = f"s3://bench?endpoint=http://{self._s3}" if self._s3 else f"file://{self.home}/objects"
+        directory = self._setup.objects or self.home / "objects"
+        store = f"s3://bench?endpoint=http://{self._s3}" if self._s3 else f"file://{directory}"
         with asked(self.url(name), "") as client:
             create_volume(client, name, {"store": store, "trash_days": self._setup.trash_days, "backup_interval_s": 0})
 
@@ -175,7 +184,7 @@ class KeelFS(System):
     def add_mount(self, name: str, *options: str, where: str = "bench") -> Path:
         """Mount until the system stops, or its `scope` ends."""
         path = self.home / name
-        keelfs = ["env", f"PYTHONPATH={self._setup.checkout}", sys.executable, "-P", "-m", "keelfs"]
+        keelfs = ["env", f"PYTHONPATH={self._setup.checkout}", sys.executable, "-P", "-m", self.mount_module]
         self._mount(path, [*keelfs, "mount", "--cache-dir", f"{path}.cache", *self.mount_options, *options, self.url(where)])
         return path
 
@@ -184,7 +193,7 @@ class KeelFS3(KeelFS):
     leader_pid = 0
 
     def _start_servers(self) -> str:
-        nodes = ThreeNodes(self.home)
+        self.nodes = nodes = ThreeNodes(self.home)
         self._started.callback(nodes.stop)
         nodes.start()
         self._pids += nodes.pids().values()

@@ -7,9 +7,6 @@ Exit code 0: everything was measured and verified, whatever the ratios are. See 
 from __future__ import annotations
 
 import argparse
-import os
-import platform
-import re
 import shlex
 import shutil
 import sys
@@ -25,11 +22,9 @@ from bench import peers
 from bench.io500.patterns import PATTERNS, Pattern, Sample, measure
 from bench.io500.table import JUICEFS, KEELFS, LOCAL, draw, table
 from bench.models.jobs import MIB, write_file
-from bench.models.site import CACHE_MIB, ENVIRONMENT, Settings, find_minio
-from bench.programs import answers, run, spawn, stop, wait_until
+from bench.models.site import CACHE_MIB, Settings, find_minio
 from bench.recording import DOCUMENT, record
 from bench.systems import JuiceFS, KeelFS3, Local, Setup, System, with_juicefs
-from keelfs.admin.node.free_ports import free_ports
 
 TABLE: Final = "io500"
 CHART: Final = DOCUMENT.parent / "images/io500.svg"
@@ -56,18 +51,6 @@ def parsed() -> argparse.Namespace:
     return options
 
 
-def _start_minio(stack: ExitStack, program: str, home: Path) -> str:
-    """Start MinIO with its objects in memory, so that it leaves the disk to the others. Returns its address."""
-    objects = stack.enter_context(tempfile.TemporaryDirectory(prefix="keelfs-bench-", dir="/dev/shm"))
-    os.mkdir(f"{objects}/bench")
-    os.environ.update(ENVIRONMENT)
-    (port,), log = free_ports(1, 1), home / "minio.log"
-    command = [program, "server", "--quiet", f"--certs-dir={home}/minio", f"--address=127.0.0.1:{port}", objects]
-    stack.callback(stop, [spawn(command, log)])
-    wait_until(lambda: answers(port), "MinIO did not start", log)
-    return f"127.0.0.1:{port}"
-
-
 def _start(stack: ExitStack, name: str, setup: Setup, more: Sequence[str]) -> tuple[System, list[Path]]:
     """Start a system with two mounts. `more`: options for those of KeelFS."""
     system: Local | KeelFS3 | JuiceFS = Local(name, setup)
@@ -92,7 +75,9 @@ def _round(
     with ExitStack() as stack:
         home = Path(tempfile.mkdtemp(prefix="io500-", dir=setup.home))
         stack.callback(shutil.rmtree, home, ignore_errors=True)
-        setup = setup._replace(home=home, store=_start_minio(stack, options.minio, home), checkout=options.checkout.resolve())
+        setup = setup._replace(
+            home=home, store=peers.start_minio(stack, options.minio, home), checkout=options.checkout.resolve()
+        )
         systems = [_start(stack, name, setup, options.mount_options) for name in options.systems]
         for pattern in patterns:
             for system, mounts in systems:
@@ -103,23 +88,15 @@ def _round(
                 yield pattern, system.name, phases
 
 
-def _version(program: str) -> str:
-    found = re.search(r"\d+[.-]\d+([.-]\d+)?", run([program, "--version"]))
-    return found[0] if found else "of an unknown version"
-
-
 def _conditions(options: argparse.Namespace, setup: Setup, patterns: Sequence[Pattern]) -> str:
     """Describe what a reader needs to repeat the run."""
     sizes = [f"{one.title} {one.amount:,.0f}{'' if one.counts_files else ' MB'}" for one in patterns]
-    programs = {"JuiceFS": setup.juicefs, "Redis": setup.juicefs and "redis-server", "MinIO": options.minio, "fio": "fio"}
-    versions = [f"{name} {_version(program)}" for name, program in programs.items() if program]
     return (
         f"Rounds: {options.rounds}. Sizes: {'; '.join(sizes)}. CPU times are those of the mounts + the metadata servers.\n"
         f"Each mount has a buffer of {_BUFFER_MIB} MiB and a disk cache of {CACHE_MIB >> 10} GiB, "
         f"and each volume {'a' if setup.trash_days else 'no'} trash."
         + (f" KeelFS is mounted with `{shlex.join(options.mount_options)}`." if options.mount_options else "")
-        + f"\n{os.cpu_count()} cores, Linux {platform.release().partition('-')[0]}, Python {platform.python_version()}, "
-        f"{', '.join(versions)}. Origins: {options.origins}."
+        + f"\n{peers.versions(options, setup.juicefs, 'fio')}"
     )
 
 

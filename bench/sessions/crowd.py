@@ -15,6 +15,7 @@ import itertools
 import subprocess
 import sys
 import time
+from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -144,6 +145,13 @@ class _Loop(uvloop.Loop):
         return await super().create_connection(*args, **options, local_addr=(next(self._sources), 0))
 
 
+def run_crowd(main: Awaitable[None]) -> None:
+    """Run a process of simulated mounts."""
+    descriptor_limit.raised()
+    configure_logs("error", "console")
+    _Loop().run_until_complete(main)
+
+
 async def _serve(mounts: _Mounts) -> None:
     steps = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(steps), sys.stdin)
@@ -152,9 +160,7 @@ async def _serve(mounts: _Mounts) -> None:
 
 
 if __name__ == "__main__":
-    descriptor_limit.raised()
-    configure_logs("error", "console")
     gc.set_threshold(200_000, 50, 1000)  # a pause would hit all mounts at once
     _url, _first, _count, *_signer = sys.argv[1:]
     _mounts = _Mounts(VolumeUrl.parse(_url), int(_first), int(_count), Path(_signer[0]) if _signer else None)
-    _Loop().run_until_complete(_serve(_mounts))
+    run_crowd(_serve(_mounts))

@@ -32,7 +32,7 @@ from keelfs.protos.report_pb2 import MountReport
 
 _LOADS: Final = 4
 #: These mounts wait for each other's handshakes. They must not take that for a dead node, and try the next one.
-_TIMEOUTS: Final = Timeouts(stagger_s=2.0)
+TIMEOUTS: Final = Timeouts(stagger_s=2.0)
 
 
 @functools.lru_cache(maxsize=256)
@@ -59,7 +59,7 @@ class SimulatedMount:
     @classmethod
     async def connect(cls, url: VolumeUrl, name: str, *, access: ConnectionSecurity, clock: SharedTime) -> SimulatedMount:
         options, node = pb.Attach(leases=True), settings().prefer_node
-        meta = await MetaClient.connect(url, name, access=access, options=options, node=node, clock=clock, timeouts=_TIMEOUTS)
+        meta = await MetaClient.connect(url, name, access=access, options=options, node=node, clock=clock, timeouts=TIMEOUTS)
         return cls(meta, clock)
 
     def begin(self, number: int, *, is_slow: bool, is_idle: bool) -> None:

@@ -1,0 +1,174 @@
+"""Turns system calls into the calls that Linux makes on a mount.
+
+Like Linux, it looks up each part of a path, reads the attributes of each directory to check permissions, and locks a directory
+while it changes it. It caches nothing: the client's own caches answer what those of the kernel would.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+from bench.sessions.shared_time import SharedTime
+from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
+from keelfs.client.operations import Caller, Operations
+
+_CALLER: Final = Caller(0, 0, os.getpid())
+_UMASK: Final = 0o022
+
+
+class _NoCache:
+    """Implements KernelCache. A client without one would behave like the Python API, and not like a mount."""
+
+    def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None: ...
+    def drop_written(self, ino: int, offset: int, length: int) -> None: ...
+    def invalidate_entry(self, parent: int, name: bytes) -> None: ...
+    def expire_directory(self, ino: int) -> None: ...
+    def expire_names(self) -> None: ...
+    def allow_caching(self, allowed: bool) -> None: ...
+    def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None: ...
+    def settled(self) -> Awaitable[None] | None: ...
+    def caches_names(self, ino: int) -> bool:
+        return False
+
+
+class SimulatedKernel:
+    """Implements SystemCalls for one mount. A file is read or written in one call, and renamed in its directory."""
+
+    def __init__(self, files: Operations, clock: SharedTime) -> None:
+        self._files, self._clock = files, clock
+        self._directory_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._name_locks: defaultdict[tuple[int, bytes], asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._known_names: set[tuple[int, bytes]] = set()
+        self._open_inodes: dict[int, int] = {}  # by handle
+        files.attach_kernel(_NoCache())
+
+    async def mkdir(self, path: str) -> None:
+        parent, name = await self._walk(path)
+        async with self._directory_locks[parent]:
+            if await self._lookup(parent, name):
+                raise FileExistsError(errno.EEXIST, path)
+            await self._getattr(parent)
+            await self._call(self._files.names.mkdir, parent, name, 0o755, _UMASK, _CALLER)
+
+    async def stat(self, path: str) -> None:
+        await self._resolve(path)
+
+    async def listdir(self, path: str) -> list[str]:
+        ino, listings = await self._resolve(path), self._files.listings
+        fh = (await self._call(listings.opendir, ino, _CALLER)).fh
+        names, cookie = [], 0
+        while items := await self._call(listings.readdir, ino, fh, cookie, plus=not cookie):
+            names += [item.name.decode() for item in items if item.name not in (b".", b"..")]
+            cookie = items[-1].cookie
+        listings.releasedir(ino, fh)
+        return names
+
+    async def create(self, path: str) -> int:
+        parent, name = await self._walk(path)
+        async with self._directory_locks[parent]:
+            await self._getattr(parent)
+            await self._lookup(parent, name)
+            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+            attr, opened = await self._call(self._files.io.create, parent, name, 0o100644, _UMASK, flags, _CALLER)
+        self._open_inodes[opened.fh] = attr.ino
+        return int(opened.fh)
+
+    async def open(self, path: str) -> int:
+        ino = await self._resolve(path)
+        opened = await self._call(self._files.io.open, ino, os.O_RDONLY, _CALLER)
+        self._open_inodes[opened.fh] = ino
+        return int(opened.fh)
+
+    async def read(self, fd: int, size: int) -> bytes:
+        await self._clock.turn()
+        return b"".join(await self._call(self._files.io.read, self._open_inodes[fd], fd, 0, size))
+
+    async def write(self, fd: int, data: bytes) -> None:
+        await self._clock.turn()
+        await self._call(self._files.io.write, self._open_inodes[fd], fd, 0, memoryview(data), False)
+
+    async def fsync(self, fd: int) -> None:
+        await self._call(self._files.fsync, self._open_inodes[fd], fd, False)
+
+    async def close(self, fd: int) -> None:
+        ino = self._open_inodes.pop(fd)
+        await self._call(self._files.locks.flush, ino, fd, fd)
+        self._files.locks.release(ino, fd)
+
+    async def rename(self, path: str, target: str) -> None:
+        (parent, name), (_, new_name) = await self._walk(path), await self._walk(target)
+        async with self._directory_locks[parent]:
+            await self._lookup(parent, name)
+            await self._lookup(parent, new_name)
+            await self._getattr(parent)  # for the right to remove the old name
+            await self._getattr(parent)  # and to add the new one
+            await self._call(self._files.names.rename, parent, name, parent, new_name, 0, _CALLER)
+
+    async def unlink(self, path: str) -> None:
+        await self._remove(self._files.names.unlink, path)
+
+    async def rmdir(self, path: str) -> None:
+        await self._remove(self._files.names.rmdir, path)
+
+    async def _remove(self, operation: Callable[..., object], path: str) -> None:
+        parent, name = await self._walk(path)
+        async with self._directory_locks[parent]:
+            ino = await self._lookup(parent, name)
+            await self._getattr(parent)
+            await self._call(operation, parent, name, _CALLER)
+        self._files.forget([ino])
+
+    async def _resolve(self, path: str) -> int:
+        ino = await self._child(*await self._walk(path))
+        await self._getattr(ino)
+        return ino
+
+    async def _walk(self, path: str) -> tuple[int, bytes]:
+        """Return the directory of a path, and its last name."""
+        await self._clock.turn()  # or thousands of ranks would keep the loop from renewing the leases
+        *directories, last = path.encode().split(b"/")
+        await self._getattr(ino := self._files.root)
+        for name in directories:
+            await self._getattr(ino := await self._child(ino, name))
+        return ino, last
+
+    async def _child(self, parent: int, name: bytes) -> int:
+        """Look up a name that must exist. A new one waits for changes of the directory, and for other lookups of itself."""
+        if (parent, name) in self._known_names:
+            ino = await self._lookup(parent, name)
+        else:
+            async with self._directory_locks[parent]:
+                name_lock = self._name_locks[parent, name]
+            async with name_lock:
+                ino = await self._lookup(parent, name)
+        if not ino:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name.decode())
+        return ino
+
+    async def _lookup(self, parent: int, name: bytes) -> int:
+        """Return the inode of a name, or 0."""
+        try:
+            attr = await self._call(self._files.names.lookup, parent, name, _CALLER)
+        except FileNotFoundError:
+            return 0
+        if attr is None:
+            return 0
+        self._known_names.add((parent, name))
+        return int(attr.ino)
+
+    async def _getattr(self, ino: int) -> None:
+        await self._call(self._files.attributes.getattr, ino, None)
+
+    async def _call(self, operation: Callable[..., object], *arguments: object, **options: object) -> Any:
+        try:
+            if (renewal := self._files.check_lease()) is not None:
+                await renewal
+            return await result_of(operation(*arguments, **options))
+        except FsError as error:
+            raise OSError(error.errno, f"{operation.__name__}: {error}") from error

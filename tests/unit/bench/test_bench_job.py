@@ -1,0 +1,62 @@
+"""The benchmark of a job notices lost and damaged shards, and reports phases that did not finish."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from bench.job.real_rank import RealCalls
+from bench.job.running import SIMULATED, Sample
+from bench.job.tables import Result, tables
+from bench.job.workload import PHASES, Job, Outcome, Rank
+from tests.kit.stores import emulators
+
+JOB = Job(mounts=2, ranks=2, shard_bytes=100)
+SHARD = "job/checkpoints/step-0/shard-1"
+
+
+def errors_of(directory: Path, *phases: str) -> str:
+    ranks = [Rank(number, JOB, RealCalls(str(directory))) for number in range(JOB.ranks)]
+    return "".join(Outcome(*json.loads(asyncio.run(rank.run(phase, "0")))).error for phase in phases for rank in ranks)
+
+
+def test_a_lost_shard_fails_the_commit(tmp_path: Path) -> None:
+    assert not errors_of(tmp_path, "prepare", "save")
+    (tmp_path / SHARD).unlink()
+    assert "shard-1" in errors_of(tmp_path, "commit")
+
+
+@pytest.mark.parametrize("size", [99, 100, 101])
+def test_a_shard_with_a_bad_end_fails_the_load(tmp_path: Path, size: int) -> None:
+    assert not errors_of(tmp_path, "prepare", "save", "commit", "load")
+    (tmp_path / SHARD).write_bytes((tmp_path / SHARD).read_bytes()[: size - 1] + b"?")
+    assert SHARD in errors_of(tmp_path, "load")
+
+
+def test_only_a_finished_phase_has_figures() -> None:
+    counts = Counter({"request create": 4, "notification inval_entry": 9, "notification recall": 5, "lost a": 2})
+    sample = Sample(7, 0, (1, "create"), 0.01, 0.02, 3, counts)
+    phases = {"save": [sample], "commit": [sample, sample._replace(unfinished=1)], "load": []}
+    text = tables([Result(SIMULATED, JOB, phase, samples) for phase, samples in phases.items()])
+    assert "| save | 2 | 7.00 s | 1.00 s, create | 10.0 + 5.0 ms | 2.0 | 3.0 | 1 |" in text
+    assert "| commit | 2 | **over 7 s**; unfinished ranks: 1 |  |" in text
+    assert "| load | 2 | not run |" in text
+
+
+@pytest.mark.full
+@pytest.mark.needs("fuse")
+def test_a_tiny_run_measures_every_phase(tmp_path: Path) -> None:
+    emulators.install()
+    command = [sys.executable, "-m", "bench.job", "--systems=keelfs,simulated", "--mounts=2", "--steps=1", "--pause=0"]
+    command += [f"--home={tmp_path}", f"--chart={tmp_path}/job.svg", f"--minio={emulators.PREFIX}/bin/minio"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert all(done.stdout.count(f"| {phase} | 2 |") == 2 for phase in PHASES)
+    assert all(f"| failover | 2 {kind} |" in done.stdout for kind in ("real", "simulated"))
+    assert [path.name for path in tmp_path.iterdir()] == ["job.svg"]
