@@ -1,7 +1,7 @@
 """Turns system calls into the calls that Linux makes on a mount.
 
 Like Linux, it looks up each part of a path, reads the attributes of each directory to check permissions, and locks a directory
-while it changes it. It caches nothing: the client's own caches answer what those of the kernel would.
+while it changes it. It caches only file contents: the client's own caches answer for names and attributes.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import errno
 import os
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from typing import Any, Final
 
 from bench.sessions.shared_time import SharedTime
@@ -18,8 +19,9 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.operations import Caller, Operations
 
-_CALLER: Final = Caller(0, 0, os.getpid())
 _UMASK: Final = 0o022
+#: Each rank's task sets this, because the client keeps track of repeated lookups for each process.
+CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
 
 
 class _NoCache:
@@ -44,6 +46,8 @@ class SimulatedKernel:
         self._files, self._clock = files, clock
         self._directory_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._name_locks: defaultdict[tuple[int, bytes], asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._page_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._pages: dict[int, bytes] = {}  # by inode. They need no invalidation, because the job never overwrites data
         self._known_names: set[tuple[int, bytes]] = set()
         self._open_inodes: dict[int, int] = {}  # by handle
         files.attach_kernel(_NoCache())
@@ -53,15 +57,15 @@ class SimulatedKernel:
         async with self._directory_locks[parent]:
             if await self._lookup(parent, name):
                 raise FileExistsError(errno.EEXIST, path)
-            await self._getattr(parent)
-            await self._call(self._files.names.mkdir, parent, name, 0o755, _UMASK, _CALLER)
+            await self._check_permission(parent)
+            await self._call(self._files.names.mkdir, parent, name, 0o755, _UMASK, CALLER.get())
 
     async def stat(self, path: str) -> None:
-        await self._resolve(path)
+        await self._again_if_stale(self._resolve, path)
 
     async def listdir(self, path: str) -> list[str]:
         ino, listings = await self._resolve(path), self._files.listings
-        fh = (await self._call(listings.opendir, ino, _CALLER)).fh
+        fh = (await self._call(listings.opendir, ino, CALLER.get())).fh
         names, cookie = [], 0
         while items := await self._call(listings.readdir, ino, fh, cookie, plus=not cookie):
             names += [item.name.decode() for item in items if item.name not in (b".", b"..")]
@@ -72,22 +76,41 @@ class SimulatedKernel:
     async def create(self, path: str) -> int:
         parent, name = await self._walk(path)
         async with self._directory_locks[parent]:
-            await self._getattr(parent)
+            await self._check_permission(parent)
             await self._lookup(parent, name)
             flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
-            attr, opened = await self._call(self._files.io.create, parent, name, 0o100644, _UMASK, flags, _CALLER)
+            attr, opened = await self._call(self._files.io.create, parent, name, 0o100644, _UMASK, flags, CALLER.get())
         self._open_inodes[opened.fh] = attr.ino
         return int(opened.fh)
 
     async def open(self, path: str) -> int:
+        return await self._again_if_stale(self._open, path)
+
+    async def _again_if_stale(self, call: Callable[[str], Awaitable[int]], path: str) -> int:
+        """Repeat a call once, as Linux does, if another mount has replaced the file after its lookup."""
+        try:
+            return await call(path)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+        self._files.looks_again(CALLER.get().pid)
+        return await call(path)
+
+    async def _open(self, path: str) -> int:
         ino = await self._resolve(path)
-        opened = await self._call(self._files.io.open, ino, os.O_RDONLY, _CALLER)
+        opened = await self._call(self._files.io.open, ino, os.O_RDONLY, CALLER.get())
+        if not opened.keep_cache:
+            self._pages.pop(ino, None)
         self._open_inodes[opened.fh] = ino
         return int(opened.fh)
 
     async def read(self, fd: int, size: int) -> bytes:
         await self._clock.turn()
-        return b"".join(await self._call(self._files.io.read, self._open_inodes[fd], fd, 0, size))
+        ino = self._open_inodes[fd]
+        async with self._page_locks[ino]:
+            if ino not in self._pages:
+                self._pages[ino] = b"".join(await self._call(self._files.io.read, ino, fd, 0, size))
+            return self._pages[ino]
 
     async def write(self, fd: int, data: bytes) -> None:
         await self._clock.turn()
@@ -106,9 +129,9 @@ class SimulatedKernel:
         async with self._directory_locks[parent]:
             await self._lookup(parent, name)
             await self._lookup(parent, new_name)
-            await self._getattr(parent)  # for the right to remove the old name
-            await self._getattr(parent)  # and to add the new one
-            await self._call(self._files.names.rename, parent, name, parent, new_name, 0, _CALLER)
+            await self._check_permission(parent)  # for the right to remove the old name
+            await self._check_permission(parent)  # and to add the new one
+            await self._call(self._files.names.rename, parent, name, parent, new_name, 0, CALLER.get())
 
     async def unlink(self, path: str) -> None:
         await self._remove(self._files.names.unlink, path)
@@ -120,8 +143,8 @@ class SimulatedKernel:
         parent, name = await self._walk(path)
         async with self._directory_locks[parent]:
             ino = await self._lookup(parent, name)
-            await self._getattr(parent)
-            await self._call(operation, parent, name, _CALLER)
+            await self._check_permission(parent)
+            await self._call(operation, parent, name, CALLER.get())
         self._files.forget([ino])
 
     async def _resolve(self, path: str) -> int:
@@ -154,13 +177,17 @@ class SimulatedKernel:
     async def _lookup(self, parent: int, name: bytes) -> int:
         """Return the inode of a name, or 0."""
         try:
-            attr = await self._call(self._files.names.lookup, parent, name, _CALLER)
+            attr = await self._call(self._files.names.lookup, parent, name, CALLER.get())
         except FileNotFoundError:
             return 0
         if attr is None:
             return 0
         self._known_names.add((parent, name))
         return int(attr.ino)
+
+    async def _check_permission(self, directory: int) -> None:
+        await asyncio.sleep(0)  # a real mount receives invalidations between two requests of the kernel
+        await self._getattr(directory)
 
     async def _getattr(self, ino: int) -> None:
         await self._call(self._files.attributes.getattr, ino, None)

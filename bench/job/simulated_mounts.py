@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.job import counters
-from bench.job.simulated_kernel import SimulatedKernel
+from bench.job.simulated_kernel import CALLER, SimulatedKernel
 from bench.job.workload import Job, Rank
 from bench.sessions.crowd import run_crowd
 from bench.sessions.shared_time import SharedTime
@@ -25,6 +25,7 @@ from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.files.set_aside import SetAsideList
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease.router import Router
+from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.statistics.reports import Reporter, Statistics
 from keelfs.client.volume_url import VolumeUrl
@@ -32,6 +33,7 @@ from keelfs.config.settings import settings
 from keelfs.objects.durations import StoreMeter
 
 _STARTING: Final = 16  # mounts at a time
+_FIRST_PID: Final = 1 << 22  # no real process has it
 _MOUNTPOINT: Final = "/mnt/data"
 
 
@@ -62,7 +64,8 @@ async def _serve(url: VolumeUrl, first: int, stride: int, *sizes: int) -> None:
             kernel = SimulatedKernel(await _start_client(config, f"node-{number}:{_MOUNTPOINT}", clock, stack), clock)
         ranks.extend(Rank(rank, job, kernel) for rank in range(number, job.ranks, job.mounts))
 
-    async def run(rank: Rank, phase: str, step: str) -> None:
+    async def run(pid: int, rank: Rank, phase: str, step: str) -> None:
+        CALLER.set(Caller(0, 0, pid))
         print(await rank.run(phase, step), flush=True)
 
     gc.disable()  # a collection would stop all mounts for long enough to end their leases
@@ -70,7 +73,7 @@ async def _serve(url: VolumeUrl, first: int, stride: int, *sizes: int) -> None:
     lines = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     while words := (await lines.readline()).decode().split():
-        await asyncio.gather(*[run(rank, *words) for rank in ranks])
+        await asyncio.gather(*[run(pid, rank, *words) for pid, rank in enumerate(ranks, _FIRST_PID)])
 
 
 if __name__ == "__main__":
