@@ -60,13 +60,15 @@ class FileTable:
         if known is not None and self._cache.pages.get(ino) == data_version_of(known):
             wanted = False  # the kernel probably has the pages, and sends no read
         asking = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wanted, cred=cred_of(caller))
+        # The kernel repeats a lookup only once. Its hold may be over when a slow answer arrives.
+        is_last_attempt = self._cache.repeated_lookups.has_found(ino, caller.pid)
         holds_pages = caller is SYSTEM or bool(flags & os.O_TRUNC)
         try:
             response = await self._meta.read(pb.Request(open=asking, at_once=holds_pages))
         except FsError:
             self._attrs.drop(ino)  # if the file is gone, the kernel repeats the lookup, which must not find it in the cache
             raise
-        if response.removed and self._is_doubtful(ino, caller):
+        if response.removed and not is_last_attempt and self._is_doubtful(ino, caller):
             self._attrs.drop(ino)
             self._meta.release(ino)
             raise FsError(errno.ESTALE, "the file was removed; its name may belong to another file now")
@@ -88,8 +90,6 @@ class FileTable:
         file, asking = self._files.get(ino), (ino, caller.pid)
         if caller is SYSTEM or (file is not None and file.unlinked) or self._doubted.get(asking):
             return False
-        if self._cache.repeated_lookups.has_found(ino, caller.pid):
-            return False  # found by a repeated lookup, which the kernel does only once
         self._doubted.put(asking, True)
         return True
 

@@ -94,7 +94,7 @@ class Namespace:
         """Look the name up at the server, even if it is cached."""
         tick = self._attrs.tick
         asked = directory.ask()
-        hold = self._repeated_lookups.expected(caller.pid)
+        hold = self._repeated_lookups.begin(caller.pid)
         try:
             request = pb.Request(lookup=pb.Lookup(parent=directory.ino, name=name, cred=cred_of(caller), hold=hold))
             response = await self._meta.read(request)

@@ -18,6 +18,8 @@ from keelfs.client.session.meta_api import MetaApi
 #: How long a process is expected to repeat its lookup, and how long the result is held. It takes milliseconds on an idle
 #: machine.
 HOLD_S: Final = 5.0
+#: On a busy cluster it can take longer, so a process is also expected to make enough lookups for a long path.
+LOOKUPS_MIN: Final = 16
 _PIDS_MAX: Final = 1000
 
 
@@ -25,22 +27,29 @@ class RepeatedLookups:
     def __init__(self, meta: MetaApi) -> None:
         self._meta = meta
         self._held: dict[int, asyncio.TimerHandle] = {}
-        # Processes that are expected to repeat a lookup, and until when.
-        self.pids: BoundedMap[int, float] = BoundedMap(_PIDS_MAX)
+        # Processes that are expected to repeat a lookup: until when, and for how many more lookups.
+        self.pids: BoundedMap[int, tuple[float, int]] = BoundedMap(_PIDS_MAX)
 
     def expect(self, pid: int) -> None:
         """Expect this process to repeat its lookups, because the kernel got ESTALE for its system call."""
-        self.pids.put(pid, time.monotonic() + HOLD_S)
+        self.pids.put(pid, (time.monotonic() + HOLD_S, LOOKUPS_MIN))
 
     def expected(self, pid: int) -> bool:
         """Whether a lookup of this process has to hold the inode that it finds."""
-        until = self.pids.get(pid)
-        if until is None:
+        if pid not in self.pids:
             return False
-        if time.monotonic() > until:
+        until_s, lookups = self.pids[pid]
+        if lookups <= 0 and time.monotonic() > until_s:
             del self.pids[pid]
             return False
         return True
+
+    def begin(self, pid: int) -> bool:
+        """Count a lookup that is being sent, and return whether it is `expected`."""
+        if is_expected := self.expected(pid):
+            until_s, lookups = self.pids[pid]
+            self.pids.put(pid, (until_s, lookups - 1))
+        return is_expected
 
     def found(self, ino: int) -> None:
         """Keep the hold on an inode that a lookup has given the session, and release it after HOLD_S."""
@@ -52,7 +61,7 @@ class RepeatedLookups:
 
     def has_found(self, ino: int, pid: int) -> bool:
         """Whether the process may have found the inode by a repeated lookup."""
-        return ino in self._held and self.expected(pid)
+        return ino in self._held and pid in self.pids
 
     def session_ended(self) -> None:
         """Forget the holds, which ended with the session. Releasing them now would release those of the next one."""
