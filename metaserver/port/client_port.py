@@ -4,7 +4,7 @@
     Stream.wake -> (once per loop iteration) _flush -> transport
 
 Rules
- - Reading pauses while the session streams are busy (`wait_for_capacity`), and writing while the client does not read. All
+ - Reading pauses while the client has too much under way (`wait_for_capacity`), and writing while it does not read. All
    buffers are bounded, and counted: by the port before the attach, and by the stream's lane afterwards (session/turns.py).
  - The transport gets answers in small pieces. TLS never shrinks its buffers, and they could not be freed or counted.
  - A stream stays with the SessionStreams that accepted it, even if this node loses the leadership. After an ending that

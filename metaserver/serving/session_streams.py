@@ -78,6 +78,8 @@ class SessionStreams:
         self._activity = activity
         self._attachments = Attachments(resources, tables, role)
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
+        self._relief: asyncio.Task[None] | None = None  # ends with the current overload
+        tables.acknowledgements.is_overloaded = self._is_overloaded
 
     async def begin(
         self, raw: bytes, caller: RemoteCaller, watcher_of: Callable[[int], Stream] | None = None
@@ -133,11 +135,12 @@ class SessionStreams:
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
             elif lane.begin(began_s, size := 2 * len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)):
-                self._handle(session, stream, frame, began_s)
+                if not (has_work and self._waits_for_relief(session, stream, raw, began_s)):
+                    self._handle(session, stream, frame, began_s)
                 lane.finish(began_s)
             else:
                 if has_work:
-                    lane.enqueue(partial(self._handle_later, session, stream, raw, began_s), size)
+                    lane.enqueue(partial(self._handle_in_turn, session, stream, raw, began_s), size)
                 lane.charge_intake(began_s)
             if detach:
                 stream.detaching = True
@@ -157,21 +160,37 @@ class SessionStreams:
             stream.end(FAILED)
 
     def busy(self, stream: Stream) -> bool:
-        """Whether `wait_for_capacity` would wait: the caller should not take the next frame yet."""
-        return self._role.is_full or stream.full(self._in_flight_max) or stream.lane.is_full or self._pressure.overloaded
+        """Whether the caller should not take the next frame yet, because this client has too much under way. An overload of
+        the server is no reason: the next frame may be a renewal or an acknowledgement."""
+        return stream.full(self._in_flight_max) or stream.lane.is_full
 
     async def wait_for_capacity(self, stream: Stream) -> None:
         """Return when there is room for more requests or the stream ends."""
+        await stream.lane.wait_for_capacity()
+        await stream.pause(self._in_flight_max)
+
+    def _is_overloaded(self) -> bool:
+        return self._relief is not None
+
+    def _waits_for_relief(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> bool:
+        """Leave a frame in its lane if the write queue or the store is overloaded, and return whether it is."""
+        if not (self._role.is_full or self._pressure.overloaded):
+            return False
+        self._relief = self._relief or asyncio.create_task(self._until_relieved(), name="wait for the end of an overload")
+        stream.lane.interrupt(partial(self._handle_later, session, stream, raw, arrived_s), after=self._relief)
+        return True
+
+    async def _until_relieved(self) -> None:
         try:
             await self._role.wait_for_capacity()
-            await stream.lane.wait_for_capacity()
-            await stream.pause(self._in_flight_max)
             if self._pressure.overloaded:
                 with contextlib.suppress(StoreFull):  # operations that free space are still accepted, and must not wait
                     await self._pressure.below_limit()
-        except Exception as error:  # otherwise the stream would stall silently
+        except Exception as error:
             self._on_fatal(error)
-            stream.end(FAILED)
+            self._streams.end_all(FAILED)
+        finally:
+            self._relief = None
 
     def leave(self, session: LiveSession, stream: Stream) -> None:
         """Clean up after a stream that has ended for any reason. The session continues until it expires."""
@@ -233,6 +252,10 @@ class SessionStreams:
                 session.reports.skip(frame.report, session.last_contact_s)
             else:
                 self._activity.take_report(session, frame.report, len(stream.budget.levels[0].streams), is_last=frame.detach)
+
+    def _handle_in_turn(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> None:
+        if not self._waits_for_relief(session, stream, raw, arrived_s):
+            self._handle_later(session, stream, raw, arrived_s)
 
     def _handle_later(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> None:
         """Handle a frame that has waited. Like requests, frames wait encoded."""

@@ -5,9 +5,12 @@ with `acknowledges` reports when they are in effect, in its own caches and in it
 - A change waits for the streams that were notified because of it. Most changes concern no other mount.
 - It also waits for the last change of each of its subjects, whose invalidations have ended the watches that it would use.
 - It waits at most until the lease ends that the stream had at that moment. By then the client has dropped its caches, or has
-  got a renewal, and the invalidations before it. The stream of a client that has not acknowledged by then ends.
+  got a renewal, and the invalidations before it.
 - A change of contents is answered at once. Its author waits with a request of its own (AwaitAcknowledged).
 - A client that often keeps changes waiting for more than SLOW_S loses the right to cache (limits/throttle.py).
+  If it misses a change's deadline, its stream ends once it has had TRUSTED_S to acknowledge.
+- Both penalties are measured in *attentive time*, so that no client pays for the server's delays. That time advances by at most
+  TICK_S in an iteration of the event loop, and stands still during an overload, because an acknowledgement may need a request.
 - A client whose lease rests gets a whole lease period, as if it had just renewed.
 - A lease outlasts its stream, because the client may not have noticed the end.
 """
@@ -23,10 +26,11 @@ from typing import Final, NamedTuple
 
 from keelfs.metaserver.session.outbox import Exclusive
 from keelfs.metaserver.session.streams import Stream
-from keelfs.protos.lease_times import LEASE_S
+from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
 
-_LOOK_S: Final = LEASE_S / 8
+_LOOK_S: Final = LEASE_S / 16
 SLOW_S: Final = 0.5
+TICK_S: Final = SLOW_S / 8
 
 #: What a change concerns: a directory and a name, or an inode and one of the following, which cannot be names.
 Subject = tuple[int, bytes]
@@ -60,7 +64,7 @@ class _Unacknowledged(_Countdown):
 
     key: tuple[int, int]
     index: int  # of its entry
-    since_s: float
+    since_s: float  # in attentive time
     moved: Sequence[int]
     holds_s: float = 0.0  # how long the Opens may take that were announced with the acknowledgements
 
@@ -71,6 +75,14 @@ class _Awaited(NamedTuple):
     notice: int
     deadline_s: float
     change: _Unacknowledged
+
+
+class _Owed(NamedTuple):
+    """An acknowledgement for which no change waits. `then` is called if it arrives."""
+
+    notice: int
+    since_s: float  # in attentive time
+    then: Callable[[], None] = lambda: None
 
 
 _Waiting = OrderedDict[_Unacknowledged, _Awaited]  # the oldest first
@@ -95,6 +107,9 @@ class Acknowledgements:
         self._index = index
         self._delayed = delayed
         self._looked_s = clock()
+        self._attentive_s = 0.0
+        self.is_overloaded: Callable[[], bool] = lambda: False
+        self._owed: dict[Stream, _Owed] = {}
         self.clock: Final = clock
         self._too_slow = too_slow
         self._changes: OrderedDict[tuple[int, int], _Unacknowledged] = OrderedDict()
@@ -134,7 +149,9 @@ class Acknowledgements:
         before = self._countdowns([*earlier, *(subject for subject in subjects if subject[1] != LISTING)]) if pending else ()
         if not (waiting or before):
             return
-        change = _Unacknowledged(len(waiting), subjects, key=(session, seq), index=self._index(), since_s=now_s, moved=moved)
+        change = _Unacknowledged(
+            len(waiting), subjects, key=(session, seq), index=self._index(), since_s=self._attentive_s, moved=moved
+        )
         change.wait_for(before)
         self._changes[session, seq] = change
         for subject in sorted(subjects):  # so that simulations repeat exactly
@@ -162,13 +179,10 @@ class Acknowledgements:
             then()
 
     def ping(self, stream: Stream, then: Callable[[], None]) -> None:
-        """Call `then` when the client has acknowledged everything up to now, or when its stream has ended instead."""
-        now_s = self.clock()
-        if stream.awaited_until_s(now_s) <= now_s:
-            self._too_slow(stream)
+        """Call `then` when the client has acknowledged everything up to now, or else end its stream. This replaces an earlier
+        ping."""
         stream.ask_for_acknowledgement()
-        self.notified(0, seq := next(self.own_seqs), [stream])
-        self.answer(0, seq, then)
+        self._owed[stream] = _Owed(stream.next_notice, self._attentive_s, then)
 
     def is_unacknowledged(self, session: int, seq: int) -> bool:
         """Whether another mount may still show the state before the operation."""
@@ -194,6 +208,8 @@ class Acknowledgements:
         """Record that a client has acknowledged all invalidations up to that frame. `holds_follow`: as in ClientFrame."""
         while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).notice <= notice:
             self._acknowledge(stream, oldest.change, holds_follow)
+        if stream in self._owed and self._owed[stream].notice <= notice:
+            self._owed.pop(stream).then()
 
     def moved_until(self, stream: Stream, notice: int) -> list[int]:
         """The files that have lost a name in the changes that `acknowledge` would acknowledge."""
@@ -208,6 +224,7 @@ class Acknowledgements:
 
     def leave(self, stream: Stream) -> None:
         """Stop waiting for a stream: nothing that its client has cached is in use any more."""
+        self._owed.pop(stream, None)
         for change in self._waiting.pop(stream, ()):
             self._finish(change)
 
@@ -218,17 +235,23 @@ class Acknowledgements:
             await asyncio.sleep(due_s)
 
     def look(self) -> float:
-        """End the streams of clients that have not acknowledged in time. Returns the seconds until the next call is due."""
+        """Stop waiting for leases that have ended, and penalize slow clients. Returns the seconds until the next call."""
         now_s = self.clock()
-        passed_s, self._looked_s = now_s - self._looked_s, now_s
-        if passed_s <= _LOOK_S + SLOW_S:  # otherwise the leader itself was late
-            slow = [one for one, waiting in self._waiting.items() if _oldest(waiting).change.since_s < now_s - SLOW_S]
-            self._delayed(slow, passed_s)
+        passed_s = 0.0 if self.is_overloaded() else min(now_s - self._looked_s, TICK_S)
+        self._looked_s = now_s
+        self._attentive_s += passed_s
+        slow_since_s = self._attentive_s - SLOW_S
+        slow = [stream for stream, waiting in self._waiting.items() if _oldest(waiting).change.since_s < slow_since_s]
+        self._delayed(slow, passed_s)
         for stream in [stream for stream, waiting in self._waiting.items() if _oldest(waiting).deadline_s <= now_s]:
-            self._too_slow(stream)
             while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).deadline_s <= now_s:
+                self._owed.setdefault(stream, _Owed(oldest.notice, oldest.change.since_s))
                 self._acknowledge(stream, oldest.change, False)
-        return min([_LOOK_S, *(_oldest(waiting).deadline_s - now_s for waiting in self._waiting.values())])
+        for stream in [stream for stream, owed in self._owed.items() if owed.since_s + TRUSTED_S <= self._attentive_s]:
+            del self._owed[stream]
+            self._too_slow(stream)
+        due_s = TICK_S if self._waiting or self._owed else _LOOK_S
+        return min([due_s, *(_oldest(waiting).deadline_s - now_s for waiting in self._waiting.values())])
 
     def _acknowledge(self, stream: Stream, change: _Unacknowledged, holds_follow: bool) -> None:
         waiting = self._waiting[stream]

@@ -16,6 +16,7 @@ an identity loses time only to others that have work.
     its client has too many costly ones there   the same (limits/throttle.py)
     its stream has too many answers pending     the stream, when it has sent some (`on_relief`)
     its next change waits for the disk          the end of the prefetch (`after`)
+    the write queue or the store is overloaded  the end of the overload (`after`)
 
 A new frame runs between `begin` and `finish`, or else goes to `enqueue`. Work that reaches the end of the turn gives its rest
 to `interrupt`. A request that waits for anything else counts from `suspend` to `resume` or `release`, and a change in the log
@@ -53,7 +54,8 @@ class Allowance(NamedTuple):
 
 SHARED: Final = Allowance(0.001, 128, 512)
 ALONE: Final = Allowance(0.02, 4096, 4096)  # no other identity is connected
-UNLIMITED: Final = Allowance(math.inf, math.inf, 4096)  # a server without TLS knows no identities
+#: A server without TLS knows no identities. Its turns end all the same, or renewals and Raft would wait behind all requests.
+UNLIMITED: Final = Allowance(ALONE.turn_s, math.inf, 4096)
 
 #: The time that a change is charged in advance for each unit of its weight: that of a create.
 UNIT_S: Final = 30e-6

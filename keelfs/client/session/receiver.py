@@ -58,6 +58,7 @@ class FrameReceiver:
         self._stream: ClientStream | None = None
         self._outcome: asyncio.Future[StreamEnded | AttachedStream] | None = None
         self._pulse = Pulse()
+        self._renewals = 0  # that were granted
         self._acknowledger = Acknowledger(sender, events)
         self._probing = BackgroundTasks()
         self._ticks = Alarm(self._tick, clock)
@@ -119,6 +120,7 @@ class FrameReceiver:
         if now_s >= lease.lapses_s and self._end_if_lapsed():  # the frame may be old, too; its requests are sent again
             return
         if frame.renewed:
+            self._renewals += 1
             lease.renewed()
             self._end_waits()
         if not self._held and not (lease.rests and frame.responses):
@@ -251,7 +253,10 @@ class FrameReceiver:
         if self._dialer.is_proxied and self.lease.is_refused(lease_time() - self._dialer.crowd_s):
             self.stop(StreamEnded(StreamEnd.LOST, "the node grants no renewals; it may be cut off from the leader"))
         waiting = not self._dialer.is_proxied and (self._session.in_flight > 0 or self.lease.is_renewing)
-        doubt = self._pulse.tick(stream.received, self.answered, waiting=waiting, patience_s=self._dialer.crowd_s)
+        # A renewal proves that the node still leads. Asking the others would only add handshakes to a busy cluster's work.
+        doubt = self._pulse.tick(
+            stream.received, self.answered + self._renewals, waiting=waiting, patience_s=self._dialer.crowd_s
+        )
         self._renew()
         if doubt is Doubt.NONE:
             return

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from keelfs.metaserver.session.acknowledgements import Acknowledgements
+import pytest
+
+from keelfs.metaserver.session.acknowledgements import SLOW_S, TICK_S, Acknowledgements
 from keelfs.metaserver.session.endings import IGNORES_INVALIDATIONS
 from keelfs.metaserver.session.streams import Stream
 from tests.kit.servers.bare_stream import bare_stream
@@ -11,8 +13,18 @@ from tests.kit.servers.bare_stream import bare_stream
 class Scene:
     def __init__(self) -> None:
         self.now_s = 100.0
-        self.table = Acknowledgements(lambda: self.now_s, lambda stream: stream.end(IGNORES_INVALIDATIONS))
+        self.table = Acknowledgements(lambda: self.now_s, lambda stream: stream.end(IGNORES_INVALIDATIONS), self._charge)
+        self.charged_s = 0.0
         self.answered: list[int] = []
+
+    def _charge(self, streams: list[Stream], seconds: float) -> None:
+        self.charged_s += len(streams) * seconds
+
+    def run(self, seconds: float, iteration_s: float = TICK_S) -> None:
+        """Let time pass at a server whose event loop takes so long for an iteration."""
+        for _ in range(round(seconds / iteration_s)):
+            self.now_s += iteration_s
+            self.table.look()
 
     def stream(self, *, acknowledges: bool = True) -> Stream:
         stream = bare_stream()
@@ -82,8 +94,7 @@ def test_a_silent_mount_delays_others_for_one_lease_and_loses_its_stream() -> No
     frozen, well = scene.stream(), scene.stream()
     scene.change(1, frozen, well)
     scene.table.acknowledge(well, 1)
-    scene.now_s += 4.9
-    scene.table.look()
+    scene.run(4.9)
     assert not scene.answered
     scene.now_s += 0.2
     scene.table.look()
@@ -111,8 +122,39 @@ def test_a_renewal_delays_only_the_changes_after_it() -> None:
     scene = Scene()
     stream = scene.stream()
     scene.change(1, stream)
-    stream.lease_ends_s += 0.25
+    stream.lease_ends_s += TICK_S / 2
     scene.change(2, stream)
     scene.now_s += 5
-    assert scene.table.look() == 0.25
+    assert scene.table.look() == TICK_S / 2
     assert scene.answered == [1]
+
+
+@pytest.mark.parametrize(("iteration_s", "is_overloaded"), [(1.0, False), (6.0, False), (TICK_S, True)])
+def test_a_mount_does_not_pay_for_the_delays_of_the_server(iteration_s: float, is_overloaded: bool) -> None:
+    scene = Scene()
+    scene.change(1, stream := scene.stream())
+    scene.table.is_overloaded = lambda: is_overloaded
+    scene.run(6, iteration_s)
+    assert scene.answered == [1]  # the lease has ended all the same
+    scene.table.acknowledge(stream, 1)
+    is_overloaded = False
+    scene.run(10)
+    assert (stream.ending, scene.charged_s) == (None, 0)
+
+
+def test_a_busy_server_still_limits_a_mount_that_never_acknowledges() -> None:
+    scene = Scene()
+    scene.change(1, stream := scene.stream())
+    scene.run(20, 4 * TICK_S)
+    assert (stream.ending, scene.charged_s) == (IGNORES_INVALIDATIONS, 5 / 4 - SLOW_S)
+
+
+def test_a_busy_proxy_waits_for_the_answer_to_a_ping_and_vouches_for_no_silent_mount() -> None:
+    scene = Scene()
+    alive, silent = scene.stream(), scene.stream()
+    scene.table.ping(alive, lambda: scene.answered.append(1))
+    scene.table.ping(silent, lambda: scene.answered.append(2))
+    scene.run(6, 1.0)
+    scene.table.acknowledge(alive, 1)
+    scene.run(5)
+    assert (scene.answered, alive.ending, silent.ending) == ([1], None, IGNORES_INVALIDATIONS)
