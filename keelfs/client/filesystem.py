@@ -62,7 +62,7 @@ class FileSystemOptions:
     entries_max: int = ENTRIES_MAX
     huge_directory: int = HUGE
     page_entries: int = PAGE_ENTRIES
-    prefetch: bool = True  # cache/lookahead.py
+    prefetch: bool = True  # of listings and first chunks (files/listings.py)
     direct_read_bytes: int = 0  # from this size on, handles that only read bypass the page cache; 0 = never
     strong: bool = False  # lookup, getattr and opendir always ask the server, even when the answer is cached
     diratime: bool = True  # listings count as reads

@@ -24,6 +24,7 @@ from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.client.cache.name_filter import NameFilter
+from keelfs.client.cache.prefetch_credit import DirectoryCredit
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.client.operations import DirItem
 
@@ -55,6 +56,8 @@ class CachedDirectory:
     used: bool = True
     misses: int = 0
     missed_at_s: float = 0.0
+    credit: DirectoryCredit = field(default_factory=DirectoryCredit)
+    prefetched: set[bytes] = field(default_factory=set)  # the names that no program has looked up since they were prefetched
     _cookies: list[int] = field(default_factory=list)
     _items: list[DirItem | None] = field(default_factory=list)
     _holes: int = 0
@@ -198,6 +201,7 @@ class CachedDirectory:
         self.era += 1
         self._torn = False
         self._withheld = {}
+        self.prefetched = set()
         self._unsettled = set(self.doubt)
 
     def left(self, cookie: int) -> int:

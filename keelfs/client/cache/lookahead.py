@@ -3,6 +3,7 @@
 A file's entry is valid while its cached attributes equal those that came with it, so no invalidation has to reach it.
 Each first read allows prefetching FILES_PER_READ more files. So a program that reads a few files, or only
 lists, causes no waste. A random reader of a huge data set fills the table once, and that ends the lookahead.
+Pages that no program has asked for also need credit (prefetch_credit.py).
 """
 
 from __future__ import annotations

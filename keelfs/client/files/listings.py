@@ -2,7 +2,7 @@
 
 A page is requested once for all that need it: a reader at the end of the known part, a concurrent lookup, and the prefetch.
 Prefetching starts after a few lookups within a second that could not be answered from the cache, and continues page by page
-while the directory is in use.
+as far as programs have paid for it by using entries (prefetch_credit.py).
 
 While programs read files for the first time, pages also bring the first chunks of small files (lookahead.py), so that these
 open and read without a request. The mount then lists the directories of those files, and their subdirectories.
@@ -31,6 +31,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, parent_of, parse
 from keelfs.client.cache.directory import END, CachedDirectory
 from keelfs.client.cache.lookahead import Lookahead
+from keelfs.client.cache.prefetch_credit import PrefetchCredit
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import DirHandle, KernelListing, UncachedPage
@@ -43,7 +44,6 @@ from keelfs.protos import meta_pb2 as pb
 PAGE_ENTRIES: Final = 1000
 MISSES: Final = 3
 MISSES_WITHIN_S: Final = 1.0
-PAGES_ON_TRUST: Final = 2  # pages that are prefetched without the directory being used again
 _PACKED_PAGES: Final = 3  # the leader may send this many at once when many mounts read a directory
 _DOTS_END: Final = 2
 _BATCH_MIN: Final = 32
@@ -55,7 +55,7 @@ _IN_KERNEL_MAX: Final = 20_000
 
 def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES, *, first_chunks: bool = False) -> pb.Request:
     """The request for one page of a directory's entries, with their attributes."""
-    packed = _PACKED_PAGES * entries
+    packed = _PACKED_PAGES * entries if entries >= PAGE_ENTRIES else entries
     return pb.Request(
         readdir=pb.ReadDir(ino=ino, after=after, limit=entries, attrs=True, packed_limit=packed, first_chunks=first_chunks)
     )
@@ -89,6 +89,7 @@ class Listings:
         self._clock = clock
         self._page_entries = page_entries
         self._prefetches = prefetch
+        self._credit = PrefetchCredit(cache.dirs.huge, page_entries)
         self._ahead = Lookahead(clock)
         self._walks: dict[int, asyncio.Task[object]] = {}  # by directory
         cache.meta.events.reset.subscribe(lambda _: self._ahead.clear())
@@ -290,20 +291,25 @@ class Listings:
         if raising and error is not None:
             raise FsError(error.errno, error.detail)
 
-    def _start_page(self, directory: CachedDirectory, *, first_chunks: bool = False) -> asyncio.Task[FsError | None]:
-        task = asyncio.get_running_loop().create_task(self._fetch(directory, first_chunks or self._wants_chunks(directory)))
-        directory.page = task
+    def _start_page(
+        self, directory: CachedDirectory, *, first_chunks: bool = False, on_credit: int = 0
+    ) -> asyncio.Task[FsError | None]:
+        """Start to fetch the next page. `on_credit`: its size, if no program has asked for it."""
+        fetch = self._fetch(directory, first_chunks or self._wants_chunks(directory), on_credit)
+        directory.page = task = asyncio.get_running_loop().create_task(fetch)
         return task
 
-    async def _fetch(self, directory: CachedDirectory, first_chunks: bool) -> FsError | None:
+    async def _fetch(self, directory: CachedDirectory, first_chunks: bool, on_credit: int) -> FsError | None:
         tick = self._attrs.tick
         asked = directory.ask()
         era = directory.era
         try:
-            response = await self._read_page(directory.ino, directory.cursor, first_chunks)
+            response = await self._read_page(directory, directory.cursor, first_chunks, on_credit)
             if response.attr:
                 self._cache.learn(response.attr, tick)
             if era == directory.era and not directory.marks.hits_all(asked):  # or it would count as a page without entries
+                if on_credit:
+                    directory.prefetched.update([entry.name for entry in response.entries])
                 self._take(directory, response, tick, asked)
         except FsError as error:
             return error
@@ -314,10 +320,14 @@ class Listings:
             directory.answered()
         return None
 
-    async def _read_page(self, ino: int, after: int, first_chunks: bool) -> pb.Response:
-        response = await self._meta.read(page_request(ino, after, self._page_entries, first_chunks=first_chunks))
+    async def _read_page(self, directory: CachedDirectory, after: int, first_chunks: bool, on_credit: int) -> pb.Response:
+        request = page_request(directory.ino, after, on_credit or self._page_entries, first_chunks=first_chunks)
+        self._credit.spend(directory.credit, on_credit)  # in advance, because other pages may start meanwhile
+        response = await self._meta.read(request)
+        if on_credit:
+            self._credit.spend(directory.credit, len(response.entries) - on_credit)
         if first_chunks:
-            self._ahead.add(ino, response, self._cache.opens.get)
+            self._ahead.add(directory.ino, response, self._cache.opens.get)
         return response
 
     def _take(self, directory: CachedDirectory, response: pb.Response, tick: int, asked: int) -> None:
@@ -346,10 +356,16 @@ class Listings:
 
     # prefetch
 
+    def hit(self, directory: CachedDirectory, name: bytes) -> None:
+        """Count the first lookup of a prefetched name, and prefetch what that pays for."""
+        directory.prefetched.remove(name)
+        self._credit.earn(directory.credit, is_hit=True)
+        if directory.cursor != END:
+            self._start_prefetch(directory)
+
     def missed(self, directory: CachedDirectory, name: bytes) -> None:
         """Count a lookup that missed the cache. After several misses, start to prefetch the directory."""
-        if directory.filling or directory.huge or any(self._meta.events.is_rotating.ask(directory.ino)):
-            return
+        self._credit.earn(directory.credit, is_hit=False)
         needed = max(MISSES, len(directory.names) // 10 if directory.complete else 0)
         if directory.complete and name not in directory.names:
             if name not in directory.doubt or len(directory.doubt) < max(needed, _BATCH_MIN):
@@ -361,19 +377,24 @@ class Listings:
             directory.missed_at_s = now
         directory.misses += 1
         if directory.misses >= needed or self._wants_chunks(directory):
+            self._start_prefetch(directory)
+
+    def _start_prefetch(self, directory: CachedDirectory) -> None:
+        if not self._prefetches or directory.filling or directory.huge or not self._credit.next_page(directory.credit):
+            return
+        if not any(self._meta.events.is_rotating.ask(directory.ino)):
             directory.filling = True
             self._cache.run_in_background(self._prefetch(directory), "reading a directory ahead")
 
     async def _prefetch(self, directory: CachedDirectory) -> None:
-        pages = 0
         try:
             if directory.page is None and directory.cursor == END:
                 directory.relist()
-            while directory.cursor != END and not directory.huge and (directory.used or pages < PAGES_ON_TRUST):
-                directory.used = False
+            while directory.cursor != END and not directory.huge and (size := self._credit.next_page(directory.credit)):
                 before = directory.cursor
+                if directory.page is None:
+                    self._start_page(directory, on_credit=size)
                 await self.page(directory, raising=True)
-                pages += 1
                 if directory.cursor == before:
                     return
         except FsError:
@@ -391,19 +412,23 @@ class Listings:
             return None
         found = self._ahead.take(attr)
         if parent := parent_of(attr):
-            self._look_into(parent)
+            directory = self._dirs.at(parent)
+            self._credit.earn(directory.credit, is_hit=found is not None)
+            self._look_into(directory)
         return _map_of(found)
 
     def look_ahead(self, directory: CachedDirectory) -> None:
         """Fetch the directory's next page after a lookup missed, if the lookahead wants it. It may answer the lookup."""
-        if directory.page is None and not directory.huge and self._wants_chunks(directory):
-            self._start_page(directory)
-            self._look_into(directory.ino)
+        is_wanted = self._prefetches and directory.page is None and not directory.huge and self._wants_chunks(directory)
+        if is_wanted and (size := self._credit.next_page(directory.credit)):
+            self._start_page(directory, on_credit=size)
+            self._look_into(directory)
 
-    def _look_into(self, ino: int) -> None:
+    def _look_into(self, directory: CachedDirectory) -> None:
+        ino = directory.ino
         if ino not in self._walks and len(self._walks) < _WALKS_MAX and self._looks_ahead:
             progress = self._ahead.progress(ino)
-            if progress.cursor != END or progress.subdirectories:
+            if (progress.cursor != END and self._credit.next_page(directory.credit)) or progress.subdirectories:
                 self._start_walk(ino, self._walk(ino))
 
     def known_map(self, ino: int) -> ChunkMap | None:
@@ -417,7 +442,7 @@ class Listings:
         """Fetch a directory for `known_map`, as far as there is room. Returns its entries, if all are cached."""
         while ino in self._walks:
             await asyncio.wait([self._walks[ino]])
-        await asyncio.wait([self._start_walk(ino, self._fetch_chunks(ino, lambda: self._has_capacity))])
+        await asyncio.wait([self._start_walk(ino, self._fetch_chunks(ino, is_requested=True))])
         directory = self._dirs.get(ino)
         return list(directory.names.values()) if directory is not None and directory.complete else None
 
@@ -440,29 +465,33 @@ class Listings:
 
     async def _walk(self, ino: int) -> None:
         """Fetch the rest of a directory, and then the first page of each subdirectory."""
-        await self._fetch_chunks(ino, lambda: self._looks_ahead)
+        await self._fetch_chunks(ino)
         waiting = self._ahead.progress(ino).subdirectories
         while waiting and self._looks_ahead:
             child = waiting.pop(0)
             # Without attributes it may be leased to another mount by now.
             if not self._ahead.progress(child).cursor and self._attrs.get(child) is not None:
-                await self._fetch_chunks(child, lambda: self._looks_ahead, 1)
+                await self._fetch_chunks(child, 1)
 
-    async def _fetch_chunks(self, ino: int, goes_on: Callable[[], bool], pages: int = _WALK_PAGES_MAX) -> None:
-        """Read pages with the files' first chunks. They also extend the cached listing, if that ends where they begin."""
+    async def _fetch_chunks(self, ino: int, pages: int = _WALK_PAGES_MAX, *, is_requested: bool = False) -> None:
+        """Read pages with the files' first chunks. They also extend the cached listing, if that ends where they begin.
+        `is_requested`: the caller needs them all, so they take no credit."""
         try:
             for _ in range(pages):
                 after = self._ahead.progress(ino).cursor
-                if after == END or not goes_on():
+                if after == END or not (self._has_capacity if is_requested else self._looks_ahead):
                     return
                 directory = self._dirs.at(ino)
+                on_credit = 0 if is_requested else self._credit.next_page(directory.credit)
+                if not (is_requested or on_credit or directory.page):
+                    return
                 if directory.page is None and directory.cursor == after:
-                    self._start_page(directory, first_chunks=True)
+                    self._start_page(directory, first_chunks=True, on_credit=on_credit)
                 if directory.page is not None:
                     await self.page(directory, raising=True)
                     continue
                 tick = self._attrs.tick
-                for entry in (await self._read_page(ino, after, True)).entries:
+                for entry in (await self._read_page(directory, after, True, on_credit)).entries:
                     if entry.first_chunk:
                         self._learn(entry.ino, entry.attr, tick)
         except FsError:

@@ -69,6 +69,8 @@ class Namespace:
         if ino is None and parent in self._dirs.pinned:
             ino = self._dirs.pinned[parent].get(name)
         if ino is not None and (attr := self._attrs.get(ino)) is not None:
+            if directory is not None and name in directory.prefetched:
+                self._listings.hit(directory, name)
             file = self._files.get(ino)
             return attr if file is None else file.local(attr)
         if len(name) > NAME_MAX:
@@ -84,6 +86,8 @@ class Namespace:
             item = directory.names.get(name)
             attr = None if item is None else self._attrs.get(item.ino)
             if attr is not None:
+                if name in directory.prefetched:
+                    self._listings.hit(directory, name)
                 return self._cache.local(attr)
             if item is None and directory.is_absent(name) and name not in _UNLISTED:
                 return None

@@ -1,0 +1,91 @@
+"""What a mount prefetches is bounded by what its programs use. The tests count the entries that the server sends."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable
+from pathlib import Path
+
+import pytest
+
+from keelfs.client.cache import dir_cache, lookahead
+from keelfs.client.cache.prefetch_credit import FIRST_PAGE, REFILL_PER_HIT, UNPAID_MISSES
+from keelfs.client.filesystem import FileSystem, FileSystemOptions
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.stream_peer import ino_of
+from tests.unit.client.lease_scene import Scene, scene
+
+
+class Reader:
+    """A mount that has cached nothing, and the counts of its requests and of the entries in their answers."""
+
+    def __init__(self, both: Scene) -> None:
+        self._harness, self._mount, self._counts = both.harness, both.one, Counter[str]()
+        self._send, both.one.meta.read = both.one.meta.read, self._counted
+        self.configure()
+
+    def configure(self, **options: int) -> None:
+        mount = self._mount
+        mount.fs = FileSystem(mount.meta, mount.data, FileSystemOptions(hold_after_s=3600, **options))
+        mount.fs.listings._clock = mount.fs.listings._ahead._clock = lambda: 0.0  # noqa: SLF001
+
+    async def _counted(self, request: pb.Request) -> pb.Response:
+        response = await self._send(request)
+        self._counts.update(requests=1, entries=len(response.entries))
+        return response
+
+    async def fill(self, name: str, files: int) -> list[str]:
+        peer = await self._harness.peer()
+        parent = ino_of(await peer.change(mkdir=pb.MkDir(parent=peer.root, name=name.encode(), mode=0o755)))
+        creates = [pb.Create(parent=parent, name=b"%d" % number, mode=0o644) for number in range(files)]
+        await peer.ask([pb.Request(seq=seq, create=create) for seq, create in enumerate(creates, 2)])
+        return [f"{name}/{number}" for number in range(files)]
+
+    async def use(self, paths: Iterable[str], call: str = "read") -> Counter[str]:
+        self._counts = Counter()
+        for path in paths:
+            assert await getattr(self._mount, call)(path) is not None
+            await self._mount.fs.cache.settled()
+        return self._counts
+
+
+@pytest.fixture
+async def reader(tmp_path: Path) -> AsyncIterator[Reader]:
+    async with scene(tmp_path) as both:
+        yield Reader(both)
+
+
+@pytest.mark.parametrize("shards", [128, 1024])
+async def test_a_node_that_reads_its_own_shards_does_not_list_the_others(reader: Reader, shards: int) -> None:
+    code, checkpoint = await reader.fill("code", 40), await reader.fill("checkpoint", shards)
+    await reader.use(code)  # which earns nothing in another directory
+    assert (await reader.use(checkpoint[-8:]))["entries"] <= FIRST_PAGE + 2  # those of the root
+
+
+@pytest.mark.parametrize("files", [200, pytest.param(3000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("call", ["find", "read"])
+@pytest.mark.parametrize("is_shuffled", [False, True])
+async def test_a_whole_directory_takes_few_requests(reader: Reader, files: int, call: str, is_shuffled: bool) -> None:
+    paths = await reader.fill("data", files)
+    counts = await reader.use(random.Random(1).sample(paths, files) if is_shuffled else paths, call)
+    print(files, call, is_shuffled, counts)
+    assert counts["requests"] <= UNPAID_MISSES + files // 30
+    assert counts["entries"] <= 2 * files
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("folders", [8, 16])
+async def test_a_shuffled_epoch_does_not_thrash_the_caches(reader: Reader, folders: int, monkeypatch) -> None:
+    monkeypatch.setattr(dir_cache, "_CHECK_EVERY", 50)
+    monkeypatch.setattr(lookahead, "_BYTES_MAX", 100_000)
+    reader.configure(entries_max=1000, attrs_max=800, huge_directory=750)
+    paths = [path for number in range(folders) for path in await reader.fill(f"d{number}", 400)]
+    random.Random(1).shuffle(paths)
+    await reader.use(paths[:300])
+    assert (await reader.use(paths[300:800]))["entries"] <= 500 * REFILL_PER_HIT
+
+
+async def test_without_prefetch_lookups_list_nothing(reader: Reader) -> None:
+    reader.configure(prefetch=False)
+    assert not (await reader.use(await reader.fill("data", 40)))["entries"]
