@@ -170,10 +170,10 @@ class Scene:
 
 @contextlib.asynccontextmanager
 async def scene(
-    home: Path, *, sets_aside: bool = False, buffer_bytes: int = 300 << 20, **settings: Any
+    home: Path, *, sets_aside: bool = False, watches_max: int = 100_000, buffer_bytes: int = 300 << 20, **settings: Any
 ) -> AsyncIterator[Scene]:
     """At the end, no change may be set aside unless `sets_aside`, and the server's state must be sound."""
-    async with serving(home, volume=False) as harness:
+    async with serving(home, volume=False, watches_per_stream=watches_max) as harness:
         await harness.make_volume(**settings)
         url, store = VolumeUrl.parse(f"keel://{harness.listen}/vol"), Store()
         mounts = [

@@ -160,7 +160,7 @@ async def test_the_watches_of_ended_streams_reach_no_successor() -> None:
     streams = [bare_stream(volume=1, session=at) for at in range(1, 65)]
     for stream in streams:
         interest.join(stream)
-        interest.watch(stream, 7)
+        interest.watch_inode(stream, 7)
     inode = reads.Inode._make([7] + [0] * (len(reads.Inode._fields) - 1))._replace(volume=1)
     for at, stream in enumerate(streams[:10]):
         interest.leave(stream)

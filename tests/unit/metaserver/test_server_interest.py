@@ -1,4 +1,4 @@
-"""cache_interest.py against its rule: whoever may have cached what an entry changes is told, unless it made the change itself.
+"""Invariant L11: whoever may have cached what an entry changes is told, unless it made the change itself.
 
 The model keeps, for every stream, what it was shown and has not been told to forget. After each op, what is still there
 must be the truth.

@@ -73,7 +73,7 @@ async def test_changes_show(fs: FileSystem, meta: LocalMeta, how: str) -> None:
 
 async def test_no_name_is_pinned_of_a_directory_that_another_mount_leases(fs: FileSystem, meta: LocalMeta) -> None:
     meta.foreign(unlink=pb.Unlink(parent=ROOT, name=b"0"), told=False)
-    fs.cache.notified(pb.Notification(inval_directory={"ino": ROOT}))
+    fs.cache.forget(pb.WatchEnded(ino=ROOT, entries=True))
     assert await lookup(fs, ROOT, b"0") is None
 
 

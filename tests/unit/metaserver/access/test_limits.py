@@ -23,7 +23,7 @@ from keelfs.metaserver.serving import attachments
 from keelfs.metaserver.serving.changes import RESULTS_MAX
 from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.session import budgets, lock_counts, open_files, sessions, turns
-from keelfs.metaserver.session.endings import OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED
+from keelfs.metaserver.session.endings import OVERFULL, SLOW, UNACKNOWLEDGED
 from keelfs.metaserver.session.outbox import BACKLOG_PAUSE_BYTES, Outbox
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.session.turns import SHARED, Lane, Share
@@ -245,15 +245,17 @@ async def test_open_files_and_locks_are_summed_up(site: Site, monkeypatch: pytes
     assert not (await second.create(b"again")).errno
 
 
-async def test_the_largest_stream_of_an_identity_ends(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_largest_streams_of_an_identity_pay_for_its_excess(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     watching, deaf, modest = await site.mounted("a"), await site.client("a").peer(), await site.client("a").peer()
     await watching.change(mkdir=pb.MkDir(parent=watching.root, name=b"d"))
     await modest.lookup(b"none")
     monkeypatch.setattr(budgets, "WATCHES_MAX", 2)
     live(site, deaf).stream.lane.buffer(2 * turns.MEMORY_MAX)
     await survey(site)
-    assert [(await one.ending())[2] for one in (watching, deaf)] == [OVERWATCHED.detail, OVERFULL.detail]
+    assert (await deaf.ending())[2] == OVERFULL.detail
+    await watching.until(lambda: any(note.HasField("watch_ended") for note in watching.notes))
     assert not (await modest.lookup(b"d")).errno
+    assert not modest.notes
 
 
 async def test_numbers_and_seqs_are_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -344,7 +344,7 @@ async def test_changes_outside_are_not_announced(scene: Scene) -> None:
         await sample(scene.admin, SECRET, scene.own.dir)
         notes = await notifications(eve)
         assert {note.inval_entry.name for note in notes} == {b"", b"dir"}
-        assert scene.own.dir in [note.inval_directory.ino for note in notes], "its listing would be stale if it came back"
+        assert scene.own.dir in [note.watch_ended.ino for note in notes], "its listing would be stale if it came back"
         await sample(scene.admin, b"later", scene.own.dir)
         assert await notifications(eve) == []
 
@@ -352,7 +352,10 @@ async def test_changes_outside_are_not_announced(scene: Scene) -> None:
 async def test_too_many_watches_do_not_subscribe_to_the_whole_volume(scene: Scene) -> None:
     peer = await scene.site.client("eve").peer(subdir=b"home")
     await peer.send_requests(*[pb.Request(seq=n, mkdir=pb.MkDir(parent=peer.root, name=b"%d" % n)) for n in range(1, 30)])
-    assert "too many directories" in (await peer.ending())[2]
+    await peer.until(lambda: any(note.HasField("watch_ended") for note in peer.notes))
+    await sample(scene.admin, SECRET)
+    await peer.lookup(b"29")
+    assert {note.WhichOneof("what") for note in peer.notes} == {"watch_ended"}
 
 
 # --- as another user ---

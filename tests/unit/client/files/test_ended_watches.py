@@ -1,0 +1,144 @@
+"""What a mount keeps and what it forgets when a watch ends (decision 0092, invariant L11)."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from keelfs.client.attr import Attr
+from keelfs.client.cache.attr_cache import AttrCache
+from keelfs.client.lease import demand
+from keelfs.core import footprint
+from keelfs.metaserver.serving import queries
+from keelfs.protos.attr_layout import ATTR
+from tests.kit.budget import Budget
+from tests.kit.client.kernel_calls import answer, close, names, read, walk
+from tests.kit.client.local_mount import USER, Kernel
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import Mount, Scene, change_and_look, scene
+
+FILES = [f"f{number}" for number in range(12)]
+
+
+@pytest.fixture
+async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+    """Mount `one` has a kernel, and has listed the files that `two` has written. Neither takes a lease on their directory."""
+    monkeypatch.setattr(demand.Demand, "count", lambda *_, **__: 0)
+    async with scene(tmp_path) as made:
+        for name in FILES:
+            await made.two.write(name, b"old")
+        made.one.fs.attach_kernel(Kernel())
+        made.one.fs.cache.late_holds._after_s = 3600
+        await walk(made.one.fs, made.one.fs.root)
+        yield made
+
+
+def use_up_credit(both: Scene) -> None:
+    """Let the next change in the root end its watches."""
+    both.harness.server.leader_state.tables.interest._table.of(both.one.fs.root).credit = 0
+
+
+async def open_file(mount: Mount, name: str):
+    ino = await mount.ino(name)
+    return ino, await answer(mount.fs.io.open(ino, os.O_RDONLY, USER))
+
+
+async def epoch(mount: Mount) -> list[bool]:
+    """Open each file. Returns whether the kernel may keep its pages."""
+    kept = []
+    for name in FILES:
+        ino, opened = await open_file(mount, name)
+        kept.append(opened.keep_cache)
+        await close(mount.fs, ino, opened.fh)
+    return kept
+
+
+async def test_a_new_file_costs_a_reader_of_its_directory_no_request(both: Scene) -> None:
+    await epoch(both.one)
+    await both.two.write("new.tmp", b"new")
+    await both.two.rename("new.tmp", "new")
+    last_id = both.one.meta.session.last_id
+    assert all(await epoch(both.one))
+    assert await both.one.find("missing") is None
+    assert both.one.meta.session.last_id == last_id
+
+
+async def test_closed_files_keep_their_pages_unless_they_have_changed(both: Scene) -> None:
+    await epoch(both.one)
+    use_up_credit(both)
+    await both.two.write("new")
+    await both.two.write("f0", b"longer")
+    assert both.one.fs.cache.kernel.directories == [both.one.fs.root]
+    assert await epoch(both.one) == [name != "f0" for name in FILES]
+    assert await both.one.read("f0") == b"longer"
+
+
+async def test_open_files_keep_their_pages_until_they_change(both: Scene) -> None:
+    (first, _), (second, _) = await open_file(both.one, "f0"), await open_file(both.one, "f1")
+    invalidated = both.one.fs.cache.kernel.inodes
+    use_up_credit(both)
+    await both.two.write("f0", b"more", os.O_APPEND)
+    assert {ino for ino, data in invalidated if data} == {first}
+    await both.two.write("f1", b"more", os.O_APPEND)
+    assert {ino for ino, data in invalidated if data} == {first, second}
+
+
+async def test_a_cached_open_survives_the_removal_that_ends_the_watch(both: Scene) -> None:
+    """L6."""
+    await epoch(both.one)
+    ino, opened = await open_file(both.one, "f0")
+    later = await both.two.ino("f1")
+    use_up_credit(both)
+    for name in ("f0", "f1"):
+        await both.two.unlink(name)
+    await until(lambda: footprint.find(both.harness.server.store, later) is None)
+    assert await read(both.one.fs, ino, opened.fh) == b"old"
+
+
+async def test_a_listing_ends_even_if_the_watch_ends_with_every_page(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    readdir = queries.QUERIES["readdir"]
+
+    def readdir_and_evict(query, session, stream, request):
+        size = readdir(query, session, stream, request)
+        query.interest.evict({stream: 0})
+        return size
+
+    monkeypatch.setitem(queries.QUERIES, "readdir", readdir_and_evict)
+    both.two.fs.listings._page_entries = 5
+    both.two.fs.cache.dirs.forget(both.two.fs.root)
+    async with asyncio.timeout(60):
+        assert names(await walk(both.two.fs, both.two.fs.root, take=3)) == [b".", b"..", *map(str.encode, FILES)]
+
+
+async def test_a_leaseholder_that_loses_its_watch_caches_nothing_without_one(both: Scene) -> None:
+    await both.one.mkdir("d")
+    await both.one.write("d/f", b"old")
+    await both.one.sync()
+    leader = both.harness.server.leader_state
+    leader.tables.interest.evict({leader.sessions.get(both.one.meta.session_id).stream: 0})
+    await until(lambda: not leader.tables.acknowledgements.unfinished)
+    assert await both.one.find("d/f")
+    await both.two.unlink("d/f")
+    assert await both.one.find("d/f") is None
+
+
+@pytest.mark.budget(full_s=30)
+async def test_mounts_with_hardly_any_watches_stay_coherent(tmp_path: Path, budget: Budget) -> None:
+    for seed in budget.seeds():
+        async with scene(tmp_path / str(seed), watches_max=2 + seed % 8) as made:
+            for path in ("a", "a/b", "c"):
+                await made.one.mkdir(path)
+            await asyncio.gather(*(change_and_look(made, random.Random(seed * 3 + worker), worker, 40) for worker in range(3)))
+
+
+def test_the_index_of_children_is_bounded_and_complete() -> None:
+    cache = AttrCache(limit=20)
+    for ino in range(1, 1000):
+        cache.put(ino, Attr(ATTR.pack(ino, *[0] * 16, 5000 + ino % 7, 0, 0, 0, 0)), cache.tick)
+    assert sum(len(cache.drop_children(5000 + parent)) for parent in range(7)) <= 50
+    assert len(cache) == 0
