@@ -22,14 +22,13 @@ from keelfs.base.bounded import BoundedMap
 from keelfs.core import entry as ops
 from keelfs.core.declaration import Does
 from keelfs.core.entry import Item, Result
-from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.model import NAME_MAX, Inode
 from keelfs.core.operations import types_that
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import INO_BITS, is_list, number_in, split
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.acknowledgements import LISTING, SERVICE, WATCHES, Acknowledgements, Subject
-from keelfs.metaserver.session.invalidations import INVALIDATIONS, Invalidate, Invalidations, nothing
+from keelfs.metaserver.session.invalidations import INVALIDATIONS, Invalidate, Invalidations, is_removed, nothing
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.outbox import Exclusive
 from keelfs.metaserver.session.streams import Stream
@@ -277,8 +276,7 @@ class CacheInterest:
         """Record what the author can cache from the result: the operation's names, their directories, and the inodes."""
         op: Any = item.op
         parent = result.parent
-        # Under a lease, the mount has a directory watch. It drops the directory's attributes when it returns the lease.
-        if parent is not None and not item.at_ns:
+        if parent is not None:
             self.saw(author, parent)
             self.saw_name(author, parent.ino, getattr(op, "name", b""))
             if type(op) is ops.Rename:
@@ -288,8 +286,7 @@ class CacheInterest:
             self.saw_listing(author, inode.ino)  # the author knows that it is empty, without ever listing it
         for shown in (inode,) if result.other is None else (inode, result.other):
             # Under a lease, the mount forgets a file that it removes, unless that is open.
-            is_removed = not shown.nlink or shown.flags & TRASHED
-            if not (item.at_ns and is_removed) or self.on_change or self._open_files.is_open(item.session, shown.ino):
+            if not (item.at_ns and is_removed(shown)) or self.on_change or self._open_files.is_open(item.session, shown.ino):
                 self.saw(author, shown)
 
     def _await(self, invalidations: Invalidations, session: int, seq: int, exclusive: Exclusive | None = None) -> None:

@@ -14,6 +14,7 @@ from keelfs.core import entry as ops
 from keelfs.core.declaration import Does
 from keelfs.core.entry import Op, Result
 from keelfs.core.errors import CorruptState
+from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.permission import READ
 from keelfs.core.model import Inode
 from keelfs.core.operations import OPERATIONS, types_that
@@ -70,8 +71,10 @@ class Invalidations:
     def reparented(self, others: int, inode: Inode, former_parent: int, by_name: int = 0) -> None:
         """Invalidate an inode whose `parent` may have changed. `by_name`: the result of `entry` for the name that it lost."""
         self.subjects.update(((inode.ino, ATTRIBUTES), (former_parent, LISTING)))
-        # A mount that has dropped the attributes may still have a cached open to report, so all who knew the name are told.
+        # A mount that has dropped the attributes may still have a cached open to report, so it is told again.
         self.table.include(former_parent, inode.ino)
+        if is_removed(inode) and (with_pages := self.table.of(inode.ino).inode & others):
+            self.table.watch_inode(with_pages, inode.ino)
         told = self.attributes(others, inode, former_parent, by_name=by_name)
         if inode.parent != former_parent:
             self.table.include(former_parent, inode.ino)
@@ -127,6 +130,11 @@ class Invalidations:
             if keep_pages:
                 table.watch_inode(covered, ino, only_pages=True)
         return told
+
+
+def is_removed(inode: Inode) -> bool:
+    """Whether the inode has lost its last name, perhaps to the trash."""
+    return not inode.nlink or bool(inode.flags & TRASHED)
 
 
 def _sees(stream: Stream, inode: Inode, mask: int = 0) -> bool:

@@ -84,7 +84,9 @@ async def test_a_mount_that_is_back_is_not_waited_for_until_its_old_lease_ends(t
         author, gone = await harness.peer(), await reader(harness)
         await gone.close()
         making = asyncio.create_task(author.create(b"f"))
-        back = await reader(harness, session=gone.attached.session, secret=gone.attached.secret)
+        back = await harness.stranger(Reader).attach(
+            acknowledges=True, session=gone.attached.session, secret=gone.attached.secret
+        )
         assert not making.done()
         await back.send(pb.ClientFrame(renew=True))
         ino_of(await making)
@@ -102,7 +104,7 @@ async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(t
         assert (await author.change(setattr=cut, seq=author.seq)).unacknowledged, "also when it is sent again"
         waiting = asyncio.create_task(author.read(await_acknowledged=pb.AwaitAcknowledged(seq=author.seq)))
         for _ in range(2):
-            await author.lookup(b"f")
+            await author.lookup(b"unrelated")
         assert not waiting.done()
         await other.send(pb.ClientFrame(acknowledged=2))
         assert not (await waiting).errno

@@ -208,6 +208,7 @@ UNCOUNTED = {
     "metaserver/mirror/chained_feed.py": 1,
     "metaserver/replica/log_format.py": 2,
     # what the process itself or its child has encoded
+    "metaserver/serving/held_answers.py": 1,
     "metaserver/admin/dumps.py": 1,
     "metaserver/admin/scan_admin.py": 1,
     "metaserver/scans/__main__.py": 1,

@@ -269,6 +269,7 @@ async def test_others_hear_when_snapshots_come_and_go(site: Site, admin: Peer) -
     assert not await delete(admin, first)
     assert await invalidated() == {old(first, live).top}
     assert [one.name for one in (await other.read(readdir=pb.ReadDir(ino=list_of(live.top)))).entries] == [b"v2"]
+    ino_of(await other.lookup(NAME, live.top))
     assert not await delete(admin, second)
     assert await invalidated() == {NAME, b"v2", old(second, live).top}
 

@@ -165,7 +165,12 @@ async def test_a_proxy_that_is_behind_delays_no_change_and_serves_no_snapshot(cl
     with behind(proxy) as stuck:
         first.link.close()
         await until(lambda: stuck, "the answer on the next link")
-        assert not cluster.leader.server.leader_state.tables.interest._everything.get(mount.attached.volume_id)
+        assert all(
+            watches.inodes is not None
+            for watches in cluster.leader.server.leader_state.tables.interest._proxies.get(
+                mount.attached.volume_id, {}
+            ).values()
+        )
         await until(lambda: state_of(proxy)._proxied._is_behind, "the proxy notices")
         stuck[0].link.close()
         assert (await mount.ending())[1] == "no-quorum"
