@@ -61,6 +61,12 @@ def has_ended(pid: str) -> bool:
         return True
 
 
+@pytest.fixture(autouse=True)
+def own_rootdir(tmp_path: Path) -> None:
+    """Keep the inner run's cache in `tmp_path`. Otherwise pytest writes it to a shared ancestor, such as /var/tmp."""
+    (tmp_path / "pytest.ini").touch()
+
+
 @pytest.fixture
 def suite(tmp_path: Path) -> Callable[..., subprocess.Popen[str]]:
     """Starts it with one file for each text."""

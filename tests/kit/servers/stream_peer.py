@@ -173,10 +173,11 @@ class Harness:
         async with channel(self.admin, self.credentials) as opened:
             yield admin_pb2_grpc.AdminStub(opened)
 
-    async def make_volume(self, name: str = "vol", **settings: Any) -> admin_pb2.Volume:
+    async def make_volume(self, name: str = "vol", *, uid: int = 0, **settings: Any) -> admin_pb2.Volume:
+        """Create a volume whose root belongs to `uid`. The Python API acts as this process's user, who may not be root."""
         text = json.dumps({"store": "file:///tmp/nowhere"} | settings)
         async with self.admin_stub() as stub:
-            made = await stub.CreateVolume(admin_pb2.CreateVolumeRequest(name=name, settings_json=text))
+            made = await stub.CreateVolume(admin_pb2.CreateVolumeRequest(name=name, settings_json=text, uid=uid))
         assert isinstance(made, admin_pb2.Volume)
         return made
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, closing
@@ -67,7 +68,8 @@ async def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pyte
         s3 = stack.enter_context(StrictS3().running())
         served = await stack.enter_async_context(serving(tmp_path, volume=False, buckets=BucketKeys()))
         admin = stack.enter_context(closing(AdminClient(served.admin, insecure=True)))
-        made = await served.make_volume(store=place(s3), block_bytes=BLOCK, data_access=getattr(request, "param", "direct"))
+        data_access = getattr(request, "param", "direct")
+        made = await served.make_volume(uid=os.geteuid(), store=place(s3), block_bytes=BLOCK, data_access=data_access)
         await asyncio.to_thread(take_ownership_at, admin, made)
         found = Place(s3, served, admin, stack)
         await (await found.client()).makedirs("a/b")

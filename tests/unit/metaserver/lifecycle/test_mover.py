@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -96,7 +97,8 @@ async def running(home: Path, s3: StrictS3, data: bytes = DATA, **settings: obje
     ):
         url = f"keel://{harness.listen}/vol"
         if is_new:
-            made = await harness.make_volume("vol", **{"store": place(s3), "block_bytes": BLOCK, "trash_days": 1, **settings})
+            settings = {"store": place(s3), "block_bytes": BLOCK, "trash_days": 1, **settings}
+            made = await harness.make_volume("vol", uid=os.geteuid(), **settings)
             with closing(AdminClient(harness.admin, insecure=True)) as admin:
                 await asyncio.to_thread(take_ownership_at, admin, made)
             async with AsyncVolume(url, insecure=True, cache_size=0) as writer:
