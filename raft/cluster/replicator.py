@@ -379,9 +379,11 @@ class ClusterReplicator:
 
 
 @contextlib.asynccontextmanager
-async def running_alone(directory: Path, state: StateMachine) -> AsyncIterator[ClusterReplicator]:
+async def running_alone(
+    directory: Path, state: StateMachine, options: ClusterOptions | None = None
+) -> AsyncIterator[ClusterReplicator]:
     """Run the replicator of a stopped single server, for an offline tool. `state` holds the whole log when the body begins."""
-    replicator = ClusterReplicator(directory, state)
+    replicator = ClusterReplicator(directory, state, options)
     await replicator.start()
     try:
         await replicator.replayed()

@@ -34,7 +34,7 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.protos import raft_pb2
-from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
+from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator, running_alone
 from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.offline.founding import STATE_NAME
@@ -186,6 +186,7 @@ class StoppedNode:
         self.is_current = not is_node(directory)  # its cluster may have newer changes
         self._runner = asyncio.Runner()
         self._open = contextlib.ExitStack()
+        self._running = contextlib.AsyncExitStack()
         self._replicator: ClusterReplicator | None = None
         try:
             with explained(directory):
@@ -193,11 +194,8 @@ class StoppedNode:
                 self._open.callback(self._store.close)
                 if self.is_current:
                     options = ClusterOptions(raft_log=RaftLogOptions(WalOptions(segment_bytes=_SEGMENT_BYTES)))
-                    self._replicator = ClusterReplicator(
-                        directory, Applier(self._store, waived=waivers.load(directory)), options
-                    )
-                    self._runner.run(self._replicator.start())
-                    self._runner.run(self._replicator.replayed())
+                    running = running_alone(directory, Applier(self._store, waived=waivers.load(directory)), options)
+                    self._replicator = self._runner.run(self._running.enter_async_context(running))
         except BaseException:
             self.close()
             raise
@@ -226,8 +224,6 @@ class StoppedNode:
 
     def close(self) -> None:
         """Close the directory. The log contains the repairs, and the server applies them at its next start."""
-        if self._replicator is not None:
-            with contextlib.suppress(Exception):  # it never started, and that error was reported
-                self._runner.run(self._replicator.stop())
-        self._open.close()
-        self._runner.close()
+        with contextlib.closing(self._runner), self._open:
+            if self._replicator is not None:
+                self._runner.run(self._running.aclose())
