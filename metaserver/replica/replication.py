@@ -9,9 +9,8 @@ from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core.cluster import formats
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.raft.api import ClusterControl, Replicator, StateMachine
-from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator
+from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator, require_base_if_used
 from keelfs.raft.errors import ReplicationError
-from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.base import is_of_node
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import NodeIdentity
@@ -19,7 +18,6 @@ from keelfs.raft.log.raft_log import RaftLogOptions
 from keelfs.raft.log.syncer import SyncCounters
 from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.membership import Addresses, is_address
-from keelfs.raft.peer.peer_book import FILE_NAME as BOOK_NAME
 
 _SINGLE_TAIL_BYTES: Final = 8 << 20
 
@@ -44,12 +42,8 @@ class NodeReplicator(Replicator, ClusterControl, Protocol):
 def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator:
     """Create the replicator for the configured data directory, without starting it. Raises ServerError, LogCorrupt."""
     directory = config.data_dir
-    if (directory / BOOK_NAME).exists() and not (directory / BASE_NAME).exists():  # every start creates the book
-        raise ServerError(
-            f"{directory / BASE_NAME} with the members of the cluster is missing; remove this node from the cluster, and "
-            "add it again with an empty directory. If there is no other node, use `keelfs backup restore`",
-            ServerExitCode.CORRUPT,
-        )
+    if directory.is_dir():
+        require_base_if_used(RealDisk(), str(directory))
     wal = WalOptions(segment_bytes=config.log_segment_bytes)
     if not is_of_node(RealDisk(), str(directory)):
         if config.peer_listen is not None:

@@ -50,6 +50,7 @@ from keelfs.raft.membership import SINGLE_NAME, Addresses, Member, Membership, m
 from keelfs.raft.offline import diverged
 from keelfs.raft.offline.founding import found_cluster
 from keelfs.raft.peer.peer_admission import Reason
+from keelfs.raft.peer.peer_book import FILE_NAME as BOOK_NAME
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_transport import PeerTransport
 from keelfs.tls.contexts import TlsFiles
@@ -178,6 +179,7 @@ class ClusterReplicator:
         self._book = PeerBook.open(disk, self._directory)
 
     def _found_single(self) -> None:
+        require_base_if_used(self._disk, self._directory)
         member = single(load_or_create(self._disk, self._directory).node_id)
         index, options = self._state.index_applied, self._options.raft_log.wal
         found_cluster(self._disk, self._directory, member, state_index=index, options=options, housekeeper=self._housekeeper)
@@ -431,6 +433,16 @@ class _MemberRecords:
         self._is_recording_moves = False
         if isinstance(outcome, Membership):
             log.info("nodes have new addresses: %s", ", ".join(f"{one.name} at {one.client}" for one in outcome.members))
+
+
+def require_base_if_used(disk: Disk, directory: str) -> None:
+    """Raise LogCorrupt if the directory has lost its base file, without which it would pass for a new single server's."""
+    names = disk.list(directory)
+    if BOOK_NAME in names and BASE_NAME not in names:  # every start creates the book
+        raise LogCorrupt(
+            f"{os.path.join(directory, BASE_NAME)} with the members of the cluster is missing; remove this node from the "
+            "cluster, and add it again with an empty directory. If there is no other node, use `keelfs backup restore`"
+        )
 
 
 def _no_identity(disk: Disk, directory: str) -> str:

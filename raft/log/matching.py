@@ -46,7 +46,8 @@ def match(found: FoundFiles) -> RepairSteps:
     applied = found.state_index
     reset, base = _reset(found), _base(found)
     last, last_term = reset or (found.last, found.last_term)
-    advice = _SINGLE_ADVICE if found.base is not None and found.base.membership.is_single else _ADVICE
+    is_single = found.base is not None and found.base.membership.is_single
+    advice = _SINGLE_ADVICE if is_single else _ADVICE
     if found.first > applied + 1:
         raise LogCorrupt(
             f"{found.directory}: the state holds entries up to {applied}, the log begins with {found.first}: those between are "
@@ -58,6 +59,7 @@ def match(found: FoundFiles) -> RepairSteps:
             f"synced first: the disk lost acknowledged writes, or the log is an old copy. {advice}"
         )
     if last_term > found.hard_state.term:  # a term is saved before the log gets an entry of it
+        advice = "Delete only the file hard_state, which a single server can rebuild" if is_single else _ADVICE
         raise LogCorrupt(
             f"{found.directory}: the log has an entry of term {last_term}, but the last term that was saved with a vote is "
             f"{found.hard_state.term}: that file is an old copy or a new one, and votes may be forgotten. {advice}"

@@ -383,6 +383,29 @@ async def test_a_damaged_file_that_matters_only_to_other_nodes_can_be_deleted(na
     await replicator.stop()
 
 
+async def test_the_advice_for_an_old_hard_state_keeps_the_log() -> None:
+    disk = FaultyDisk()
+    await (await started(disk, Counter())).stop()
+    old_copy = atomic_file.load(disk, DIRECTORY, "hard_state", 4096)
+    assert old_copy is not None
+    await (await started(disk, Counter())).stop()
+    atomic_file.replace(disk, DIRECTORY, "hard_state", old_copy)
+    with pytest.raises(LogCorrupt, match="Delete only the file hard_state"):
+        await make(disk, Counter()).start()
+
+
+async def test_a_directory_that_lost_its_members_does_not_become_a_single_server() -> None:
+    """It may belong to a node of a larger cluster, whose log is empty after it has installed a state image."""
+    disk, state = FaultyDisk(), Counter()
+    await (await started(disk, state)).stop()
+    for name in disk.list(f"{DIRECTORY}/wal"):
+        disk.remove(f"{DIRECTORY}/wal/{name}")
+    disk.remove(f"{DIRECTORY}/base")
+    with pytest.raises(LogCorrupt, match="members of the cluster is missing"):
+        await make(disk, state).start()
+    assert "base" not in disk.list(DIRECTORY)
+
+
 async def test_it_leads_without_opening_a_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.socket", None)
     replicator = await started(FaultyDisk(), Counter())
