@@ -51,6 +51,7 @@ from keelfs.raft.membership import Membership
 from keelfs.raft.offline import survivor
 from keelfs.raft.offline.founding import FIRST_TERM, STATE_NAME, found_cluster, join_cluster
 from keelfs.raft.offline.survivor import Survivor
+from keelfs.raft.peer.peer_book import FILE_NAME as BOOK_NAME
 from keelfs.tls.certificates import CertificateError
 from keelfs.tls.contexts import own_principal, server_context
 
@@ -209,7 +210,8 @@ def begin_restore(directory: Path) -> str:
     marker = directory / UNFINISHED_NAME
     if os.path.exists(marker):  # an earlier attempt may have ended after it made the directory a node's
         with explained(directory):
-            (directory / BASE_NAME).unlink(missing_ok=True)
+            for name in (BOOK_NAME, BASE_NAME):
+                (directory / name).unlink(missing_ok=True)
     _require_no_node(directory)
     disk = RealDisk()
     path = os.fspath(directory)
