@@ -10,6 +10,7 @@ from typing import Final
 import matplotlib
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
+from matplotlib.ticker import LogLocator
 
 _COLOURS: Final = ("#1f6fb5", "#8fbce0")
 _LINE_COLOURS: Final = ("#1f6fb5", "#d9822b", "#2e8b6b")
@@ -50,11 +51,13 @@ def draw_growth(file: Path, title: str, panels: Mapping[str, Mapping[str, Mappin
         for axes, (name, series) in zip(figure.subplots(1, len(panels), squeeze=False)[0], panels.items(), strict=True):
             for (legend, costs), colour in zip(series.items(), _LINE_COLOURS, strict=False):
                 axes.loglog(list(costs), list(costs.values()), "o-", color=colour, label=legend)
+                offset = (-8, 6) if colour == _LINE_COLOURS[0] else (8, -13)  # the lines may be close
                 for nodes, cost in costs.items():
                     label = f"{cost:.2g}" if cost < 10 else f"{cost:.0f}"
-                    axes.annotate(label, (nodes, cost), (-3, 5), textcoords="offset points", ha="right", color=colour, size=9)
+                    axes.annotate(label, (nodes, cost), offset, textcoords="offset points", ha="center", color=colour, size=9)
             sizes = sorted({nodes for costs in series.values() for nodes in costs})
             axes.set_xticks(sizes, [f"{nodes:,}" for nodes in sizes])
+            axes.yaxis.set_major_locator(LogLocator(subs=(1, 3)))
             axes.yaxis.set_major_formatter("{x:g}")
             axes.minorticks_off()
             axes.margins(0.12)
