@@ -333,7 +333,7 @@ class Change(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     SEQ_FIELD_NUMBER: _builtins.int
-    EVICTED_FIELD_NUMBER: _builtins.int
+    EXCLUSIVE_FIELD_NUMBER: _builtins.int
     HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
     WORTH_FIELD_NUMBER: _builtins.int
     volume: _builtins.int
@@ -343,9 +343,9 @@ class Change(_message.Message):
     holds_follow: _builtins.bool
     """with `acknowledged`: as in ClientFrame"""
     worth: _builtins.int
-    """with `evicted`: refuse if a mount would need more requests to fill its cache again"""
+    """with `exclusive`: refuse if a mount would need more requests to fill its cache again"""
     @_builtins.property
-    def evicted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    def exclusive(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """instead of a change: the session is to get this directory, and these files, exclusively"""
 
     def __init__(
@@ -354,13 +354,13 @@ class Change(_message.Message):
         volume: _builtins.int = ...,
         session: _builtins.int = ...,
         seq: _builtins.int = ...,
-        evicted: _abc.Iterable[_builtins.int] | None = ...,
+        exclusive: _abc.Iterable[_builtins.int] | None = ...,
         holds_follow: _builtins.bool = ...,
         worth: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted", b"evicted", "holds_follow", b"holds_follow", "seq", b"seq", "session", b"session", "volume", b"volume", "worth", b"worth"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "holds_follow", b"holds_follow", "seq", b"seq", "session", b"session", "volume", b"volume", "worth", b"worth"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

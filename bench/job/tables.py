@@ -65,7 +65,8 @@ class Result(NamedTuple):
         if self.system == JUICEFS:
             return [*times, "", "", ""]
         changes = sum(sample.changes for sample in self.samples)
-        invalidations = f"{self.counts(f'{NOTIFICATION}inval').total() / changes:.1f}" if changes else ""
+        received = sum(self.counts(NOTIFICATION + kind).total() for kind in ("inval", "watch_ended"))
+        invalidations = f"{received / changes:.1f}" if changes else ""
         return [*times, f"{self.per_rank(self.counts(REQUEST).total()):.1f}", invalidations, disconnected]
 
 

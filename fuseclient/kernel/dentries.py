@@ -88,6 +88,9 @@ class Dentries:
             if identity & 0xF == _DIRECTORY:
                 self._places[ino] = (parent, name)
 
+    def inodes_in(self, directory: int) -> list[int]:
+        return [ino for ino, _, _ in self._names.get(directory, {}).values()]
+
     def place_elsewhere(self, ino: int, parent: int) -> Place | None:
         """The name that the kernel has for a directory, unless it is in this parent."""
         place = self._places.get(ino)

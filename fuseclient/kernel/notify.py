@@ -291,6 +291,8 @@ class KernelNotifier:
 
     def expire_directory(self, ino: int) -> None:
         self.invalidated.mark_all()  # an answer under way may describe any of its entries
+        if self._dentries is not None:  # the client invalidates only the inodes that it has cached itself
+            self.old_acls.update(filter(self._nodes.__contains__, self._dentries.inodes_in(ino)))
         if self._directory_changes(ino):
             self._expire_names(ino)
 

@@ -37,9 +37,9 @@ from keelfs.protos import meta_pb2
 
 #: A session with more directories must return them all. Mounts stay well below this.
 HELD_MAX: Final = 40_000
-#: Of one grant.
+#: That come with one lease.
 ENTRIES_MAX: Final = 20_000
-#: A lease may cost each other mount a request for each entry that it is worth to its holder, and at least so many.
+#: Even the smallest lease may empty the cache of another mount, if that can fill it again with so many requests.
 _WORTH_MIN: Final = 128
 #: Collecting records for one stream takes at most this share of the leader's time, averaged over CREDIT_S.
 SHARE: Final = 0.25

@@ -305,18 +305,18 @@ class ProxiedSessions:
             answer = link_pb2.Change(volume=change.volume, session=change.session, seq=change.seq, holds_follow=holds_follow)
             uplink.link.send(acknowledged=answer)
 
-        if not change.evicted and change.seq < 0:
+        if not change.exclusive and change.seq < 0:
             self._acknowledgements.when_acknowledged(None, [SERVICE], partial(acknowledge, False))
             return
-        if not change.evicted:
+        if not change.exclusive:
             self._acknowledgements.answer(change.session, change.seq, partial(acknowledge, False))
             return
-        for ino in change.evicted:
+        for ino in change.exclusive:
             uplink.shared.pop(ino, None)
         directory = None
         with contextlib.suppress(CorruptState):
-            files = footprint.find_all(self._txn, change.evicted[1:])
-            directory = footprint.find(self._txn, change.evicted[0])
+            files = footprint.find_all(self._txn, change.exclusive[1:])
+            directory = footprint.find(self._txn, change.exclusive[0])
         if directory is None:
             acknowledge(True)  # the leader refuses the lease then
         else:

@@ -20,6 +20,7 @@ from keelfs.core.entry import (
     AllocateIds,
     Clone,
     CommitSlices,
+    CompactChunk,
     Item,
     MkDir,
     NoteReads,
@@ -285,14 +286,10 @@ class LoggedChanges:
             return  # the session has expired first; the client sends the change again when it has woken the session
         if not self.acknowledgements.is_unacknowledged(item.session, item.seq):
             self._return_result(stream, request_id, item, outcome)
-            if (
-                (outcome.errno or outcome.existed)
-                and not item.at_ns
-                and type(item.op) in _REVEALING
-                and not changes_data(item.op)
-            ):
-                hold_last_answer(self.acknowledgements, stream, item.op)
-        elif changes_data(item.op):
+            may_reveal = (outcome.errno or outcome.existed) and type(item.op) in _REVEALING
+            if may_reveal and not item.at_ns and not changes_data(item.op):
+                hold_last_answer(self.acknowledgements, self.queries.txn, stream, item.op)
+        elif changes_data(item.op) or type(item.op) is CompactChunk:  # the mount may hold pages that it has to drop
             self._return_result(stream, request_id, item, outcome)
             stream.frame.responses[-1].unacknowledged = True
         else:

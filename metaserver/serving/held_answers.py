@@ -10,7 +10,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
 
+from keelfs.core import footprint
+from keelfs.core.errors import CorruptState
 from keelfs.core.model import NAME_MAX
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.session.acknowledgements import ATTRIBUTES, LISTING, Subject
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2
@@ -36,21 +39,29 @@ def subjects_of(message: Any, response: meta_pb2.Response) -> list[Subject]:
     if ino := getattr(message, "ino", 0):
         subjects.append((ino, LISTING if isinstance(message, meta_pb2.ReadDir) else ATTRIBUTES))
     for parent, name in (("parent", "name"), ("parent2", "name2")):
-        if directory := getattr(message, parent, 0):
-            subjects.append((directory, getattr(message, name, b"")[: NAME_MAX + 1]))
+        if (directory := getattr(message, parent, 0)) and b"/" not in (entry := getattr(message, name, b"")[: NAME_MAX + 1]):
+            subjects.append((directory, entry))
     return subjects
 
 
-def hold_last_answer(changes: PendingChanges, stream: Stream, message: Any) -> bool:
+def hold_last_answer(changes: PendingChanges, txn: ReadTxn, stream: Stream, message: Any) -> bool:
     """Take the last answer out of the stream's frame if it has to wait, and return whether it does."""
     responses = stream.frame.responses
     subjects = subjects_of(message, responses[-1])
-    if not changes.is_pending(subjects):
+    if not changes.is_pending(subjects) or (responses[-1].errno and _names_other_volume(txn, stream, subjects)):
         return False
     encoded = responses.pop().SerializeToString()
     stream.lane.suspend(len(encoded) + _HELD_BYTES)
     changes.when_acknowledged(stream, subjects, partial(_send, stream, encoded))
     return True
+
+
+def _names_other_volume(txn: ReadTxn, stream: Stream, subjects: list[Subject]) -> bool:
+    """Whether a refused request names an inode of another volume, about which even a delay must tell nothing."""
+    try:
+        return any(inode.volume != stream.volume for inode in footprint.find_all(txn, [ino for ino, _ in subjects]))
+    except CorruptState:
+        return True
 
 
 def _send(stream: Stream, encoded: bytes) -> None:

@@ -127,7 +127,8 @@ class Queries:
         except CorruptState as damage:
             del responses[before:]
             wire.encode_error(stream.frame, request.id, self.damaged(session, kind, damage))
-        is_held = kind in MAY_WAIT and not request.at_once and hold_last_answer(self.pending, stream, getattr(request, kind))
+        may_wait = kind in MAY_WAIT and not request.at_once
+        is_held = may_wait and hold_last_answer(self.pending, self.txn, stream, getattr(request, kind))
         if size is not None and not is_held:
             stream.account(size)
 

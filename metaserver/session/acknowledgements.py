@@ -31,8 +31,8 @@ SLOW_S: Final = 0.5
 #: What a change concerns: a directory and a name, or an inode and one of the following, which cannot be names.
 Subject = tuple[int, bytes]
 ATTRIBUTES: Final = b"/attributes"  # including the contents, but not what a directory's entries change
-TIMES: Final = b"/times"  # part of every change of the inode
-LISTING: Final = b"/listing"  # any entry of a directory, or its attributes. Changes that share only this are independent
+ANY_CHANGE: Final = b"/any"  # of the inode, even of only a directory's times
+LISTING: Final = b"/listing"  # a directory's entries and their inodes. Changes that share only this are independent
 WATCHES: Final = b"/watches"  # watches on the inode have ended
 #: Of each change without a seq. A proxy has no other way to find such a change.
 SERVICE: Final[Subject] = (0, LISTING)

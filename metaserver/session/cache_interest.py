@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -33,6 +34,7 @@ from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.outbox import Exclusive
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.session.watches import ProxyWatches, WatchTable, slots
+from keelfs.protos.session_limits import HELD_MAX
 
 #: A directory is contended for so long after another session has changed a name in it.
 CONTENDED_S: Final = 2.0
@@ -157,12 +159,14 @@ class CacheInterest:
         self.saw(stream, inode)
 
     def watch_inode(self, stream: Stream, ino: int) -> None:
-        """Like `saw`, but the watch outlasts that of the inode's directory."""
+        """Like `saw`, but the watch outlasts that of the inode's directory. This is for open files."""
+        # The mount would ask again at once for an evicted watch on an open file, so these must not cause evictions.
+        stream.extra_watches = min(stream.extra_watches + 1, HELD_MAX)
         self._watch_inode(stream, ino, 0)
 
     def saw_name(self, stream: Stream, directory: int, name: bytes, inode: Inode | None = None) -> None:
         """Record that the stream was told whether a name exists. `inode`: what a lookup has found."""
-        if self._needs_own_watch(stream, directory):
+        if not self._watch_in_bulk(stream, directory):
             table, is_watched = self._table, self._table.of(directory).directory & stream.bit
             if not is_watched and self._is_contended(directory, stream.session):
                 table.watch_name(stream.bit, directory, name[: NAME_MAX + 1])
@@ -174,7 +178,7 @@ class CacheInterest:
 
     def saw_listing(self, stream: Stream, directory: int, linked: Iterable[int] = ()) -> None:
         """Record that the stream may know any entry of a directory. `linked`: the inodes among them with another `parent`."""
-        if self._needs_own_watch(stream, directory):
+        if not self._watch_in_bulk(stream, directory):
             self._table.watch_directory(stream.bit, directory, credit=1)
             linked = (*linked, *self._table.of(directory).excluded)
             self._enforce_limit(stream)
@@ -183,18 +187,18 @@ class CacheInterest:
 
     def _watch_inode(self, stream: Stream, ino: int, parent: int) -> None:
         is_covered = not ino >> INO_BITS and self._table.of(parent).covering(ino) & stream.bit
-        if not is_covered and self._needs_own_watch(stream, ino, parent):
+        if not is_covered and not self._watch_in_bulk(stream, ino, parent):
             self._table.watch_inode(stream.bit, ino)
             self._enforce_limit(stream)
 
-    def _needs_own_watch(self, stream: Stream, ino: int, parent: int = 0) -> bool:
-        """Return False if a watch on a whole snapshot or a proxy's watch will do, and add that one."""
+    def _watch_in_bulk(self, stream: Stream, ino: int, parent: int = 0) -> bool:
+        """Watch the inode as part of a snapshot, or through the stream's proxy. False: it needs an entry in the table."""
         if ino >> INO_BITS and not is_list(ino):
             self._watch_snapshot(stream, ino >> INO_BITS)
-            return False
+            return True
         if not stream.bit and (proxy := self._proxy_of(stream)):
             proxy.add(ino, parent)
-        return bool(stream.bit)
+        return not stream.bit
 
     def _watch_snapshot(self, stream: Stream, slot: int) -> None:
         ino = _whole_snapshot(stream.volume, slot)
@@ -208,8 +212,8 @@ class CacheInterest:
         return self._acknowledgements.clock() < changed_s + CONTENDED_S
 
     def _enforce_limit(self, stream: Stream) -> None:
-        if self._table.counts[stream.slot] > self._watches_max:
-            self.evict({stream: self._watches_max - self._watches_max // _BATCH_SHARE})
+        if self._table.counts[stream.slot] > (limit := self._watches_max + stream.extra_watches):
+            self.evict({stream: limit - self._watches_max // _BATCH_SHARE})
 
     def evict(self, limits: Mapping[Stream, int]) -> None:
         """End the oldest watches of these streams, until each has at most its limit."""
@@ -232,9 +236,9 @@ class CacheInterest:
         # The operation did not name these, so its author is told too.
         for directory, name in result.arrivals:
             if not self._is_unseen_trash(item, directory):
-                self._invalidations(directory.volume).entry(self._volumes.get(directory.volume, 0), directory, name)
+                self._invalidations(directory.volume).name_changed(self._volumes.get(directory.volume, 0), directory, name)
         for survivor, parent in result.survivors:
-            self._invalidations(survivor.volume).reparented(self._volumes.get(survivor.volume, 0), survivor, parent)
+            self._invalidations(survivor.volume).parent_changed(self._volumes.get(survivor.volume, 0), survivor, parent)
         author = self._sessions.get(item.session)
         if (inode := result.inode) is not None:
             others = self._volumes.get(inode.volume, 0) & ~(0 if author is None else author.bit)
@@ -285,8 +289,10 @@ class CacheInterest:
         if type(op) is ops.MkDir:
             self.saw_listing(author, inode.ino)  # the author knows that it is empty, without ever listing it
         for shown in (inode,) if result.other is None else (inode, result.other):
+            if not item.at_ns and parent is not None and (result.parent2 is not None or shown.parent != parent.ino):
+                self._watch_inode(author, shown.ino, 0)  # until it has the answer, it would not know which watch covers it
             # Under a lease, the mount forgets a file that it removes, unless that is open.
-            if not (item.at_ns and is_removed(shown)) or self.on_change or self._open_files.is_open(item.session, shown.ino):
+            elif not (item.at_ns and is_removed(shown)) or self.on_change or self._open_files.is_open(item.session, shown.ino):
                 self.saw(author, shown)
 
     def _await(self, invalidations: Invalidations, session: int, seq: int, exclusive: Exclusive | None = None) -> None:
@@ -297,6 +303,9 @@ class CacheInterest:
             earlier.append((exclusive.inodes[0], LISTING))
         moved = [ino for ino, _, _ in invalidations.moved]
         acknowledgements.notified(session, seq, invalidations.notified, exclusive, moved, subjects, earlier)
+        if (author := self._sessions.get(session)) is not None and author in invalidations.notified:
+            # A change does not wait for its own author, but later ones must.
+            self._await(replace(invalidations, notified={author}, moved=[]), 0, next(acknowledgements.own_seqs))
         if not acknowledgements.is_unacknowledged(session, seq):
             return
         for ino, sessions in invalidations.ended:
@@ -354,7 +363,9 @@ class CacheInterest:
         if leaseholder is not None:
             self.saw_listing(leaseholder, directory.ino)
         for inode in (directory, *files) if others or invalidations.proxies else ():
-            invalidations.attributes(others, inode, inode.parent)
+            invalidations.notify_watchers(others, inode, inode.parent)
+        if leaseholder is not None:  # it keeps the attributes even if the lease is refused
+            self.saw(leaseholder, directory)
         seq = next(self._acknowledgements.own_seqs)
         self._await(invalidations, session, seq, Exclusive([inode.ino for inode in (directory, *files)], worth))
         self._acknowledgements.then(session, seq, lambda holds_s: then(holds_s > 0))

@@ -18,7 +18,7 @@ from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.permission import READ
 from keelfs.core.model import Inode
 from keelfs.core.operations import OPERATIONS, types_that
-from keelfs.metaserver.session.acknowledgements import ATTRIBUTES, LISTING, TIMES, WATCHES, Subject
+from keelfs.metaserver.session.acknowledgements import ANY_CHANGE, ATTRIBUTES, LISTING, WATCHES, Subject
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.session.watches import ProxyWatches, WatchTable, slots
 
@@ -41,7 +41,7 @@ class Invalidations:
     #: The inodes on which watches have ended without naming what they covered, each with the sessions that had them.
     ended: list[tuple[int, set[int]]] = field(default_factory=list)
 
-    def entry(self, others: int, directory: Inode, name: bytes) -> int:
+    def name_changed(self, others: int, directory: Inode, name: bytes) -> int:
         """Invalidate a name, and the times of its directory. Returns the streams that had a watch on just this name."""
         ino = directory.ino
         self.subjects.update(((ino, name), (ino, LISTING)))
@@ -55,30 +55,30 @@ class Invalidations:
             else:
                 outside |= stream.bit
         self.end_watches(outside, ino)
-        self.attributes(others, directory, directory.parent)
+        self.notify_watchers(others, directory, directory.parent)
         return by_name & ~outside
 
-    def inode(self, others: int, inode: Inode, *, data: bool = False) -> None:
+    def inode_changed(self, others: int, inode: Inode, *, data: bool = False) -> None:
         """Invalidate an inode's attributes, and with `data` its contents."""
         self.subjects.update(((inode.ino, ATTRIBUTES), (inode.parent or inode.ino, LISTING)))
-        self.attributes(others, inode, inode.parent, data=data)
+        self.notify_watchers(others, inode, inode.parent, data=data)
 
-    def new_child(self, others: int, inode: Inode) -> None:
+    def child_added(self, others: int, inode: Inode) -> None:
         """Record that no other stream can have cached this inode under a watch on its parent."""
         if self.table.of(inode.parent).directory & others:
             self.table.exclude(inode.parent, inode.ino)
 
-    def reparented(self, others: int, inode: Inode, former_parent: int, by_name: int = 0) -> None:
-        """Invalidate an inode whose `parent` may have changed. `by_name`: the result of `entry` for the name that it lost."""
+    def parent_changed(self, others: int, inode: Inode, former_parent: int, by_name: int | None = None) -> None:
+        """Invalidate an inode whose `parent` may have changed. `by_name`: from `name_changed`, if it has lost a name."""
         self.subjects.update(((inode.ino, ATTRIBUTES), (former_parent, LISTING)))
         # A mount that has dropped the attributes may still have a cached open to report, so it is told again.
         self.table.include(former_parent, inode.ino)
         if is_removed(inode) and (with_pages := self.table.of(inode.ino).inode & others):
             self.table.watch_inode(with_pages, inode.ino)
-        told = self.attributes(others, inode, former_parent, by_name=by_name)
+        told = self.notify_watchers(others, inode, former_parent, by_name=by_name)
         if inode.parent != former_parent:
             self.table.include(former_parent, inode.ino)
-            self.new_child(others, inode)
+            self.child_added(others, inode)
         for watches in self.proxies.values():
             if watches.covers(former_parent):
                 watches.add(inode.ino, inode.parent)
@@ -87,10 +87,11 @@ class Invalidations:
 
     def end_watches(self, streams: int, ino: int) -> None:
         """Have these streams forget an inode and, for a directory, its entries and their attributes."""
-        if not streams:
-            return
-        with_entries = self.table.of(ino).of_entries
-        self.table.end_all_watches(streams, ino)
+        if streams:
+            self._announce_end(streams, ino, self.table.of(ino).of_entries)
+            self.table.end_all_watches(streams, ino)
+
+    def _announce_end(self, streams: int, ino: int, with_entries: int) -> None:
         self.subjects.add((ino, WATCHES))
         told = [self.streams[slot] for slot in slots(streams)]
         for stream in told:
@@ -101,21 +102,25 @@ class Invalidations:
     def _charge(self, streams: int, directory: int) -> int:
         """Pay for an invalidation to each of these directory watches, or else end them. Returns those that remain."""
         if streams and not self.table.spend_credit(directory, streams.bit_count()):
-            self.end_watches(streams, directory)
+            self._announce_end(streams, directory, streams)
+            self.table.end_directory_watches(streams, directory)
             return 0
         return streams
 
-    def attributes(self, others: int, inode: Inode, parent: int, *, data: bool = False, by_name: int = 0) -> list[Stream]:
+    def notify_watchers(
+        self, others: int, inode: Inode, parent: int, *, data: bool = False, by_name: int | None = None
+    ) -> list[Stream]:
         """Send InvalInode to the watchers of an inode, and to those of `parent` that cover it. Returns who was told."""
         table, ino, keep_pages = self.table, inode.ino, inode.is_reg and not data
-        self.subjects.add((ino, TIMES))
+        self.subjects.add((ino, ANY_CHANGE))
         self.watched.update((ino, parent))
         covered = self._charge(table.of(parent).covering(ino) & others, parent)
         direct = table.end_inode_watches(others, ino, keep_pages=keep_pages)
-        saw_it_leave = covered | by_name if parent != inode.parent else 0
+        # `name_changed` has checked that the grants of these streams show the directory, which the inode may have left.
+        saw_it_leave = covered | by_name if by_name is not None and parent != inode.parent else 0
         told = [proxy for proxy, watches in self.proxies.items() if watches.covers(ino, parent, inode.parent)]
         outside = 0
-        for slot in slots(covered | direct | by_name):
+        for slot in slots(covered | direct | (by_name or 0)):
             stream = self.streams[slot]
             if saw_it_leave & stream.bit or _sees(stream, inode):
                 stream.notify_inode(ino, data)
@@ -156,55 +161,55 @@ class _Named(Protocol):
     name: bytes
 
 
-def nothing(invalidate: Invalidations, others: int, op: Op, result: Result) -> None:
+def nothing(invalidations: Invalidations, others: int, op: Op, result: Result) -> None:
     """Send nothing: no other stream can have cached the inode, or it has not changed. Only the author gets its attributes."""
 
 
-def _made(invalidate: Invalidations, others: int, op: _Named, result: Result) -> None:
+def _made(invalidations: Invalidations, others: int, op: _Named, result: Result) -> None:
     assert result.inode is not None
     if not result.existed and result.parent is not None:
-        invalidate.entry(others, result.parent, op.name)
-        invalidate.new_child(others, result.inode)
+        invalidations.name_changed(others, result.parent, op.name)
+        invalidations.child_added(others, result.inode)
 
 
-def _linked(invalidate: Invalidations, others: int, op: _Named, result: Result) -> None:
+def _linked(invalidations: Invalidations, others: int, op: _Named, result: Result) -> None:
     assert result.inode is not None
     if result.parent is not None:
-        invalidate.entry(others, result.parent, op.name)
+        invalidations.name_changed(others, result.parent, op.name)
     if result.former_parent:
-        invalidate.reparented(others, result.inode, result.former_parent)
+        invalidations.parent_changed(others, result.inode, result.former_parent)
     else:
-        invalidate.inode(others, result.inode)
+        invalidations.inode_changed(others, result.inode)
 
 
-def _removed(invalidate: Invalidations, others: int, op: _Named, result: Result) -> None:
+def _removed(invalidations: Invalidations, others: int, op: _Named, result: Result) -> None:
     assert result.inode is not None
-    by_name = invalidate.entry(others, result.parent, op.name) if result.parent is not None else 0
-    invalidate.reparented(others, result.inode, op.parent, by_name)
+    by_name = invalidations.name_changed(others, result.parent, op.name) if result.parent is not None else 0
+    invalidations.parent_changed(others, result.inode, op.parent, by_name)
 
 
-def _renamed(invalidate: Invalidations, others: int, op: ops.Rename, result: Result) -> None:
+def _renamed(invalidations: Invalidations, others: int, op: ops.Rename, result: Result) -> None:
     assert result.inode is not None
     by_name = by_name2 = 0
     if result.parent is not None:
         # The new name first: the kernel invalidates names in order, and a program that misses the old one looks for the new
         # one.
-        by_name2 = invalidate.entry(others, result.parent2 or result.parent, op.name2)
-        by_name = invalidate.entry(others, result.parent, op.name)
-    invalidate.reparented(others, result.inode, op.parent, by_name)
+        by_name2 = invalidations.name_changed(others, result.parent2 or result.parent, op.name2)
+        by_name = invalidations.name_changed(others, result.parent, op.name)
+    invalidations.parent_changed(others, result.inode, op.parent, by_name)
     if result.other is not None:
-        invalidate.reparented(others, result.other, op.parent2, by_name2)
+        invalidations.parent_changed(others, result.other, op.parent2, by_name2)
 
 
-def _changed(invalidate: Invalidations, others: int, op: Op, result: Result) -> None:
+def _changed(invalidations: Invalidations, others: int, op: Op, result: Result) -> None:
     assert result.inode is not None
-    invalidate.inode(others, result.inode, data=changes_data(op))
+    invalidations.inode_changed(others, result.inode, data=changes_data(op))
 
 
-def _attached(invalidate: Invalidations, others: int, op: ops.SetJunction, result: Result) -> None:
+def _attached(invalidations: Invalidations, others: int, op: ops.SetJunction, result: Result) -> None:
     assert result.parent is not None
-    invalidate.entry(others, result.parent, op.name)
-    _changed(invalidate, others, op, result)
+    invalidations.name_changed(others, result.parent, op.name)
+    _changed(invalidations, others, op, result)
 
 
 def changes_data(op: Op) -> bool:

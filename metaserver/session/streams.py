@@ -96,6 +96,7 @@ class Stream(Outbox):
         self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.token, throttle)
         self.slot = 0  # identifies the stream in the table of watches (watches.py)
         self.bit = 0  # 1 << slot
+        self.extra_watches = 0  # beyond the usual limit, for open files
         self.watcher: Stream | None = None  # stands for it in that table, if it comes through a proxy
         self.process = 0  # as in Attach
         self.proxy = ""  # the name of that node

@@ -41,14 +41,12 @@ class Watchers:
     credit: int = 0  # the invalidations that the directory watches may still cause together
     excluded: tuple[int, ...] = ()  # children that have changed lately, which the directory watches do not cover
     names: dict[bytes, int] | None = None
+    any_name: int = 0  # all streams in `names`, and some that have been there
 
     @property
     def of_entries(self) -> int:
         """The streams that may have cached any of the directory's names."""
-        streams = self.directory
-        for of_name in self.names.values() if self.names else ():
-            streams |= of_name
-        return streams
+        return self.directory | self.any_name
 
     def covering(self, child: int) -> int:
         """The streams whose directory watches cover a child."""
@@ -98,6 +96,7 @@ class WatchTable:
         self._name_count += not before
         self._count(stream & ~before, 1)
         watchers.names[name] = _union(before, stream)
+        watchers.any_name = _union(watchers.any_name, stream)
 
     def watch_directory(self, stream: int, ino: int, credit: int = 0) -> None:
         watchers = self._renew(ino)
@@ -149,11 +148,12 @@ class WatchTable:
         if not names[name]:
             del names[name]
             self._name_count -= 1
+            if not names:
+                self._watchers[directory].any_name = 0
             self._drop_if_empty(directory)
         return ended
 
-    def end_all_watches(self, streams: int, ino: int) -> int:
-        """End these streams' watches of all kinds on an inode. Returns those that had any."""
+    def end_directory_watches(self, streams: int, ino: int) -> None:
         watchers = self.of(ino)
         if ended := streams & watchers.directory:
             remaining = watchers.directory ^ ended
@@ -161,13 +161,20 @@ class WatchTable:
             watchers.directory = remaining
             self._count(ended, -1)
             self._drop_if_empty(ino)
-        for name in [name for name, of_name in watchers.names.items() if of_name & streams] if watchers.names else ():
-            ended |= self.end_name_watches(streams, ino, name)
-        return ended | self.end_inode_watches(streams, ino)
+
+    def end_all_watches(self, streams: int, ino: int) -> None:
+        """End these streams' watches of all kinds on an inode. This may visit all watched names of a directory."""
+        watchers = self.of(ino)
+        if watchers.any_name & streams and watchers.names is not None:
+            watchers.any_name &= ~streams
+            for name in [name for name, of_name in watchers.names.items() if of_name & streams]:
+                self.end_name_watches(streams, ino, name)
+        self.end_directory_watches(streams, ino)
+        self.end_inode_watches(streams, ino)
 
     def remove_streams(self, streams: int) -> None:
         """End all watches of these streams. This visits the whole table."""
-        for ino in [ino for ino, of in self._watchers.items() if of.names or (of.inode | of.directory) & streams]:
+        for ino in [ino for ino, watchers in self._watchers.items() if (watchers.inode | watchers.of_entries) & streams]:
             self.end_all_watches(streams, ino)
 
     def oldest(self, excess: Mapping[int, int]) -> list[tuple[int, int]]:

@@ -31,7 +31,7 @@ _FORMER_MAX: Final = 20_000
 
 
 class AttrCache:
-    __slots__ = ("_attrs", "_children", "_indexed", "_limit", "_overtakes", "former", "pinned", "tick")
+    __slots__ = ("_attrs", "_children", "_indexed", "_limit", "_overtakes", "former", "pinned", "tick", "watch_ended_tick")
 
     def __init__(self, limit: int = LIMIT) -> None:
         self._attrs: Recent[int, Attr] = Recent(limit)
@@ -43,6 +43,7 @@ class AttrCache:
         self.former: Recent[int, Attr] = Recent(_FORMER_MAX)
         self.pinned: dict[int, bytes] = {}
         self.tick = 0  # save this when sending a request, and pass it to `put`
+        self.watch_ended_tick = 0
 
     def pin(self, ino: int) -> None:
         """Pin the attributes of a file that a program reads. Snapshots are left out: their inode numbers are used again."""
@@ -57,6 +58,8 @@ class AttrCache:
 
     def put(self, ino: int, attr: Attr, tick: int) -> Attr:
         """Cache attributes requested at `tick`. Returns the newest known ones, which may differ."""
+        if tick < self.watch_ended_tick and self._overtakes.hit(~parent_of(attr), tick):
+            self.drop(ino)
         known = self.get(ino)
         if tick != self.tick and self._overtakes.hit(ino, tick):
             if known is not None and known.raw != attr.raw and known.version <= attr.version:
@@ -100,22 +103,17 @@ class AttrCache:
         return set(children)
 
     def drop_children(self, parent: int) -> set[int]:
-        """Invalidate the inodes in a directory, and all answers under way. Returns the inodes that may have been cached."""
+        """Invalidate the inodes in a directory. Returns the inodes that may have been cached."""
         for ino in (children := self._take_children(parent)):
             self._retire(self._attrs.peek(ino))
             self._attrs.drop(ino)
             self.pinned.pop(ino, None)
-        self.distrust_answers()
         return children
 
-    def distrust_answers(self) -> None:
-        """Cache no answer that is under way."""
-        self._overtakes.mark_all()
-        self.tick = self._overtakes.tick
-
-    def may_lack_watch(self, tick: int) -> bool:
-        """Whether the watch of an answer, requested at `tick`, may have ended without naming its inode."""
-        return self._overtakes.hits_all(tick)
+    def end_watch(self, ino: int) -> None:
+        """Record the end of a watch, so that the answers under way about the inode's children are not cached."""
+        self._overtakes.mark(~ino)
+        self.tick = self.watch_ended_tick = self._overtakes.tick
 
     def fresh(self, ino: int, tick: int) -> bool:
         """Whether an answer about `ino`, requested at `tick`, is still current."""
@@ -150,7 +148,8 @@ class AttrCache:
         self.pinned.clear()
         self._children.clear()
         self._indexed = 0
-        self.distrust_answers()
+        self._overtakes.mark_all()
+        self.tick = self._overtakes.tick
 
     def __len__(self) -> int:
         return len(self._attrs)

@@ -347,7 +347,8 @@ class Attributes:
             if error.errno == errno.EOPNOTSUPP and name in ACL_NAMES:
                 # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.
                 raise FsError(errno.ENODATA) from error
-            if error.errno == errno.ENODATA and self._attrs.fresh(ino, tick) and not name.startswith(_VIRTUAL):
+            is_watched = self._attrs.fresh(ino, tick) and tick >= self._attrs.watch_ended_tick
+            if error.errno == errno.ENODATA and is_watched and not name.startswith(_VIRTUAL):
                 self._cache.xattrs.note(ino, name)
             raise
         return bytes(response.data)

@@ -7,7 +7,6 @@ file is read without a request, so the mount asks for a watch on it now, and ack
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Sequence
 from typing import Final
 
@@ -52,13 +51,15 @@ class EndedWatches:
     async def _update(self, forgotten: list[int], files: list[OpenFile]) -> None:
         cache = self._cache
         # The servers presume cached opens only until the acknowledgement (invariant L6).
-        holds = cache.late_holds.reported() if not cache.late_holds.files.keys().isdisjoint(files) else None
+        if not cache.late_holds.files.keys().isdisjoint(files):
+            cache.late_holds.report()
+        holds = [request for file in files if (request := cache.late_holds.files.get(file)) is not None]
         expiring = cache.start_now(cache.expire_attributes(forgotten), "invalidating the kernel's cache")
         await watch_again(cache, [file for file in files if not file.has_own_watch])
         if expiring is not None:
             await asyncio.wait([expiring], timeout=CACHED_S)  # by then they have expired by themselves
-        if holds is not None:
-            await holds
+        if holds:
+            await asyncio.wait(holds)
 
 
 async def watch_again(cache: MetadataCache, files: Sequence[OpenFile]) -> None:
@@ -76,9 +77,11 @@ async def watch_again(cache: MetadataCache, files: Sequence[OpenFile]) -> None:
 
     async def compare(file: OpenFile) -> None:
         data_version, file.has_own_watch = file.attr.data_version, True
-        with contextlib.suppress(FsError):  # the next read reports it
+        try:
             if (await cache.watch_file(file.ino)).data_version == data_version:
                 old_sizes.pop(file, None)
+        except FsError:  # the next read reports it
+            file.has_own_watch = False
         drop_pages(file)
 
     for file in files:

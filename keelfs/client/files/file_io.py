@@ -136,7 +136,7 @@ class FileIo:
 
     async def _ensure_watch(self, file: OpenFile, tick: int) -> None:
         """Check a file again if the kernel may keep its pages, and its watch may have ended while it was being opened."""
-        if self._attrs.may_lack_watch(tick) and self._cache.pages.get(file.ino) is not None:
+        if tick < self._attrs.watch_ended_tick and file.stale and self._cache.pages.get(file.ino) is not None:
             await watch_again(self._cache, [file])
 
     def _listed(self, attr: Attr) -> Described | None:

@@ -209,8 +209,8 @@ class MetadataCache:
     def forget(self, ended: pb.WatchEnded) -> set[int]:
         """Forget the names and attributes that a watch has covered. Returns the inodes of the entries."""
         self._changed(ino := ended.ino, False)
+        self.attrs.end_watch(ino)
         if not ended.entries:
-            self.attrs.distrust_answers()
             return set()
         self.dirs.forget(ino)
         self.xattrs.clear()
@@ -221,11 +221,11 @@ class MetadataCache:
         return children
 
     async def watch_file(self, ino: int) -> Attr:
-        """Fetch an open file's attributes, with a watch of its own. This waits for no other mount, so it can hold pages."""
+        """Fetch an open file's attributes, with a watch of its own. This waits for no other mount, so the caller may hold
+        locked pages."""
         tick = self.attrs.tick
-        return self.learn(
-            (await self.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino, own_watch=True), at_once=True))).attr, tick
-        )
+        response = await self.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino, own_watch=True), at_once=True))
+        return self.learn(response.attr, tick)
 
     def _changed(self, ino: int, data: bool) -> None:
         old_size = self.shown_size(ino) if data else 0

@@ -43,7 +43,7 @@ class WriteClasses:
             return ""
         now_s, question = asyncio.get_running_loop().time(), self._questions.get(directory)
         if question is None or now_s >= question.until_s:
-            request = pb.Request(getxattr=pb.GetXattr(ino=directory, name=ATTRIBUTE))
+            request = pb.Request(at_once=True, getxattr=pb.GetXattr(ino=directory, name=ATTRIBUTE))
             self._questions.put(directory, question := _Question(now_s + FRESH_S, self._client.read(request)))
         try:
             name = (await asyncio.shield(question.answer)).data.decode(errors="replace")

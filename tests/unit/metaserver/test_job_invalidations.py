@@ -175,3 +175,20 @@ async def test_a_change_waits_for_a_mount_that_has_not_acknowledged_the_end_of_i
     await reader.until(lambda: reader.told("watch_ended"))
     await assert_waits(reader, author, author.change(setattr=pb.SetAttr(ino=last, valid=FATTR_MODE, mode=0o600)))
     assert last not in [note.ino for note in reader.told("inval_inode")]
+
+
+async def test_no_delay_reveals_a_change_in_another_volume(site: Site) -> None:
+    await site.leader.harness.make_volume("elsewhere")
+    author, reader, spy = (
+        await site.mount(site.leader),
+        await site.mount(site.leader),
+        await Site(site.nodes, "elsewhere").mount(site.leader),
+    )
+    await reader.lookup(b"secret")
+    reader.frozen = True
+    making = asyncio.ensure_future(author.create(b"secret"))
+    await reader.until(lambda: reader.told("inval_entry"))
+    for call in (spy.lookup, spy.unlink):
+        assert (await call(b"secret", author.root)).errno == errno.ENOENT
+    reader.thaw()
+    await making

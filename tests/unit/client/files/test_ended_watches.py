@@ -1,5 +1,7 @@
 """What a mount keeps and what it forgets when a watch ends (decision 0092, invariant L11)."""
 
+# ruff: noqa: SLF001
+
 from __future__ import annotations
 
 import asyncio
@@ -98,6 +100,25 @@ async def test_a_cached_open_survives_the_removal_that_ends_the_watch(both: Scen
         await both.two.unlink(name)
     await until(lambda: footprint.find(both.harness.server.store, later) is None)
     assert await read(both.one.fs, ino, opened.fh) == b"old"
+
+
+async def test_an_open_file_stays_watched_while_its_own_rename_is_unanswered(both: Scene) -> None:
+    await both.one.mkdir("d")
+    both.one.meta.router.held.return_all()
+    ino, _ = await open_file(both.one, "f0")
+    await both.one.rename("f0", "d/f0")
+    leader = both.harness.server.leader_state
+    assert leader.tables.interest._table.of(ino).inode & leader.sessions.get(both.one.meta.session_id).stream.bit
+
+
+async def test_a_mount_whose_lease_is_refused_still_hears_of_changes_to_the_directory(both: Scene) -> None:
+    await both.two.mkdir("d")
+    ino, interest = await both.one.ino("d"), both.harness.server.leader_state.tables.interest
+    interest._table.include(both.one.fs.root)  # as after many other changes: only the root's watches cover it
+    interest._table.end_inode_watches(interest._taken, ino)
+    interest.make_exclusive(both.one.meta.session_id, footprint.find(both.harness.server.store, ino), [], 1000, lambda _: None)
+    await both.two.mkdir("d/sub")
+    assert (await both.one.find("d")).fields.nlink == 3
 
 
 async def test_a_listing_ends_even_if_the_watch_ends_with_every_page(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
