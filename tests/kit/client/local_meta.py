@@ -159,7 +159,7 @@ class LocalMeta:
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached
         self.session.id, self.session.secret = attached.session, attached.secret
         self.attachment = replace(self.attachment, limited=attached.limited)
-        self._stream.cached_opens = False  # tests deliver or lose notifications as they like
+        self._stream.cached_opens = self._stream.acknowledges = False  # tests deliver or lose notifications as they like
 
     # MetaApi
 
