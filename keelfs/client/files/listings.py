@@ -385,6 +385,8 @@ class Listings:
         if not any(self._meta.events.is_rotating.ask(directory.ino)):
             directory.filling = True
             self._cache.run_in_background(self._prefetch(directory), "reading a directory ahead")
+            if directory.page is None and directory.cursor != END:  # at once, so that the next lookup can wait for it
+                self._start_page(directory, on_credit=self._credit.next_page(directory.credit))
 
     async def _prefetch(self, directory: CachedDirectory) -> None:
         try:

@@ -194,7 +194,7 @@ async def test_a_listing_settles_many_names_that_another_mount_has_added(both: S
     counts = count_requests(both.one, monkeypatch)
     for path in paths:
         assert await both.one.find(path)
-    assert counts["readdir"] == 1
+    assert counts["readdir"] == 2  # the free page, and one that its use has paid for
     assert counts["lookup"] <= MISSES + 1  # and "d"
 
 

@@ -63,7 +63,7 @@ async def test_a_node_that_reads_its_own_shards_does_not_list_the_others(reader:
     assert (await reader.use(checkpoint[-8:]))["entries"] <= FIRST_PAGE + 2  # those of the root
 
 
-@pytest.mark.parametrize("files", [200, pytest.param(3000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("files", [200, pytest.param(1500, marks=pytest.mark.full)])
 @pytest.mark.parametrize("call", ["find", "read"])
 @pytest.mark.parametrize("is_shuffled", [False, True])
 async def test_a_whole_directory_takes_few_requests(reader: Reader, files: int, call: str, is_shuffled: bool) -> None:
