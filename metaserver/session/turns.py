@@ -50,12 +50,15 @@ class Allowance(NamedTuple):
     turn_s: float
     writes: float  # the weight of its changes without a result (serving/changes.py)
     entries: int  # in one page of a listing
+    tasks: int = 1  # such as attaches
+    #: Debt is forgiven after so many rounds. The frames of a thousand mounts add to it faster than rounds pay it off.
+    rounds_max: float = math.inf
 
 
 SHARED: Final = Allowance(0.001, 128, 512)
-ALONE: Final = Allowance(0.02, 4096, 4096)  # no other identity is connected
+ALONE: Final = Allowance(0.02, 4096, 4096, tasks=16, rounds_max=4)  # no other identity is connected
 #: A server without TLS knows no identities. Its turns end all the same, or renewals and Raft would wait behind all requests.
-UNLIMITED: Final = Allowance(ALONE.turn_s, math.inf, 4096)
+UNLIMITED: Final = ALONE._replace(writes=math.inf, rounds_max=1)
 
 #: The time that a change is charged in advance for each unit of its weight: that of a create.
 UNIT_S: Final = 30e-6
@@ -83,6 +86,7 @@ class Share:
         self.allowance = allowance
         self.debt_s = 0.0
         self.intake_s = 0.0  # spent on receiving frames since its last turn
+        self._rounds = 0  # since its last turn
         self.writes = 0
         self.held_bytes = 0
         self.held_by: Final[dict[TokenOwner, int]] = {}
@@ -151,16 +155,20 @@ class Share:
     def _round(self) -> None:
         """Pay off debt, and give a turn if none is left. Rounds go on until a turn finds no work."""
         self.debt_s = max(self.debt_s - self.allowance.turn_s / ROUNDS, 0.0)
-        if not self.debt_s:
+        self._rounds += 1
+        if not self.debt_s or self._rounds >= self.allowance.rounds_max:
+            self.debt_s, self._rounds = 0.0, 0
             self._give_turn()
         self.is_due = False
         if self.debt_s or self._tasks:
             self.wake()
 
     def _give_turn(self) -> None:
-        """Let one task and the next lanes work, until the turn is used up."""
+        """Let the next tasks and lanes work, until the turn is used up."""
         self.intake_s = 0.0
-        if self._tasks:
+        for _ in range(self.allowance.tasks):
+            if not self._tasks:
+                break
             token, task = first = next(iter(self._tasks))
             self._tasks.discard(token, first)
             if not task.done():

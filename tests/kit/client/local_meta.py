@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import math
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Coroutine, Iterable
@@ -38,7 +39,7 @@ from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.endings import DETACHED
-from keelfs.metaserver.session.turns import Share
+from keelfs.metaserver.session.turns import UNLIMITED, Share
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.state_in_memory import MemoryStore
@@ -156,6 +157,7 @@ class LocalMeta:
         )
         with mock.patch.object(Share, "paced", _at_once):  # a pause of this process would use up the turn
             self._live, self._stream = _outcome(beginning)
+        self._stream.lane.share.allowance = UNLIMITED._replace(turn_s=math.inf)  # no request may wait for a later turn
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached
         self.session.id, self.session.secret = attached.session, attached.secret
         self.attachment = replace(self.attachment, limited=attached.limited)

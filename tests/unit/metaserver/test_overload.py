@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import itertools
 
+import pytest
+
 from keelfs.client.session import receiver
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.redial import STALL_TICKS, Doubt, Pulse
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.metaserver.leader.leader_role import LeaderRole
 from keelfs.metaserver.session.outbox import Outbox
-from keelfs.metaserver.session.turns import UNLIMITED, Lane, Share
+from keelfs.metaserver.session.turns import ALONE, UNLIMITED, Allowance, Lane, Share
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import Peer, ino_of, serving
 from tests.kit.waiting import until
@@ -77,3 +79,14 @@ async def test_a_client_looks_for_no_other_leader_while_it_gets_renewals(tmp_pat
         await reading
         await client.close()
     assert set(doubts) == {Doubt.NONE}
+
+
+@pytest.mark.parametrize("allowance", [ALONE, UNLIMITED])
+async def test_the_frames_of_many_mounts_do_not_starve_the_attaches_of_more(allowance: Allowance) -> None:
+    share, loop = Share(float, allowance), asyncio.get_running_loop()
+    attaches = asyncio.gather(*[share.turn() for _ in range(64)])
+    for _ in range(16):
+        share.charge(allowance.turn_s)
+        loop.call_soon((iteration := loop.create_future()).set_result, None)
+        await iteration
+    assert attaches.done()
