@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -27,6 +29,7 @@ _FTRUNCATE, _WRITES = {
 }.get(os.uname().machine, (None, ()))
 _LOOKS: Final = 10  # checks of a thread that has made its request but does not sleep yet
 _LOOK_AGAIN_S: Final = 0.001
+_ASLEEP_S: Final = 1.0
 _KILL_BIT: Final = 1 << (signal.SIGKILL - 1)
 _PF_EXITING: Final = 4  # include/linux/sched.h; proc_pid_stat(5) shows the flags
 
@@ -131,3 +134,27 @@ async def _sleeping_syscall(pid: int) -> str:
             return found
         await asyncio.sleep(_LOOK_AGAIN_S)
     return ""
+
+
+def parse_walking(stack: str) -> bool | None:
+    """Whether /proc/PID/stack shows a thread that is resolving a path, and so holds no directory's lock. None: the stack is not
+    that of a waiting request, or another part of the kernel looks a name up, with or without the lock."""
+    functions = re.findall(r"\] (\w+)", stack)
+    if "link_path_walk" in functions:
+        return True
+    is_whole = any("syscall" in name or "ret_from_fork" in name for name in functions)
+    is_request = any(name.startswith("fuse_") for name in functions)
+    return False if is_whole and is_request and not any(name.startswith("lookup_one") for name in functions) else None
+
+
+async def walks_path(pid: int) -> bool | None:
+    """Apply `parse_walking` to a thread that has made a request. Reading its stack needs CAP_SYS_ADMIN; None without that."""
+    until_s = time.monotonic() + _ASLEEP_S
+    while pid and is_busy(pid):  # the stack of a running thread is not reliable
+        if time.monotonic() > until_s:
+            return None
+        await asyncio.sleep(_LOOK_AGAIN_S)
+    try:  # in a thread: the read waits for an execve(2) of the caller's process, which may wait for this mount
+        return parse_walking(await asyncio.to_thread(Path(f"/proc/{pid}/stack").read_text))
+    except OSError:
+        return None

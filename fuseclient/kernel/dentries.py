@@ -5,7 +5,7 @@ and one name when its lookup fails. So the driver never sends FUSE_NOTIFY_INC_EP
 one (notify.py), and answers a failed lookup of such a name with the inode that the kernel already has (routes.py).
 
 To expire a name, the kernel needs the lock of its directory. A change in that directory holds the lock while it waits for the
-other mounts, so two mounts could wait for each other. Three rules make that rare, and notify.py limits the wait:
+other mounts, so a notification can be blocked for long (gates.py). Three rules make that rare:
 - The kernel does not cache that a name is missing.
 - A name that the kernel would look up anyway needs no notification.
 - The names of a *contended* directory, which another mount has just changed, get no lifetime.
@@ -154,6 +154,10 @@ class Dentries:
         now_s = self._clock()
         self._until_s = {directory: until_s for directory, until_s in self._until_s.items() if until_s > now_s}
         return list(self._until_s)
+
+    def expired_s(self, directory: int) -> float:
+        """When the last name in the directory expires."""
+        return self._until_s.get(directory, 0.0)
 
     def has_cached(self, directory: int) -> bool:
         """Whether a name in the directory may not have expired."""

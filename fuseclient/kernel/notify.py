@@ -15,7 +15,8 @@ are dropped (`dropped`; the cases are in AFTER_PAGES in routes.py). If that take
 that the kernel does not cache them (`overtake`).
 
 Only a name that has changed is dropped, because that detaches the mounts on it. Others are expired (dentries.py). Where
-the kernel cannot be told, or is blocked, the acknowledgement waits until the names have expired by themselves.
+the kernel cannot be told, the acknowledgement waits until the names have expired by themselves. It never waits for the lock of
+a directory (gates.py).
 
 Each inode or name is queued once, so what the kernel holds bounds the queues.
 """
@@ -37,6 +38,7 @@ from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers, without_old_pages
 from keelfs.fuseclient.kernel.dentries import Dentries, Place
 from keelfs.fuseclient.kernel.file_ends import FileEnds
+from keelfs.fuseclient.kernel.gates import CLOSE_AFTER_S, Gates
 from keelfs.fuseclient.kernel.invalid_inodes import InvalidInodes
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
@@ -153,6 +155,7 @@ class KernelNotifier:
         self._ranges = PageDrops(self._write)  # with threads of its own, because those of `pages` may all be blocked
         self.names = NameNotifier(self._write)
         self.former_names = NameNotifier(self._write)  # a lookup waits for these, and its lock may block the thread of `names`
+        self.gates = Gates(self._names_settled, partial(self.invalidate_inode, data=False))
         self.ends = FileEnds(self.pages)
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.invalid = InvalidInodes()
@@ -240,20 +243,26 @@ class KernelNotifier:
             self._ranges.put(key, inval_range(*key))
             self._ranges.wait_until_begun(key, even_if_queued=True)
 
+    def _put(self, queue: NameNotifier, subject: Place | int, messages: Iterable[bytes]) -> None:
+        """Queue the messages about a name, or about all names of a directory."""
+        is_first = not (self.names.busy or self.former_names.busy)
+        queue.put(subject, messages)
+        self.gates.add(subject if isinstance(subject, int) else subject[0], is_first=is_first)
+
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         """Drop a name that has changed, with the mounts on it. An expiry would not last: a caller whose LOOKUP was just
         answered renews the name when it wakes up."""
         if self._dentries is None:
             self.expire_entry(parent, name)
         elif self._directory_changes(parent) and self._dentries.remove(parent, name):
-            self.names.put((parent, name), self._drop_name(self._dentries, parent, name))
+            self._put(self.names, (parent, name), self._drop_name(self._dentries, parent, name))
 
     async def drop_former_name(self, ino: int, place: Place, *, locked: int) -> bool:
-        """Drop the name that a moved directory had (dentries.py). This waits as long as `_clear` does, unless the name is in
+        """Drop the name that a moved directory had (dentries.py). This waits for at most CACHED_S, unless the name is in
         the directory that the caller has `locked`. False: the drop may still be waiting."""
         if self._dentries is None or not self._dentries.remove_former(ino, place):
             return True
-        self.former_names.put(place, self._drop_name(self._dentries, *place))
+        self._put(self.former_names, place, self._drop_name(self._dentries, *place))
         if place[0] == locked or (written := self.former_names.settled()) is None:
             return place[0] != locked
         await asyncio.wait([written], timeout=CACHED_S)
@@ -278,7 +287,7 @@ class KernelNotifier:
         """Expire the new name of a rename whose old name may have changed before it. The kernel gives the new name the inode
         and the lifetime that it had for the old one, and the notification about the old one then finds nothing."""
         if self._flags:
-            self.names.put((parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
+            self._put(self.names, (parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
 
     def expire_entry(self, parent: int, name: bytes) -> None:
         """Expire a name that may not have changed."""
@@ -287,7 +296,7 @@ class KernelNotifier:
         if self._dentries is None and len(self.names.queued) >= ENTRIES_MAX:
             self._leave_to_expire()
         elif self._dentries is None or self._dentries.is_cached(parent, name):
-            self.names.put((parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
+            self._put(self.names, (parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
 
     def expire_directory(self, ino: int) -> None:
         if self._directory_changes(ino):
@@ -317,7 +326,7 @@ class KernelNotifier:
         names = () if self._dentries is None else self._dentries.cached_names(directory)
         if names is not None and self._flags:
             # The thread encodes the messages as it writes them.
-            self.names.put(directory, (inval_entry(self._nodes.nodeid(directory), name, self._flags) for name in names))
+            self._put(self.names, directory, (inval_entry(self._nodes.nodeid(directory), name, self._flags) for name in names))
         elif names is not None:
             self._leave_to_expire()
 
@@ -351,15 +360,16 @@ class KernelNotifier:
 
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
         """An awaitable that completes when the kernel shows no outdated name, nor page of these inodes; None if so now."""
-        names, expired_s = self._names_settled(), self._expired_s
+        names, expired_s = [] if self.gates.closed else self._names_settled(), self._expired_s
         pages = {ino: drop for ino in inodes if (drop := self.dropped(ino)) is not None}
         return self._clear(names, expired_s, pages) if names or pages or expired_s > time.monotonic() else None
 
     async def _clear(self, names: list[asyncio.Future[None]], expired_s: float, pages: dict[int, asyncio.Future[None]]) -> None:
-        """Wait until names and pages are dropped. A request that waits for another mount, which waits for this one, may block a
-        name's drop. So that wait ends after CACHED_S: with the default --entry-cache, the name has expired by then."""
-        if names:
+        """Wait until the pages are dropped, and the names are dropped or behind closed gates."""
+        if names and self._dentries is None:  # this driver has no gates, and its names expire by themselves
             await asyncio.wait(names, timeout=CACHED_S)
+        elif names and (await asyncio.wait(names, timeout=CLOSE_AFTER_S))[1]:
+            self.gates.close()
         if (left_s := expired_s - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
         for ino, whole in pages.items():

@@ -74,6 +74,7 @@ class RouteContext:
         self.dentries = Dentries(self.nodes)
         self.notifier = KernelNotifier(DeviceChannel(fd), self.nodes, self.dentries)
         self.pages = self.notifier.pages
+        self.gated = self.notifier.gates.closed
         self.suid = suid
         self.caches_listings = False  # set by the driver, if the kernel can
         self.totals = totals or MountTotals()
@@ -112,7 +113,7 @@ class RouteContext:
 
     @property
     def replies(self) -> Replies:
-        return self._usual if self.notifier.may_cache and not self.is_doubtful else self._uncached
+        return self._usual if self.notifier.may_cache and not (self.is_doubtful or self.gated) else self._uncached
 
     @property
     def doubts_acls(self) -> bool:
@@ -282,8 +283,16 @@ def _getattr(port: RouteContext, ino: int, r: codec.GetAttr, caller: Caller) -> 
     port.notifier.old_acls.discard(ino)
     if r.getattr_flags & p.GETATTR_FH:
         return port.operations.attributes.getattr(ino, r.fh)
+    if ino in port.gated and port.dentries.has_cached(ino):
+        return _getattr_at_gate(port, ino, caller)
     found = port.operations.attributes.getattr(ino, None)
     return _of_program(found) if port.programs and port.programs.decides(ino, caller.pid) else found
+
+
+async def _getattr_at_gate(port: RouteContext, ino: int, caller: Caller) -> Attr:
+    await port.notifier.gates.wait(ino, caller.pid, port.dentries.expired_s(ino))
+    await result_of(port.operations.check_lease())
+    return await result_of(port.operations.attributes.getattr(ino, None))
 
 
 async def _of_program(found: Attr | Awaitable[Attr]) -> Attr:

@@ -44,6 +44,7 @@ _PROBES: Final = {
     "network": ("virtual networks (root with CAP_SYS_ADMIN and CAP_NET_ADMIN, ip, iptables)", lambda: not network.why_not()),
     "disks": ("virtual disks (root with CAP_SYS_ADMIN, loop devices, mkfs.ext4)", lambda: _can_mount() and not disk.why_not()),
     "cgroups": ("cgroups (root, and a writable /sys/fs/cgroup)", _can_make_cgroups),
+    "kernel-stacks": ("kernel stacks (CAP_SYS_ADMIN outside user namespaces)", lambda: _succeeds("cat /proc/self/stack")),
     "history": ("the history of the repository (a clone, not an archive)", (ROOT / ".git").exists),
     "other-users": ("to act for other users (root)", lambda: _succeeds("setpriv --reuid 65534 --clear-groups true")),
 }

@@ -1,0 +1,9 @@
+"""A mount that never counts on the expiry of a name; see `Process.patch`."""
+
+from __future__ import annotations
+
+from keelfs.fuseclient.kernel import gates, notify
+
+
+def patch() -> None:
+    gates.CACHED_S = notify.CACHED_S = 3600.0
