@@ -47,5 +47,11 @@ TRASHED: Final = 1 << 30
 JUNCTION: Final = 1 << 29
 ATTRIBUTES_SHIFT: Final = 8
 VERSION_SHIFT: Final = 20
+STAMPED: Final = struct.Struct("<QQ")  # an inode and its `stamp`
 
 assert ATTR.size == ATTR_BYTES
+
+
+def stamp(version: int, ctime_ns: int) -> int:
+    """A number that differs after every change of an inode. The time tells equal versions of two histories apart."""
+    return (version * 0x9E3779B97F4A7C15 + ctime_ns) % (1 << 64)

@@ -31,6 +31,7 @@ from keelfs.client.files.access_times import RELATIME, AccessTimes
 from keelfs.client.files.attributes import Attributes
 from keelfs.client.files.file_io import FileIo
 from keelfs.client.files.file_table import FileTable
+from keelfs.client.files.kept_pages import KeptPages
 from keelfs.client.files.listings import PAGE_ENTRIES, Listings
 from keelfs.client.files.locks import Locks
 from keelfs.client.files.metadata_cache import MetadataCache
@@ -120,6 +121,7 @@ class FileSystem:
         self.io = FileIo(cache, self.table, self.names, self.listings, times)
         self.io.direct_read_bytes = options.direct_read_bytes
         self.reopening = Reopening(cache, self.table)
+        self._kept_pages = KeptPages(cache)
         self.locks = Locks(cache, self.table)
         self.attributes = Attributes(cache, self.io, clock, options.acl)
         self.check_lease = meta.check_lease
@@ -215,11 +217,12 @@ class FileSystem:
             await self._settle(self.root)
         except FsError:  # logged when it happened
             self.has_lost = True
+        self._kept_pages.stop()
 
     def reset(self, reason: str) -> None:
         """Drop what the end of a stream or a session has made invalid. `reason`: see session/events.py."""
         self.io.denied = reason == DENIED
-        self.cache.forget_all()
+        self._kept_pages.reset(reason)
         self.cache.reservation.reset(reason)
         if reason in (DORMANT, EXPIRED):
             self.cache.repeated_lookups.session_ended()

@@ -58,7 +58,6 @@ class LeaderRole:
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> None: ...
     def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None: ...
     def abandon(self, forwarded: Forwarded | None) -> None: ...
-    def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None: ...
     def left(self, stream: Stream) -> None: ...
     def reattached(self, session: int) -> None: ...
 
@@ -68,7 +67,18 @@ class LeaderRole:
         self._tables.reservations.drop_session(stream.session)
 
     def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
-        self._tables.leases.connected(stream.session, leases=stream.leases)
+        if stream.leases or not stream.keeps_pages:
+            self._tables.leases.connected(stream.session, leases=stream.leases)
+
+    def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+        """Stop the grace period's wait for a client that answers no recall, now that it has dropped its outdated pages."""
+        if stream.keeps_pages and not stream.leases:
+            self._tables.leases.connected(stream.session, leases=False)
+        stream.keeps_pages = False
+
+    def is_leased_elsewhere(self, stream: Stream, inode: Inode) -> bool:
+        leases, session = self._tables.leases, stream.session
+        return leases.others_hold(session) and not all(leases.holds(session, ino) for ino in leases.covering(inode))
 
     def forwards(self, stream: Stream) -> bool:
         return False

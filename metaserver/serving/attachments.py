@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import errno
 import hmac
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -17,7 +17,7 @@ from keelfs.core import footprint, reads
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, components
 from keelfs.core.cluster import mirror, moves
-from keelfs.core.errors import FsError
+from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
 from keelfs.core.snapshots.catalog import Snapshot
@@ -38,6 +38,7 @@ from keelfs.metaserver.session.sessions import AttachRefused, LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
+from keelfs.protos.attr_layout import STAMPED, VERSION_SHIFT, stamp
 from keelfs.protos.meta_pb2 import End
 
 #: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
@@ -48,6 +49,7 @@ ATTACHING_MAX: Final = 512  # of one identity. With this many openings, the port
 _RESUME_BYTES_MAX: Final = 32 << 10
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
 _GATHER_S: Final = 0.1  # in a crowd, the attaches of so long share one log entry and one round of messages between the nodes
+_STAMPS_MAX: Final = 50_000  # a mount drops the pages of further open files
 _SPELLINGS_MAX: Final = 4  # names with `@` in a path that are tried as snapshots
 _OTHER_CLUSTER: Final = Ending(End.UNAVAILABLE, "other-cluster", "another cluster has this address, or the volume is gone")
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
@@ -132,6 +134,7 @@ class Attachments:
             stream.snapshot = view.snapshot.number
         # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
         stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(resources.store) is None
+        stream.keeps_pages = wants_cache and bool(attach.open_inodes) and not stream.snapshot
         session.permit = permit
         self._describe(accepted, stream, resumed=bool(attach.session))
         self._role.prepare(stream, attach, forwarded)
@@ -171,6 +174,23 @@ class Attachments:
         self._tables.interest.join(stream)
         self._sessions.connect(session, stream)
         self._role.join(stream, accepted.forwarded)
+
+    async def watch_open_files(self, stream: Stream, listed: Sequence[int], of_leader: bytes | None) -> None:
+        """Let a connected stream watch its open files, and add their stamps to `attached`. A proxy passes on only those stamps
+        `of_leader` that its own state confirms."""
+        stamps, guard = bytearray(), stream.guard
+        allowed = None if of_leader is None else set(STAMPED.iter_unpack(of_leader))
+        most = min(_STAMPS_MAX, self._resources.config.watches_per_stream // 2)
+        async for ino in stream.budget.share.paced(listed[:most]):
+            with contextlib.suppress(CorruptState):  # reading the file will report it
+                inode = footprint.find(self._txn, ino)
+                if inode is None or inode.volume != stream.volume or (guard is not None and not guard.may_read(inode)):
+                    continue
+                stamped = ino, stamp(inode.version << VERSION_SHIFT, inode.ctime_ns)
+                if (allowed is None or stamped in allowed) and not self._role.is_leased_elsewhere(stream, inode):
+                    self._tables.interest.saw(stream, inode)
+                    stamps += STAMPED.pack(*stamped)
+        stream.amend_attached(meta_pb2.Attached(stamps=bytes(stamps)))
 
     def _require_cluster(self, attach: meta_pb2.Attach) -> None:
         """Refuse an attach meant for another cluster. Check this first: a wrong cluster's verdict would end the session."""

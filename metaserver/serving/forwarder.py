@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from keelfs.core.model import Volume
+from keelfs.core.model import Inode, Volume
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.replica.read_barrier import Barrier
@@ -58,6 +58,9 @@ class Forwarder:
 
     def reattached(self, session: int) -> None:
         self._forwarding.reattached(session)
+
+    def is_leased_elsewhere(self, stream: Stream, inode: Inode) -> bool:
+        return False
 
     def forwards(self, stream: Stream) -> bool:
         return stream in self._forwarded

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from keelfs.core.model import Volume
+from keelfs.core.model import Inode, Volume
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.replica.read_barrier import Barrier
@@ -55,6 +55,9 @@ class ServingRole(Protocol):
 
     def reattached(self, session: int) -> None:
         """Called when the attach after an ending that `stays` was accepted or refused."""
+
+    def is_leased_elsewhere(self, stream: Stream, inode: Inode) -> bool:
+        """Whether this node has granted another session an exclusive lease that may cover the inode."""
 
     def forwards(self, stream: Stream) -> bool:
         """Whether the stream's session is elsewhere."""

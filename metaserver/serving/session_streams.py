@@ -23,7 +23,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving.attachments import Attachments
+from keelfs.metaserver.serving.attachments import AcceptedClient, Attachments
 from keelfs.metaserver.serving.leader_activity import LeaderActivity
 from keelfs.metaserver.serving.requests import WAITING_BYTES
 from keelfs.metaserver.serving.role import ServingRole
@@ -99,7 +99,7 @@ class SessionStreams:
             stream.watcher = watcher_of(session.volume) if watcher_of is not None else None
             stream.lease_ends_s = self._clock() + LEASE_S
             self._supervision.cluster_sessions = stream.frame.attached.sessions
-            self._attachments.connect(frame.attach, accepted, stream)
+            await self._connect(frame.attach, accepted, stream)
             self._supervision.review(session)  # the grant may have changed while the attach waited
         except wire.FrameError as error:
             return broken(str(error))
@@ -113,6 +113,17 @@ class SessionStreams:
             self._on_fatal(error)
             return FAILED
         return session, stream
+
+    async def _connect(self, attach: meta_pb2.Attach, accepted: AcceptedClient, stream: Stream) -> None:
+        attached = stream.frame.attached
+        of_leader, attached.stamps = attached.stamps if attached.proxied else None, b""
+        self._attachments.connect(attach, accepted, stream)
+        if stream.keeps_pages and stream.acknowledges:
+            try:
+                await self._attachments.watch_open_files(stream, attach.open_inodes, of_leader)
+            except BaseException:
+                self.leave(accepted.session, stream)
+                raise
 
     def take(self, session: LiveSession, stream: Stream, raw: bytes) -> None:
         """Handle one more frame. An invalid frame ends the stream."""

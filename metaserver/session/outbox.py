@@ -180,6 +180,13 @@ class Outbox:
         self._extra_bytes = 0
         self._told.clear()
 
+    def amend_attached(self, more: meta_pb2.Attached) -> None:
+        """Add fields to the first frame, which is complete but not sent. Protobuf merges concatenated messages."""
+        if self._ready:
+            raw = meta_pb2.ServerFrame(attached=more).SerializeToString()
+            self._ready[0] += raw
+            self._ready_bytes += len(raw)
+
     def _tell_timed(self) -> None:
         timed = self.timed
         for response in self.frame.responses:

@@ -7,7 +7,7 @@ consistent with each other and invalidates those of the kernel. It sends no requ
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base import eager
@@ -245,8 +245,9 @@ class MetadataCache:
         if self.kernel is not None:
             self.kernel.expire_names()
 
-    def forget_all(self) -> None:
-        """Clear the caches, since notifications may have been missed. `pages` stays: the next open compares the versions."""
+    def forget_all(self, kept: Collection[int] = ()) -> None:
+        """Clear the caches, since notifications may have been missed. `pages` stays: the next open compares the versions.
+        `kept`: the open files whose pages the kernel may keep."""
         self._reset_s = asyncio.get_running_loop().time()
         if self.kernel is not None:
             self.kernel.expire_names()
@@ -260,8 +261,15 @@ class MetadataCache:
         self.opens.clear()
         for file in self.files.values():
             file.stale = True
-            if self.kernel is not None:
-                self.kernel.invalidate_inode(file.ino, data=True, old_size=self._shown_size(file.ino))
+            if self.kernel is not None and file.ino in kept:
+                self.kernel.invalidate_inode(file.ino, data=False)
+        self.drop_pages(ino for ino in self.files if ino not in kept)
+
+    def drop_pages(self, inodes: Iterable[int]) -> None:
+        """Drop the kernel's pages of files that may have changed."""
+        if self.kernel is not None:
+            for ino in inodes:
+                self.kernel.invalidate_inode(ino, data=True, old_size=self._shown_size(ino))
 
     def kernel_is_behind(self) -> bool:
         """Whether the kernel may still have an outdated name in its cache."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from keelfs.client.session.terms import Terms
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import STAMPED
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +29,8 @@ class Attachment:
     uncached: bool = False
     #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, no later snapshot has the same.
     snapshot: int = 0
+    #: The stamps of the open files that the new stream watches, by inode (files/kept_pages.py).
+    stamps: dict[int, int] = field(default_factory=dict)
 
     @classmethod
     def parse(cls, attached: pb.Attached) -> Attachment:
@@ -45,4 +48,5 @@ class Attachment:
             cached_opens=attached.cached_opens,
             uncached=attached.uncached,
             snapshot=attached.snapshot,
+            stamps=dict(STAMPED.iter_unpack(attached.stamps)) if not len(attached.stamps) % STAMPED.size else {},
         )

@@ -41,6 +41,11 @@ class CacheLease:
     def is_renewing(self) -> bool:
         return self._asked_s is not None
 
+    @property
+    def ends_s(self) -> float | None:
+        """When the lease ends, used or not. None if the servers have granted none."""
+        return None if self._until_s == math.inf else self._until_s
+
     def is_refused(self, now_s: float) -> bool:
         """Whether a renewal has waited for longer than it would be good for. A lease that rests can ask again."""
         return self._asked_s is not None and now_s >= self._asked_s + TRUSTED_S * (1 + self.rests)

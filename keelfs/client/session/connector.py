@@ -14,7 +14,9 @@ Each of these steps emits `reset`, with a reason from events.py.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
+import math
 import random
 from typing import Final
 
@@ -37,6 +39,7 @@ from keelfs.client.session.session import Session
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import Address, BelowJunction, VolumeUrl
 from keelfs.protocol.client_stream import ClientStream
+from keelfs.protos.lease_times import CACHED_S
 
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
 DENIALS: Final = 3  # some two seconds, so that a token that comes slightly late costs no session
@@ -129,6 +132,10 @@ class Connector:
             reviewing.start(self._review())
         try:
             while True:
+                for waiting in filter(None, self._events.before_stream.ask()):
+                    with contextlib.suppress(TimeoutError):  # a request that needs the stream may be in the way
+                        async with asyncio.timeout(CACHED_S):  # noqa: TID251  # no operation runs this
+                            await waiting
                 answered = self._receiver.answered
                 outcome = await self._receiver.serve(stream)
                 if self._sender.is_detaching:
@@ -195,7 +202,8 @@ class Connector:
         """Give up what depended on the stream, and tell the listeners. Raises ClientError if the session was taken over."""
         if ended.end is StreamEnd.TAKEN_OVER:
             raise ClientError("Another process has taken over this session.")
-        self._receiver.drop_lease()
+        # A node waits only CACHED_S for a client that has left it, and dropping pages takes time too.
+        self._receiver.drop_lease(CACHED_S / 2 if ended.end is StreamEnd.MOVING else math.inf)
         self._session.give_up(ended.request, FsError(errno.EIO, str(ended)))
         if ended.end is StreamEnd.SESSION_OVER:
             self._become_dormant(str(ended))

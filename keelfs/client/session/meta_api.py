@@ -54,6 +54,9 @@ class MetaApi(Protocol):
         """Emit `reset` now if the lease on the caches has lapsed. If it only rests, the caller must await the result before it
         uses them. Callers that cannot wait answer `events.needs_lease`."""
 
+    def trusted_s(self) -> float:
+        """For how many more seconds changes of what the latest stream has watched wait for this mount, even if it has ended."""
+
     def drained(self) -> asyncio.Future[None] | None:
         """Like `settled`, but leaves it to fsync to report lost changes."""
 

@@ -130,6 +130,7 @@ class MetaClient:
         self.connector = Connector(url, session, dialer, sender, receiver, events, clock, rng or random.Random(), timeouts)
         self.time = receiver.time
         self.check_lease = receiver.check_lease  # no method around it: every request of the kernel calls it
+        self.trusted_s = receiver.trusted_s
         self.inode_ids = IdRanges(self, INODES)
         self.slice_ids = IdRanges(self, SLICES)
         self._name = name

@@ -14,6 +14,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Iterable
 from typing import Final
 
@@ -50,6 +51,7 @@ class FrameReceiver:
         self.lease = CacheLease()
         self.connected = False
         self.answered = 0
+        self._former_ends_s = 0.0  # of the last stream's lease, until the next stream
         self._session = session
         self._sender = sender
         self._dialer = dialer
@@ -69,12 +71,19 @@ class FrameReceiver:
     def begin_lease(self, found: AttachedStream) -> None:
         """Begin the lease of a stream that has just attached."""
         self.lease = CacheLease(found.asked_s) if found.attached.renews else CacheLease()
+        self._former_ends_s = 0.0
         self._rest_s = min(_REST_S, found.attached.ttl_ms / 1000 / _RESTS_PER_TTL)
         self._ticks.reset(TICK_S)
 
-    def drop_lease(self) -> None:
-        """Discard the lease. The caller is about to reset the caches, and nothing fills them until the next stream."""
+    def drop_lease(self, left_max_s: float = math.inf) -> None:
+        """Discard the lease. The caller is about to reset the caches, and nothing fills them until the next stream.
+        `left_max_s` limits `trusted_s`."""
+        self._former_ends_s = lease_time() + min(self.trusted_s(), left_max_s)
         self.lease = CacheLease()
+
+    def trusted_s(self) -> float:
+        """See MetaApi."""
+        return (self.lease.ends_s or self._former_ends_s) - lease_time()
 
     async def serve(self, stream: ClientStream) -> StreamEnded | AttachedStream:
         """Send and receive until the stream ends, or another node is found to lead. Returns which. The caller closes the

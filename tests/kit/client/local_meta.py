@@ -193,6 +193,9 @@ class LocalMeta:
     def check_lease(self) -> None:
         pass
 
+    def trusted_s(self) -> float:
+        return 0.0
+
     def hold(self, ino: int) -> None:
         self.session.hold(ino)
 

@@ -9,7 +9,9 @@ import pytest
 
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import FATTR_SIZE
+from keelfs.client.session.events import EXPIRED, LOST, RECONNECTED
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import VERSION_SHIFT, stamp
 from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, Kernel, data_path
 
@@ -59,3 +61,30 @@ async def test_the_kernel_learns_the_size_that_a_changed_file_had() -> None:
     meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_SIZE, size=100))
     fs.cache.forget_all()
     assert kernel.old_sizes == [(ino, 3000)] * 2
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_an_equal_version_of_another_history_keeps_no_pages(monkeypatch: pytest.MonkeyPatch, is_restored: bool) -> None:
+    meta, kernel = LocalMeta(), Kernel()
+    meta.populate(ROOT, [b"f"])
+    monkeypatch.setattr(meta, "trusted_s", lambda: 1.0)
+    fs, inode = FileSystem(meta, data_path(meta)), meta.path(b"f")
+    fs.attach_kernel(kernel)
+    await fs.io.open(inode.ino, os.O_RDONLY, USER)
+    fs.reset(LOST)
+    meta.attachment.stamps[inode.ino] = stamp(inode.version << VERSION_SHIFT, inode.ctime_ns + is_restored)
+    fs.reset(RECONNECTED)
+    assert kernel.inodes.count((inode.ino, True)) == is_restored
+    await fs.close()
+
+
+@pytest.mark.parametrize("reason", [LOST, EXPIRED])
+async def test_a_closed_file_keeps_its_pages_unless_the_cluster_has_forgotten_the_session(reason: str) -> None:
+    meta = LocalMeta()
+    meta.populate(ROOT, [b"f"])
+    fs, ino = FileSystem(meta, data_path(meta)), meta.path(b"f").ino
+    fs.attach_kernel(Kernel())
+    fs.table.release(ino, (await fs.io.open(ino, os.O_RDONLY, USER)).fh)
+    fs.reset(reason)
+    fs.reset(RECONNECTED)
+    assert (await fs.io.open(ino, os.O_RDONLY, USER)).keep_cache == (reason == LOST)

@@ -18,6 +18,7 @@ from keelfs.core import keys, reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import STAMPED
 from tests.kit.run_messages import run_of_files
 from tests.kit.servers.granted import secured
 from tests.kit.servers.samples import MISSING, SECRET, Sample, mkdir, other_requests, requests_about, sample, state, write
@@ -154,6 +155,13 @@ async def test_claiming_that_a_file_is_open(scene: Scene) -> None:
         assert (await first.ask(pb.GetAttr(ino=scene.other.file))).errno == errno.ENOENT
     async with scene.eve(open_inodes=scene.other, **first.proof) as eve:
         await assert_out_of_reach(scene, eve, scene.other)
+
+
+async def test_an_attach_has_no_stamps_of_files_outside_the_grant(scene: Scene) -> None:
+    async with scene.eve() as first:
+        await first.ask(pb.Confirm())
+    async with scene.eve(open_inodes=[*scene.other, scene.own.file], acknowledges=True, **first.proof) as eve:
+        assert [ino for ino, _ in STAMPED.iter_unpack(eve.attached.stamps)] == [scene.own.file]
 
 
 async def test_an_open_file_that_is_moved_out_stays_open_but_cannot_be_brought_back(scene: Scene) -> None:

@@ -18,6 +18,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import parse_address
+from keelfs.core.entry import SetAttrValid
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.proxy import proxied_session, proxied_sessions
@@ -384,3 +385,24 @@ async def test_reads_at_a_proxy_reach_the_use_map(site: Site) -> None:
         for _ in range(2):  # the leader answers the second one without an entry
             await meta.change(pb.Request(note_reads=pb.NoteReads(used=[ino])))
         assert UseMap(site.leader.server.store, meta.attachment.volume_id).day(ino)
+
+
+async def test_a_new_stream_at_a_proxy_stamps_and_watches_the_open_files(site: Site) -> None:
+    proxy = site.followers[0]
+    async with client(site, proxy, proxy.listen) as meta, client(site, site.leader, "leader") as writer:
+        making = [pb.Request(create=pb.Create(parent=meta.root, name=name, mode=0o644)) for name in (b"kept", b"changed")]
+        kept, changed = [ino_of(await meta.change(request)) for request in making]
+        invalidated: list[int] = []
+        meta.events.notification.subscribe(lambda notification: invalidated.append(notification.inval_inode.ino))
+
+        async def stamps() -> dict[int, int]:
+            former = meta.attachment
+            meta.connector.reconnect("for the test")
+            await until(lambda: meta.attachment is not former and meta.connected, "a new stream")
+            return meta.attachment.stamps
+
+        before = await stamps()
+        await writer.change(pb.Request(setattr=pb.SetAttr(ino=changed, valid=SetAttrValid.MODE, mode=0o600)))
+        assert changed in invalidated
+        after = await stamps()
+        assert [before[ino] == after[ino] for ino in (kept, changed)] == [True, False]
