@@ -180,15 +180,14 @@ class Attachments:
         `of_leader` that its own state confirms."""
         stamps, guard = bytearray(), stream.guard
         allowed = None if of_leader is None else set(STAMPED.iter_unpack(of_leader))
-        most = min(_STAMPS_MAX, self._resources.config.watches_per_stream // 2)
-        async for ino in stream.budget.share.paced(listed[:most]):
+        async for ino in stream.budget.share.paced(listed[:_STAMPS_MAX]):
             with contextlib.suppress(CorruptState):  # reading the file will report it
                 inode = footprint.find(self._txn, ino)
                 if inode is None or inode.volume != stream.volume or (guard is not None and not guard.may_read(inode)):
                     continue
                 stamped = ino, stamp(inode.version << VERSION_SHIFT, inode.ctime_ns)
                 if (allowed is None or stamped in allowed) and not self._role.is_leased_elsewhere(stream, inode):
-                    self._tables.interest.saw(stream, inode)
+                    self._tables.interest.watch_inode(stream, ino)
                     stamps += STAMPED.pack(*stamped)
         stream.amend_attached(meta_pb2.Attached(stamps=bytes(stamps)))
 

@@ -1,7 +1,7 @@
 """The attribute cache: attributes that this mount knows to be current.
 
 Rules
- - Entries are valid until a notification (`drop`) or the end of the stream (`clear`). They do not time out.
+ - Entries are valid until a notification (`drop`, `drop_children`) or the end of the stream (`clear`). They do not time out.
  - An older version never replaces a newer one. Within a version the access time only moves forward, because reads are
    reported to the service later.
  - An answer that an invalidation has overtaken is not cached: `put` takes the `tick` at which the request was sent.
@@ -15,10 +15,12 @@ directory when the metadata service has already deleted its inode.
 
 from __future__ import annotations
 
+from array import array
+from collections import OrderedDict
 from typing import Final
 
 from keelfs.base.bounded import Recent
-from keelfs.client.attr import Attr, type_of, with_later_atime
+from keelfs.client.attr import Attr, parent_of, type_of, with_later_atime
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import is_live
@@ -29,14 +31,19 @@ _FORMER_MAX: Final = 20_000
 
 
 class AttrCache:
-    __slots__ = ("_attrs", "_overtakes", "former", "pinned", "tick")
+    __slots__ = ("_attrs", "_children", "_indexed", "_limit", "_overtakes", "former", "pinned", "tick", "watch_ended_tick")
 
     def __init__(self, limit: int = LIMIT) -> None:
         self._attrs: Recent[int, Attr] = Recent(limit)
+        #: The inodes by their `parent`. Those that have been dropped or moved stay until `_prune`.
+        self._children: OrderedDict[int, array[int]] = OrderedDict()
+        self._indexed = 0
+        self._limit = limit
         self._overtakes: Overtakes[int] = Overtakes()
         self.former: Recent[int, Attr] = Recent(_FORMER_MAX)
         self.pinned: dict[int, bytes] = {}
         self.tick = 0  # save this when sending a request, and pass it to `put`
+        self.watch_ended_tick = 0
 
     def pin(self, ino: int) -> None:
         """Pin the attributes of a file that a program reads. Snapshots are left out: their inode numbers are used again."""
@@ -51,6 +58,8 @@ class AttrCache:
 
     def put(self, ino: int, attr: Attr, tick: int) -> Attr:
         """Cache attributes requested at `tick`. Returns the newest known ones, which may differ."""
+        if tick < self.watch_ended_tick and self._overtakes.hit(~parent_of(attr), tick):
+            self.drop(ino)
         known = self.get(ino)
         if tick != self.tick and self._overtakes.hit(ino, tick):
             if known is not None and known.raw != attr.raw and known.version <= attr.version:
@@ -67,7 +76,44 @@ class AttrCache:
         self._attrs.put(ino, attr)
         if ino in self.pinned:
             self.pinned[ino] = attr.raw
+        if known is None or parent_of(known) != parent_of(attr):
+            self._index(ino, parent_of(attr))
         return attr
+
+    def _index(self, ino: int, parent: int) -> None:
+        if (children := self._children.get(parent)) is None:
+            children = self._children[parent] = array("Q")
+        children.append(ino)
+        self._indexed += 1
+        if self._indexed > 2 * (self._limit + len(self.pinned)):
+            self._prune(next(iter(self._children)))
+
+    def _prune(self, parent: int) -> None:
+        if cached := array("Q", [ino for ino in self._take_children(parent) if self._parent_of(ino) == parent]):
+            self._children[parent] = cached
+            self._indexed += len(cached)
+
+    def _parent_of(self, ino: int) -> int | None:
+        attr = self._attrs.peek(ino) or (Attr(self.pinned[ino]) if ino in self.pinned else None)
+        return None if attr is None else parent_of(attr)
+
+    def _take_children(self, parent: int) -> set[int]:
+        children = self._children.pop(parent, ())
+        self._indexed -= len(children)
+        return set(children)
+
+    def drop_children(self, parent: int) -> set[int]:
+        """Invalidate the inodes in a directory. Returns the inodes that may have been cached."""
+        for ino in (children := self._take_children(parent)):
+            self._retire(self._attrs.peek(ino))
+            self._attrs.drop(ino)
+            self.pinned.pop(ino, None)
+        return children
+
+    def end_watch(self, ino: int) -> None:
+        """Record the end of a watch, so that the answers under way about the inode's children are not cached."""
+        self._overtakes.mark(~ino)
+        self.tick = self.watch_ended_tick = self._overtakes.tick
 
     def fresh(self, ino: int, tick: int) -> bool:
         """Whether an answer about `ino`, requested at `tick`, is still current."""
@@ -100,6 +146,8 @@ class AttrCache:
             self._retire(self.get(ino))
         self._attrs.clear()
         self.pinned.clear()
+        self._children.clear()
+        self._indexed = 0
         self._overtakes.mark_all()
         self.tick = self._overtakes.tick
 

@@ -50,6 +50,8 @@ class KeptPages:
         if self._kept:
             self._check_lease()
         if files and reason == RECONNECTED:
+            for file in files:
+                file.has_own_watch = True
             self._confirming.start(self._confirm(files, self._cache.attrs.tick))
 
     def stop(self) -> None:
