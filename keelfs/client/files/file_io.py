@@ -20,7 +20,7 @@ from functools import lru_cache
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.attr import Attr, data_version_of, lacks_xattrs, mode_of, nlink_of, size_of
+from keelfs.client.attr import Attr, data_version_of, is_named, lacks_xattrs, mode_of, nlink_of, size_of
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.file_table import SYSTEM, FileTable
@@ -32,6 +32,7 @@ from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appe
 from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
 from keelfs.client.session.terms import Terms
+from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -111,12 +112,14 @@ class FileIo:
         return attr, self._opened(file, flags, attr)
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
-        """Open a file. A reader needs no request if the mount knows enough; every other open asks the server."""
+        """Open a file. A possible reader needs no request if the mount knows enough; every other open asks the server."""
         attr, writes = self._attrs.get(ino), flags & (os.O_ACCMODE | os.O_TRUNC)
         if attr is not None and not writes and not caller.enforce:
             opened = self._open_leased(attr, flags) if self._meta.is_leased(ino) else self._open_cached(attr, flags)
             if opened is not None:
                 return opened
+        elif attr is not None and self._may_only_read(attr, flags, caller) and (opened := self._open_cached(attr, flags)):
+            return opened
         if writes and self.terms is not None:
             self._require_mode(attr or await self._ask_attr(ino), flags)
         file, attr = await self._table.ask_open(ino, flags, caller)
@@ -127,6 +130,12 @@ class FileIo:
             self._table.closed(file)
             raise
         return self._opened(file, flags, attr)
+
+    def _may_only_read(self, attr: Attr, flags: int, caller: Caller) -> bool:
+        """Whether this is a plain O_RDWR, with which many programs only read, and the server would allow it to any reader."""
+        if flags & (os.O_ACCMODE | os.O_TRUNC | os.O_APPEND) != os.O_RDWR or caller.enforce or self.terms is not None:
+            return False
+        return is_live(attr.ino) and is_named(attr) and flags_allow(attr, flags) and not self._meta.is_leased(attr.ino)
 
     def _listed(self, attr: Attr) -> Described | None:
         """What a listing has said about a file that is opened for the first time."""
@@ -154,7 +163,9 @@ class FileIo:
             return None
         ino, version, cache = attr.ino, attr.data_version, self._cache
         known = self._cached.get(ino)
-        if known is None and cache.pages.get(ino) == version and cache.kernel is not None and nlink_of(attr):
+        has_pages = cache.pages.get(ino) == version and cache.kernel is not None
+        # Pages do not show that the file is outside a removed tree, where a writer's data would be lost.
+        if known is None and has_pages and nlink_of(attr) and not flags & os.O_ACCMODE:
             first = None
         elif (known := known or self._listed(attr)) is not None and known.data_version == version:
             first = known.first

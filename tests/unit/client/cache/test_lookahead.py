@@ -19,7 +19,7 @@ from keelfs.client.lease import demand
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.metaserver.serving import listing_pages
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.client.kernel_calls import answer
+from tests.kit.client.kernel_calls import answer, close, read
 from tests.kit.client.local_mount import USER
 from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, scene
@@ -220,3 +220,15 @@ async def test_the_lookahead_goes_on_in_a_directory_that_has_grown(both: Scene, 
         assert await both.one.read(path) == b"new"
         await until(lambda: not both.one.fs.listings._walks)
     assert counts["open"] <= lookahead._DIRECTORY_FILES
+
+
+async def test_a_reader_that_opens_with_o_rdwr_needs_no_requests(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As mdtest does."""
+    fs, counts = both.one.fs, count_requests(both.one, monkeypatch)
+    for number in range(FILES):
+        ino = await both.one.ino(f"d/{number}")
+        opened = await fs.io.open(ino, os.O_RDWR, USER)
+        assert await read(fs, ino, opened.fh, 0, 1 << 20) == contents(number)
+        await close(fs, ino, opened.fh)
+        await until(lambda: not fs.listings._walks)
+    assert counts["open"] + counts["read_slices"] <= FIRST + 1

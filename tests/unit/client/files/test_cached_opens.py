@@ -14,6 +14,7 @@ import pytest
 from keelfs.base.errors import FsError
 from keelfs.client.files.namespace import Namespace
 from keelfs.client.lease import demand
+from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.core import footprint
 from keelfs.metaserver.session.endings import MOVED
@@ -40,9 +41,9 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield made
 
 
-async def cached_open(both: Scene) -> tuple[int, int]:
+async def cached_open(both: Scene, flags: int = os.O_RDONLY) -> tuple[int, int]:
     ino = await both.one.ino("f")
-    opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
+    opened = await answer(both.one.fs.io.open(ino, flags, USER))
     assert not both.harness.server.leader_state.tables.open_files.held(ino)
     return ino, opened.fh
 
@@ -241,3 +242,24 @@ async def test_a_replaced_file_is_not_opened_from_the_cache_after_an_overtaken_r
         await both.one.rename("g", "f")
     with pytest.raises(FsError):
         await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
+
+
+async def test_a_cached_open_with_o_rdwr_can_write_and_keeps_the_file(both: Scene) -> None:
+    fs = both.one.fs
+    ino, fh = await cached_open(both, os.O_RDWR)
+    for start in (b"new", b"old"):
+        await answer(fs.io.write(ino, fh, 0, memoryview(start), False))
+        await answer(fs.table.fsync(ino, fh, False))
+        assert await both.two.read("f") == start + OLD[3:]
+    await both.two.unlink("f")
+    await assert_survives(both, ino, fh)
+
+
+@pytest.mark.parametrize("flag", [IMMUTABLE_FL, APPEND_FL])
+async def test_a_cached_file_that_is_protected_refuses_o_rdwr(both: Scene, flag: int) -> None:
+    ino = await both.one.ino("f")
+    await both.two.meta.change(pb.Request(set_flags=pb.SetFlags(ino=ino, flags=flag)))
+    assert await both.one.read("f") == OLD
+    with pytest.raises(FsError) as refused:
+        await both.one.fs.io.open(ino, os.O_RDWR, USER)
+    assert refused.value.errno == errno.EPERM
