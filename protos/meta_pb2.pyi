@@ -69,6 +69,7 @@ class ClientFrame(_message.Message):
     DETACH_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
     RESTS_FIELD_NUMBER: _builtins.int
+    HAS_LEASE_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
@@ -84,6 +85,8 @@ class ClientFrame(_message.Message):
     """extend the lease on this client's caches; not again before ServerFrame.renewed"""
     rests: _builtins.bool
     """with `renew`: the client lets this lease lapse, and goes on acknowledging"""
+    has_lease: _builtins.bool
+    """that lease was valid when these requests left, so their reads need no confirmation by a majority"""
     acknowledged: _builtins.int
     """all invalidations up to that ServerFrame.notice are in effect here"""
     holds_follow: _builtins.bool
@@ -128,6 +131,7 @@ class ClientFrame(_message.Message):
         detach: _builtins.bool = ...,
         renew: _builtins.bool = ...,
         rests: _builtins.bool = ...,
+        has_lease: _builtins.bool = ...,
         acknowledged: _builtins.int = ...,
         holds_follow: _builtins.bool = ...,
         returned: _abc.Iterable[_builtins.int] | None = ...,
@@ -139,7 +143,7 @@ class ClientFrame(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "has_lease", b"has_lease", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

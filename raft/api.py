@@ -126,6 +126,10 @@ class Replicator(Protocol):
     def confirm(self, done: Done) -> None:
         """Like `read_barrier`, but it starts at once. `done` gets the index or the error, possibly within this call."""
 
+    def may_read_locally(self) -> bool:
+        """Whether this node leads, as far as it knows, and has applied all that it has committed. This replaces `confirm` for a
+        reader who knows that no later leader has changed what it reads."""
+
     async def read_barrier(self) -> int:
         """Wait until the state holds everything acknowledged before the call; returns its index. Raises like `propose`."""
 

@@ -23,7 +23,7 @@ from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.serving.queries import Authority
 from keelfs.metaserver.serving.renewals import Renewals
-from keelfs.metaserver.serving.requests import Requests
+from keelfs.metaserver.serving.requests import NOTHING, WITH_LEASE, Requests
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -58,17 +58,24 @@ class LeaderRole:
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> None: ...
     def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None: ...
     def abandon(self, forwarded: Forwarded | None) -> None: ...
-    def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None: ...
     def left(self, stream: Stream) -> None: ...
     def reattached(self, session: int) -> None: ...
 
     def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
         stream.leases = attach.leases and attach.acknowledges and not attach.relayed and not stream.snapshot
+        # A proxy renews the leases on a snapshot without asking the leader.
+        stream.reads_under_lease = stream.acknowledges and not stream.snapshot and attach.consistency != meta_pb2.STRONG
         stream.frame.attached.limited = self._tables.reservations.limited(stream.volume)
         self._tables.reservations.drop_session(stream.session)
 
     def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
-        self._tables.leases.connected(stream.session, leases=stream.leases)
+        if stream.leases or not stream.acknowledges:
+            self._tables.leases.connected(stream.session, leases=stream.leases)
+
+    def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+        # An attach does not show that the client has left the last leader: it searches while it still uses its lease there.
+        if not stream.leases and self._tables.leases.may_hold(stream.session):
+            self._tables.leases.connected(stream.session, leases=False)
 
     def forwards(self, stream: Stream) -> bool:
         return False
@@ -84,7 +91,9 @@ class LeaderRole:
             stream.recalls = max(stream.recalls - len(frame.returned), 0)
             self._tables.leases.returned(session.id, frame.returned)
         if requests:
-            self._requests.execute(session, stream, requests)
+            # No later leader has changed the volume while the lease was valid, because its grace period waits for this session.
+            has_lease = frame.has_lease and stream.reads_under_lease
+            self._requests.execute(session, stream, requests, WITH_LEASE if has_lease else NOTHING)
 
     def _route_later(self, session: LiveSession, stream: Stream, raw: bytes) -> None:
         frame = wire.decode_frame(raw)

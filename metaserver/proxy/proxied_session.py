@@ -221,6 +221,7 @@ class ProxiedSession:
         if there or released or frame.opened or frame.returned or frame.detach:
             passed = meta_pb2.ClientFrame(requests=there, released=released, opened=frame.opened, returned=frame.returned)
             passed.detach, passed.report = frame.detach, self._report if frame.detach else b""
+            passed.has_lease = frame.has_lease
             self._send(passed)
         if self.is_cut_off and frame.detach:
             stream.end(DETACHED)  # the session expires

@@ -18,7 +18,9 @@ from collections.abc import Container
 from functools import partial
 from typing import Final, NamedTuple
 
+from keelfs.core.declaration import Depends
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.operations import requests_with
 from keelfs.metaserver.access.guard import Forbidden
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
 from keelfs.metaserver.mirror.forwarded_session import SourceAway
@@ -39,6 +41,9 @@ WAITING_BYTES: Final = 1024
 #: So many short reads stay decoded while they wait for the barrier. No lane counts them, so the limit is for the whole node.
 _DECODED_MAX: Final = 2048
 _DECODED_BYTES_MAX: Final = 256
+#: The reads that a mount could answer from its caches, and that its lease therefore covers. Extended attributes are not
+#: cached, and are linearizable whatever the clocks do.
+_CACHEABLE: Final = (requests_with(Depends.INODE) | {"open"}) - {"getxattr", "listxattr"}
 
 
 class _Passed(NamedTuple):
@@ -48,9 +53,11 @@ class _Passed(NamedTuple):
     pages: Container[int] = ()  # the ids of the requests whose pages were prefetched
     barrier: bool = False
     failure: SourceAway | None = None  # of the barrier
+    has_lease: bool = False  # which replaces the barrier for cacheable reads
 
 
-_NOTHING: Final = _Passed()
+NOTHING: Final = _Passed()
+WITH_LEASE: Final = _Passed(has_lease=True)
 
 
 def _memory(requests: list[bytes]) -> int:
@@ -79,12 +86,13 @@ class Requests:
         self._changes = changes
         self._cold = ColdRequests(resources.prefetcher, tables.shown)
         self._acknowledgements = tables.acknowledgements
+        self._replicator = resources.replicator
         self._policy = resources.policy
         self._streams = tables.streams
         self._supervision = supervision
         self._decoded: dict[bytes, meta_pb2.Request] = {}
 
-    def execute(self, session: LiveSession, stream: Stream, requests: list[bytes], passed: _Passed = _NOTHING) -> None:
+    def execute(self, session: LiveSession, stream: Stream, requests: list[bytes], passed: _Passed = NOTHING) -> None:
         """Answer the requests, or have them wait. Call this within a turn of the stream's lane."""
         try:
             try:
@@ -148,7 +156,7 @@ class Requests:
                 )
             elif kind not in QUERIES:
                 wire.encode_error(stream.frame, request.id, FsError(errno.ENOSYS, "this server knows no such operation"))
-            elif is_current:
+            elif is_current or (passed.has_lease and kind in _CACHEABLE and self._replicator.may_read_locally()):
                 self._queries.answer(session, stream, request, kind)
             else:
                 reads.append(raw)

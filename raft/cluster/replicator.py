@@ -262,6 +262,10 @@ class ClusterReplicator:
         else:
             self._driver.read(self._calls.add(done))
 
+    def may_read_locally(self) -> bool:
+        self._driver.expect_reads()
+        return self._calls.stopped is None and self._events.leading and self._state.index_applied >= self._node.commit_index
+
     async def read_barrier(self) -> int:
         index: int = await self._ask(lambda call: self._node.read(call))  # before `start` there is no node
         return index

@@ -49,6 +49,10 @@ class CacheLease:
         """Whether the lease has ended, used or not."""
         return now_s >= self._until_s
 
+    def is_valid(self, now_s: float) -> bool:
+        """Whether a node has granted the lease, and it has not ended."""
+        return now_s < self._until_s < math.inf
+
     def overdue_s(self, now_s: float) -> float:
         """The seconds for which a renewal has been due. Negative if none is."""
         return -math.inf if self.is_renewing else now_s - self._due_s

@@ -84,7 +84,7 @@ class FrameReceiver:
         self._pulse = Pulse()
         self._acknowledger = Acknowledger(self._sender, self._events)
         self.connected = True
-        self._sender.start(stream)
+        self._sender.start(stream, self.lease)
         stream.start(self)
         self._renew()
         self._events.stream_started.emit()

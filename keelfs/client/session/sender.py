@@ -17,7 +17,7 @@ from keelfs.base.clock import Alarm, Clock
 from keelfs.base.errors import FsError
 from keelfs.client.session import terms_check
 from keelfs.client.session.attachment import Attachment
-from keelfs.client.session.cache_lease import lease_time
+from keelfs.client.session.cache_lease import CacheLease, lease_time
 from keelfs.client.session.session import NEVER, Session
 from keelfs.client.session.terms import Terms
 from keelfs.client.session.timeouts import Timeouts
@@ -29,6 +29,7 @@ WRITE_BACK_S: Final = 0.025  # how long a change that nobody waits for stays her
 RELEASE_WAIT_S: Final = 0.1  # a release waits this long for a frame that can carry it
 RELEASE_TRIES: Final = 10  # and this many times longer for a moment without opens under way
 HEARTBEATS_PER_TTL: Final = 4
+_HAS_LEASE: Final = pb.ClientFrame(has_lease=True).SerializeToString()
 
 
 class RequestSender:
@@ -44,6 +45,7 @@ class RequestSender:
         self._timeouts = timeouts
         self._loop = asyncio.get_running_loop()
         self._stream: ClientStream | None = None
+        self._lease = CacheLease()  # of that stream
         self._terms: Terms | None = None  # of a grant that restricts requests
         self._pump_due = False
         self._unanswered_frame = False  # nothing was answered since the last frame
@@ -130,8 +132,8 @@ class RequestSender:
 
     # streams
 
-    def start(self, stream: ClientStream) -> None:
-        self._stream = stream
+    def start(self, stream: ClientStream, lease: CacheLease) -> None:
+        self._stream, self._lease = stream, lease
         self._unanswered_frame = self._frame_due = False
         self.wake()
 
@@ -195,7 +197,7 @@ class RequestSender:
                 return
             self._sent_since_heartbeat = True
             self._unanswered_frame = session.unanswered > 0
-            stream.write(frame)
+            stream.write(frame + _HAS_LEASE if self._lease.is_valid(lease_time()) else frame)
 
     # timers
 

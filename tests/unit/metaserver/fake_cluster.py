@@ -131,6 +131,9 @@ class FakeReplicator:
         task = asyncio.ensure_future(self.read_barrier())
         task.add_done_callback(lambda _: task.cancelled() or done(task.exception() or task.result()))
 
+    def may_read_locally(self) -> bool:
+        return self.log.leader == self.name
+
     async def read_barrier(self) -> int:
         self.barriers += 1
         if self.log.leader is None:

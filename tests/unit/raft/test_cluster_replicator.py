@@ -73,6 +73,17 @@ async def test_a_follower_refuses_with_the_leaders_address(cluster: Cluster) -> 
 
 
 @pytest.mark.full
+async def test_only_a_leader_that_has_applied_its_commits_may_read_locally(cluster: Cluster) -> None:
+    await cluster.propose(b"one")
+    leader = cluster.leader()
+    await leader.up.read_barrier()
+    assert [node for node in cluster.nodes.values() if node.up.may_read_locally()] == [leader]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(leader.up._node, "commit_index", leader.up.status().index_applied + 1)
+        assert not leader.up.may_read_locally()
+
+
+@pytest.mark.full
 async def test_a_read_barrier_at_a_follower_waits_for_what_was_acknowledged_before(cluster: Cluster) -> None:
     follower = next(node for node in cluster.nodes.values() if node is not cluster.leader())
     for number in range(50):
