@@ -69,7 +69,7 @@ class LeaderRole:
         self._tables.reservations.drop_session(stream.session)
 
     def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
-        if stream.leases or not stream.acknowledges:
+        if stream.leases or not (stream.acknowledges and stream.process):  # only a client that searches names its process
             self._tables.leases.connected(stream.session, leases=stream.leases)
 
     def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:

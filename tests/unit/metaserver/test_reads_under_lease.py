@@ -56,7 +56,7 @@ async def test_the_grace_period_waits_until_a_mount_without_exclusive_leases_use
     async with cluster(tmp_path) as nodes:
         attached = (await nodes["n1"].peer(acknowledges=True)).attached
         nodes.log.lead("n2")
-        mount = await nodes["n2"].peer(acknowledges=True, session=attached.session, secret=attached.secret)
+        mount = await nodes["n2"].peer(acknowledges=True, process=1, session=attached.session, secret=attached.secret)
         leases = nodes.leader_state("n2").leases
         assert leases.grace(attached.volume_id)
         await mount.lookup(b"f")

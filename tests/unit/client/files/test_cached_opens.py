@@ -244,6 +244,7 @@ async def test_a_replaced_file_is_not_opened_from_the_cache_after_an_overtaken_r
         await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
 
 
+@pytest.mark.full
 async def test_a_cached_open_with_o_rdwr_can_write_and_keeps_the_file(both: Scene) -> None:
     fs = both.one.fs
     ino, fh = await cached_open(both, os.O_RDWR)
