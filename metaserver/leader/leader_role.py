@@ -23,7 +23,7 @@ from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.serving.queries import Authority
 from keelfs.metaserver.serving.renewals import Renewals
-from keelfs.metaserver.serving.requests import Requests
+from keelfs.metaserver.serving.requests import NOTHING, WITH_LEASE, Requests
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -63,18 +63,21 @@ class LeaderRole:
 
     def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
         stream.leases = attach.leases and attach.acknowledges and not attach.relayed and not stream.snapshot
+        # A proxy renews the leases on a snapshot without asking the leader.
+        stream.reads_under_lease = stream.acknowledges and not stream.snapshot and attach.consistency != meta_pb2.STRONG
         stream.frame.attached.limited = self._tables.reservations.limited(stream.volume)
         self._tables.reservations.drop_session(stream.session)
 
     def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
-        if stream.leases or not stream.keeps_pages:
+        is_searching = stream.acknowledges and stream.process  # only such a client names its process
+        if stream.leases or not (is_searching or stream.keeps_pages):
             self._tables.leases.connected(stream.session, leases=stream.leases)
 
     def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
-        """Stop the grace period's wait for a client that answers no recall, now that it has dropped its outdated pages."""
-        if stream.keeps_pages and not stream.leases:
+        """Stop the grace period's wait for a client that answers no recall. Its attach was not enough: it may still have been
+        using its lease at the last leader, or showing outdated pages."""
+        if not stream.leases and self._tables.leases.may_hold(stream.session):
             self._tables.leases.connected(stream.session, leases=False)
-        stream.keeps_pages = False
 
     def is_leased_elsewhere(self, stream: Stream, inode: Inode) -> bool:
         leases, session = self._tables.leases, stream.session
@@ -94,7 +97,9 @@ class LeaderRole:
             stream.recalls = max(stream.recalls - len(frame.returned), 0)
             self._tables.leases.returned(session.id, frame.returned)
         if requests:
-            self._requests.execute(session, stream, requests)
+            # No later leader has changed the volume while the lease was valid, because its grace period waits for this session.
+            has_lease = frame.has_lease and stream.reads_under_lease
+            self._requests.execute(session, stream, requests, WITH_LEASE if has_lease else NOTHING)
 
     def _route_later(self, session: LiveSession, stream: Stream, raw: bytes) -> None:
         frame = wire.decode_frame(raw)
