@@ -107,7 +107,7 @@ async def test_stat_of_a_thousand_names_costs_a_few_lookups_and_pages(fs: FileSy
     for name, (ino, _) in meta.entries(top).items():
         assert (await lookup(fs, top, name)).ino == ino
     assert meta.counts["lookup"] <= 4
-    assert meta.counts["readdir"] == 1
+    assert meta.counts["readdir"] == 4  # the pages start small
     assert at_once(fs.names.lookup(top, b"no such name", USER)) is None
 
 
