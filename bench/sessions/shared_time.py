@@ -31,6 +31,7 @@ class SharedTime(LoopClock):
         super().__init__()
         self._slots: dict[int, list[_Timer]] = {}
         self._turns: deque[asyncio.Future[None]] = deque()
+        self._urgent = 0  # how many of the first turns are
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> _Timer:
         slot, timer = math.floor((self._loop.time() + delay_s) / _SLOT_S), _Timer(callback)
@@ -50,17 +51,19 @@ class SharedTime(LoopClock):
         Longer sleeps end at random times anyway. If they took turns too, a lost stream would wait behind them for a minute."""
         await super().sleep(delay_s)
         if delay_s <= AFTER_LOSS.max_s:
-            await self.turn()
+            await self.turn(is_urgent=True)  # behind the ranks of a job, its session could expire
 
-    async def turn(self) -> None:
+    async def turn(self, *, is_urgent: bool = False) -> None:
         """Wait until this process has time to begin something. It never waits for a server, so any number may be under way."""
         if not self._turns:
             self._loop.call_soon(self._give_turns)
-        self._turns.append(self._loop.create_future())
-        await self._turns[-1]
+        self._turns.insert(self._urgent if is_urgent else len(self._turns), turn := self._loop.create_future())
+        self._urgent += is_urgent
+        await turn
 
     def _give_turns(self) -> None:
         for _ in range(min(_TURNS, len(self._turns))):
             self._turns.popleft().set_result(None)
+        self._urgent = max(self._urgent - _TURNS, 0)
         if self._turns:
             self._loop.call_soon(self._give_turns)
