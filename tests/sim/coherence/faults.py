@@ -6,7 +6,7 @@ import contextlib
 import itertools
 from random import Random
 
-from keelfs.protos.lease_times import CLOCK_RATE_MAX
+from keelfs.protos.lease_times import CLOCK_RATE_MAX, LEASE_S
 from keelfs.raft.errors import ReplicationError
 from tests.sim.coherence.cluster import Cluster, Node
 from tests.sim.coherence.mounts import Mount
@@ -50,6 +50,18 @@ def cut_node(cluster: Cluster, node: Node, rng: Random) -> str:
 def cut_mount(cluster: Cluster, node: Node, rng: Random) -> str:
     names = rng.choice(([node.name], [one.name for one in cluster.nodes]))
     return _cut(cluster, rng.choice(cluster.hosts).address, names, rng)
+
+
+def outlast_lease(cluster: Cluster, node: Node, rng: Random) -> str:
+    """Cut a mount off for longer than a lease, but not for a session's time to live. The node may die meanwhile."""
+    address, network = rng.choice(cluster.mounts).host.address, cluster.network
+    cuts = {pair for other in cluster.nodes for pair in ((address, other.name), (other.name, address))} - network.cuts
+    network.cuts |= cuts
+    if kills := rng.random() < 0.5:
+        node.kill()
+    cluster.world.run_until(cluster.world.now + LEASE_S + 2.5)
+    network.cuts -= cuts
+    return f"{address}, and {node.name} was killed" if kills else address
 
 
 def reset_connections(cluster: Cluster, node: Node, rng: Random) -> str:
@@ -121,7 +133,7 @@ def quorum_outage(cluster: Cluster, node: Node, rng: Random) -> str:
 #: These last longer than a session, and so do the faults that begin with them.
 OUTAGES = (mount_outage, quorum_outage)
 FAULTS = (kill, lose_power, freeze, cut_node, cut_node, cut_mount, reset_connections, delay, drift_clocks, hand_over)
-FAULTS += (kill_mount, *OUTAGES)
+FAULTS += (kill_mount, outlast_lease, *OUTAGES)
 BY_NAME = {fault.__name__: fault for fault in FAULTS}
 
 

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from keelfs.api.async_volume import AsyncVolume
+from keelfs.client.session.events import DORMANT
 from tests.sim.coherence.hosts import Host, pause
 
 #: The user and group ID of the current call.
@@ -28,6 +29,8 @@ class Mount:
         self.volume = AsyncVolume(url, prefer_node=preferred_node, leases=True, cache_size=0, insecure=True)
         self.attaching = host.create_task(self._attach())
         self.may_conflict = False  # it has changed files that another mount has changed too
+        self.has_rival = False  # another mount is trying to take its lock
+        self.expiries = 0  # of its session
         self._calls: dict[asyncio.Task, asyncio.Future] = {}
 
     @property
@@ -37,8 +40,13 @@ class Mount:
     async def _attach(self) -> None:
         while True:
             with contextlib.suppress(OSError):  # unlike a reconnect, the first attach gives up during an outage
-                return await self.volume.connect()
+                await self.volume.connect()
+                break
             await pause(1)
+        self.volume._connection.current.meta.events.reset.subscribe(self._count_expiry)
+
+    def _count_expiry(self, reason: str) -> None:
+        self.expiries += reason == DORMANT
 
     async def call(self, function: Callable[..., Awaitable[Any]], *arguments: Any, user: int = 0) -> Any:
         """Run `function(volume, *arguments)` on this mount's host, for a program on another host. Raises Killed."""
@@ -63,7 +71,7 @@ class Mount:
                 return await self.call(AsyncVolume.run, lambda client: client.files.syncfs())
             except OSError as error:
                 # A late change that conflicts is set aside, and the next sync reports that. The other changes must be kept.
-                if error.errno != errno.EIO or not self.may_conflict:
+                if error.errno != errno.EIO or not (self.may_conflict or self.has_rival):
                     raise
                 await pause(0.1)
 

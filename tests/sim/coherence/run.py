@@ -21,6 +21,7 @@ from tests.sim.coherence.acls import Acls
 from tests.sim.coherence.cluster import SESSION_TTL_S, Cluster, replace_surroundings
 from tests.sim.coherence.defects import DEFECTS
 from tests.sim.coherence.durability import Durability
+from tests.sim.coherence.lock_names import LockNames
 from tests.sim.coherence.quotas import Quotas
 from tests.sim.coherence.workload import Programs
 from tests.sim.world import Violation, World
@@ -77,7 +78,8 @@ def _run(world: World, home: Path, plan: Plan) -> str:
     nodes = rng.choice((3, 3, 3, 5))
     cluster = Cluster(world, home, nodes, mounts=plan.mounts or nodes + rng.randint(0, 3))
     programs, durability, quotas = Programs(cluster), Durability(cluster), Quotas(cluster)
-    tasks = [cluster.programs.create_task(workload.work()) for workload in (programs, durability, quotas, Acls(cluster))]
+    workloads = (programs, durability, quotas, Acls(cluster), LockNames(cluster))
+    tasks = [cluster.programs.create_task(workload.work()) for workload in workloads]
     for task in tasks:
         task.add_done_callback(asyncio.Task.result)  # a violation ends the run at once
     _inject_faults(cluster, plan, rng)
