@@ -372,6 +372,13 @@ def waits_for_members() -> None:
     patch(Peers, __init__=patient)
 
 
+def ignores_claims() -> None:
+    """Others may change a directory as soon as its lease is revoked."""
+    from keelfs.metaserver.lease.claims import Claims
+
+    patch(Claims, blocker=lambda *_: 0)
+
+
 def archives_late() -> None:
     """The leader uploads its log to the backups only once a minute."""
     from keelfs.metaserver.backup import archiver
@@ -414,6 +421,7 @@ _ALL: Final = (
     Defect("reads-without-lease", SERVER, "coherence", "none", reads_without_lease, mounts_at="all"),
     Defect("saves-no-data", SERVER, "snapshots", "none", saves_no_data),
     Defect("overlooks-leases", SERVER, "snapshots", "none", overlooks_leases),
+    Defect("ignores-claims", SERVER, "lock-names", "cut-client", ignores_claims),
     Defect("leaves-changes-behind", SERVER, "names", "move", leaves_changes_behind),
     Defect("reaps-on-arrival", SERVER, "unlinked", "move", reaps_on_arrival),
     Defect("archives-late", SERVER, "restores", "lose-cluster", archives_late),

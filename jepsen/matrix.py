@@ -61,6 +61,7 @@ _SHORT: Final = (
     ("coherence", "freeze"),
     ("crash-order", "kill-client"),
     ("closed-files", "away"),
+    ("lock-names", "cut-client"),
     ("models", "group"),
     ("snapshots", "mixed-store"),
     ("junctions", "lose-group"),

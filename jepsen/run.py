@@ -45,6 +45,7 @@ from jepsen.workloads import (
     WITH_ABSENCES,
     WITH_DATA,
     WITH_GROUP,
+    WITH_LIVE_MOUNTS,
     WITH_RESTORES,
     WITH_TRASH,
 )
@@ -119,7 +120,7 @@ def why_not(plan: Plan) -> str:
 
 def _is_promised(workload: str, nemesis: str) -> bool:
     spares_programs, needs = NEMESES[nemesis].spares_programs, NEMESES[nemesis].needs
-    if (needs.moves and workload in IN_FIRST_GROUP) or (workload in VOLUMES and not spares_programs):
+    if (needs.moves and workload in IN_FIRST_GROUP) or (workload in (*VOLUMES, *WITH_LIVE_MOUNTS) and not spares_programs):
         return False
     if needs.restores:
         return workload in WITH_RESTORES

@@ -386,6 +386,10 @@ class AdminClient(FileCalls):
         """The grants that the caller can use now."""
         return list(self._call_node("OwnGrants", admin_pb2.OwnGrantsRequest()).grants_json)
 
+    def evict_session(self, volume: str, session: int) -> str:
+        """Expire a session, and return its client's name."""
+        return str(self._call("EvictSession", admin_pb2.EvictSessionRequest(volume=volume, session=session)).client)
+
     def revoke_token(self, text: str) -> bool:
         """Revoke a token, and return whether it was revoked before."""
         return bool(self._call("RevokeToken", admin_pb2.RevokeTokenRequest(token=text)).was_revoked)

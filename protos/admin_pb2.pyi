@@ -2148,6 +2148,47 @@ class RevokeGrantRequest(_message.Message):
 Global___RevokeGrantRequest: _TypeAlias = RevokeGrantRequest  # noqa: Y015
 
 @_typing.final
+class EvictSessionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    session: _builtins.int
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        session: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EvictSessionRequest: _TypeAlias = EvictSessionRequest  # noqa: Y015
+
+@_typing.final
+class EvictSessionReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLIENT_FIELD_NUMBER: _builtins.int
+    client: _builtins.str
+    def __init__(
+        self,
+        *,
+        client: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EvictSessionReply: _TypeAlias = EvictSessionReply  # noqa: Y015
+
+@_typing.final
 class RevokeTokenRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -102,6 +102,11 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
                 _registered_method=True)
+        self.EvictSession = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/EvictSession',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.FromString,
+                _registered_method=True)
         self.RecallFiles = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RecallFiles',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.RecallFilesRequest.SerializeToString,
@@ -422,6 +427,12 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EvictSession(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -810,6 +821,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Status,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.StatusRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.StatusReply.SerializeToString,
+            ),
+            'EvictSession': grpc.unary_unary_rpc_method_handler(
+                    servicer.EvictSession,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.SerializeToString,
             ),
             'RecallFiles': grpc.unary_unary_rpc_method_handler(
                     servicer.RecallFiles,
@@ -1403,6 +1419,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/Status',
             keelfs_dot_protos_dot_admin__pb2.StatusRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.StatusReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EvictSession(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/EvictSession',
+            keelfs_dot_protos_dot_admin__pb2.EvictSessionRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.EvictSessionReply.FromString,
             options,
             channel_credentials,
             insecure,

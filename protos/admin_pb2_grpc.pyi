@@ -49,6 +49,7 @@ class AdminStub:
     ChangeSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
     RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]
     Status: _grpc.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]
+    EvictSession: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EvictSessionRequest, _admin_pb2.EvictSessionReply]
     RecallFiles: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecallFilesRequest, _admin_pb2.RecallFilesReply]
     InodeInfo: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]
     SetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]
@@ -149,6 +150,7 @@ class AdminAsyncStub(AdminStub):
     ChangeSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
     RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotsRequest, _admin_pb2.SnapshotsReply]  # type: ignore[assignment]
     Status: _aio.UnaryUnaryMultiCallable[_admin_pb2.StatusRequest, _admin_pb2.StatusReply]  # type: ignore[assignment]
+    EvictSession: _aio.UnaryUnaryMultiCallable[_admin_pb2.EvictSessionRequest, _admin_pb2.EvictSessionReply]  # type: ignore[assignment]
     RecallFiles: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecallFilesRequest, _admin_pb2.RecallFilesReply]  # type: ignore[assignment]
     InodeInfo: _aio.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]  # type: ignore[assignment]
     SetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]  # type: ignore[assignment]
@@ -324,6 +326,13 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.StatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.StatusReply, _abc.Awaitable[_admin_pb2.StatusReply]]: ...
+
+    @_abc_1.abstractmethod
+    def EvictSession(
+        self,
+        request: _admin_pb2.EvictSessionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.EvictSessionReply, _abc.Awaitable[_admin_pb2.EvictSessionReply]]: ...
 
     @_abc_1.abstractmethod
     def RecallFiles(

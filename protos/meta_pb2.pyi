@@ -1811,11 +1811,14 @@ class MkDir(_message.Message):
     UMASK_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
+    CLAIMS_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     mode: _builtins.int
     umask: _builtins.int
     ino: _builtins.int
+    claims: _builtins.bool
+    """set by the leader, for the log: the session may get a lease on the new directory"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -1827,10 +1830,11 @@ class MkDir(_message.Message):
         umask: _builtins.int = ...,
         cred: Global___Cred | None = ...,
         ino: _builtins.int = ...,
+        claims: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino", "mode", b"mode", "name", b"name", "parent", b"parent", "umask", b"umask"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claims", b"claims", "cred", b"cred", "ino", b"ino", "mode", b"mode", "name", b"name", "parent", b"parent", "umask", b"umask"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

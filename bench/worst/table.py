@@ -312,6 +312,14 @@ def _close_session(w: Inputs) -> Iterator[None]:
     session.close()
 
 
+def _evict_session(w: Inputs) -> Iterator[None]:
+    session = w.session()
+    w.locked(session)
+    yield
+    w.admin.call("Admin.EvictSession", volume=VOLUME, session=session.attached.session)
+    session.drop()
+
+
 def _open_session(w: Inputs) -> Iterator[None]:
     before = w.session()
     inodes = [*range(w.chains[0][0], w.chains[0][0] + wire.OPEN_INODES_MAX)]
@@ -495,7 +503,7 @@ WORST: Final[dict[str, Row]] = {
     "list_removed": _once("list_removed"),
     "admin_call": _once("admin_call", lambda _: {"method": "Changelog.Stat"}),  # the other methods have their own rows
     **_rows("create_snapshot list_snapshots list_changed hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
-    "acquire_lease": _acquire_lease,
+    **_rows("acquire_lease SetClaims", _acquire_lease),
     "create_file": _create_file,
     "run": _run,
     **_rows("commit_slices Recharge", _commit_slices),
@@ -513,6 +521,7 @@ WORST: Final[dict[str, Row]] = {
     "allocate_ids": _allocate_ids,
     "OpenSession": _open_session,
     "CloseSession": _close_session,
+    "Admin.EvictSession": _evict_session,
     "Reap": _reap,
     "Sweep": _evict,
     **_rows("clone clone_progress GrowClone", _clone),

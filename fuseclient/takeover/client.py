@@ -130,7 +130,7 @@ class RecordedSession(Session):
         if self._changes.sent:
             for response in responses:
                 pending = self._pending.get(response.id)
-                if pending is not None and pending.seq:
+                if pending is not None and pending.seq and response.errno != errno.EINPROGRESS:
                     self._changes.answered(pending.seq, response)
         super().take(responses, now_s)
 

@@ -2,6 +2,7 @@
 
 make    result: the number that it got
 keep    result: whether what is read is what was written
+take    succeeds if it has got the lock that its key names
 """
 
 from __future__ import annotations
@@ -33,4 +34,15 @@ def check_kept(operations: Iterable[Operation]) -> list[Violation]:
         Violation("contents stay", f"{operation.key} has other contents: {operation.result}", (operation,))
         for operation in operations
         if operation.op == "keep" and operation.kind == OK and operation.result is not True
+    ]
+
+
+def check_owners(operations: Iterable[Operation]) -> list[Violation]:
+    """At most one `take` of each key succeeds."""
+    owners: dict[str, Operation] = {}
+    return [
+        Violation("a name has one owner", f"{operation.value} in {operation.key} has succeeded twice", (first, operation))
+        for operation in operations
+        if operation.op == "take" and operation.kind == OK
+        if (first := owners.setdefault(operation.key, operation)) is not operation
     ]

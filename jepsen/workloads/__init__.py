@@ -12,6 +12,7 @@ from jepsen.workloads.changes import ChangesWorkload
 from jepsen.workloads.closed_files import ClosedFilesWorkload
 from jepsen.workloads.coherence import CoherenceWorkload
 from jepsen.workloads.crash_order import CrashOrderWorkload
+from jepsen.workloads.lock_names import LockNamesWorkload
 from jepsen.workloads.locks import LocksWorkload
 from jepsen.workloads.mirrors import MirrorsWorkload
 from jepsen.workloads.models import ModelsWorkload
@@ -42,6 +43,7 @@ _ALL: Final[tuple[Workload, ...]] = (
     CoherenceWorkload(),
     CrashOrderWorkload(),
     ClosedFilesWorkload(),
+    LockNamesWorkload(),
     ModelsWorkload(),
     TimesWorkload(),
     SnapshotsWorkload(),
@@ -64,6 +66,8 @@ IN_FIRST_GROUP: Final = ("calls", "changes", "mirrors")
 AT_LEADER: Final = ("register",)
 #: Those whose promise holds beyond the end of a session, but only while the mount lives.
 WITH_ABSENCES: Final = ("closed-files",)
+#: Those whose promise ends when a mount dies.
+WITH_LIVE_MOUNTS: Final = ("lock-names",)
 #: Those whose checker knows what a restore of the cluster may lose. It also gets the faults that are such losses.
 WITH_RESTORES: Final = ("restores",)
 #: Those whose mounts are in a cache group.

@@ -141,6 +141,7 @@ class MkDir(Op):
     umask: int
     cred: Cred
     ino: int = 0
+    claims: bool = False  # the session may get a lease on it (lock/claims.py)
 
 
 @operation("mknod", "ops.create.mknod", Does.MAKE_INODE | Does.ADD_NAME | Does.STEP, DiskUse.GROWS, Despite.NOTHING,
@@ -562,6 +563,14 @@ class CloseSession(Op):
     session: int
     expired: bool
     keep: bool = False  # the session becomes dormant
+
+
+@operation("set_claims", "lock.claims.set_claims", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
+    volume="of_session", sent=None)  # fmt: skip
+class SetClaims(Op):
+    session: int
+    added: tuple[int, ...]
+    removed: tuple[int, ...]
 
 
 @operation("create_volume", "ops.create_volume.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,

@@ -85,6 +85,7 @@ POLICY: Final = b"5"
 USE_PAGE: Final = b"6"
 CLOCK_STEPS: Final = b"9"
 LATE_WRITES: Final = b"+"
+CLAIM: Final = b"!"
 
 TABLE: Final = (
     KeyKind(INODE, "inode", "ino u64", "the inode, without its number"),
@@ -197,6 +198,7 @@ TABLE: Final = (
     KeyKind(
         LATE_WRITES, "late writes of a session", "session u64, ino % 256 u64", "version u8; pairs of ino and version, u64 each"
     ),
+    KeyKind(CLAIM, "claim on a directory", "session u64, ino u64", "version u8"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.
@@ -267,6 +269,8 @@ result: Final = partial(_TWO, RESULT)
 results: Final = partial(_ONE, RESULT)
 late_writes: Final = partial(_TWO, LATE_WRITES)
 all_late_writes: Final = partial(_ONE, LATE_WRITES)
+claim: Final = partial(_TWO, CLAIM)
+claims: Final = partial(_ONE, CLAIM)
 inode_allocation: Final = partial(_ONE, INODE_ALLOCATION)
 slice_allocation: Final = partial(_ONE, SLICE_ALLOCATION)
 slice_uses: Final = partial(_ONE, SLICE_USES)

@@ -36,6 +36,7 @@ from keelfs.core.declaration import Declaration, Despite, DiskUse, Does
 from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
 from keelfs.core.lifecycle import clock
+from keelfs.core.lock import claims
 from keelfs.core.snapshots import preserving
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -278,6 +279,8 @@ def _apply_item(
         result = late_writes.apply(txn, ctx, item, partial(_run, txn, ctx, item.op))
     else:
         result = _run(txn, ctx, item.op)
+    if session and type(item.op) in (entry.MkDir, entry.Run) and not result.errno:
+        claims.add_new_directories(txn, item, result)
     if session and item.at_ns and not result.errno:
         leased_until = leased_until if item.is_late else version
         txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled), leased_until))

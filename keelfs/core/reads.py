@@ -415,9 +415,9 @@ def results_kept(txn: ReadTxn, number: int) -> int:
 
 
 def is_missed(txn: ReadTxn, number: int, acked_seq: int) -> bool:
-    """Whether the session holds locks, waits for one, or has results that its client may still ask for."""
+    """Whether the session holds locks or claims, waits for a lock, or has results that its client may still ask for."""
     kept = txn.scan(keys.results(number), keys.result(number, acked_seq))
-    return any(True for _ in chain(txn.scan(keys.locked_bys(number)), kept))
+    return any(True for _ in chain(txn.scan(keys.locked_bys(number)), txn.scan(keys.claims(number)), kept))
 
 
 def orphans(txn: ReadTxn, after: int = 0) -> Iterator[Ino]:

@@ -1,4 +1,4 @@
-"""Closes a session in bounded steps: first its locks, then its results, then its late writes, allocations and record.
+"""Closes a session in bounded steps: first its locks and claims, then its results, late writes, allocations and record.
 
 close_session (ops/session.py), destroy_volume and a fork of the state all close sessions.
 """
@@ -11,7 +11,7 @@ from typing import Final
 from keelfs.core import codec, keys
 from keelfs.core.data import slice_allocations
 from keelfs.core.entry import Granted
-from keelfs.core.lock import lock_table
+from keelfs.core.lock import claims, lock_table
 from keelfs.core.model import CLOSING
 from keelfs.core.txn import WriteTxn
 
@@ -30,6 +30,7 @@ def close(txn: WriteTxn, number: int, *, keep: bool = False) -> tuple[Granted, i
     # A scan from the start would pass all the keys that the earlier steps have deleted.
     done = acked.journaled if acked is not None and acked.seq == _ALL_SEQS else 0
     granted, work = ((), 0) if done else lock_table.drop_session(txn, number)
+    work += 0 if done else claims.drop_session(txn, number, max(STEP_WORK - work, 0))
     if keep and acked is not None and acked.seq != _ALL_SEQS:
         results = sum(1 for _ in islice(txn.scan(keys.results(number)), DORMANT_RESULTS_MAX + 1))
         if results <= DORMANT_RESULTS_MAX:

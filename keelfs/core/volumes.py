@@ -72,7 +72,7 @@ def of_slices(txn: ReadTxn, op: ops.FinishDeletes) -> int:
     return _first(of_key(txn, keys.pending_deletion(one)) for one in op.slices)
 
 
-def of_session(txn: ReadTxn, op: ops.CloseSession) -> int:
+def of_session(txn: ReadTxn, op: ops.CloseSession | ops.SetClaims) -> int:
     return _of_session(txn, op.session)
 
 
@@ -154,6 +154,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.LOCKS: _inodes,
     keys.INODE: lambda txn, key, value: codec.decode_inode(keys.number_at(key), value).volume,
     keys.RESULT: _sessions,
+    keys.CLAIM: _sessions,
     keys.LATE_WRITES: _sessions,
     keys.INODE_ALLOCATION: _sessions,
     keys.SLICE_ALLOCATION: _sessions,

@@ -248,7 +248,8 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         sessions = [one for one in leader_state.tables.all_sessions() if volume in (ALL, one.volume) and number in (0, one.id)]
         async for one in paced(sessions):
             claim = claims.marked(self._txn, one.root).claim
-            yield hints.Seen(one, one.reports.moment, one.reports.recent(now_s), now_s, version, ttl_s, claim)
+            blocking_s = leader_state.leases.claims.blocking_s(one.id)
+            yield hints.Seen(one, one.reports.moment, one.reports.recent(now_s), now_s, version, ttl_s, claim, blocking_s)
 
     def _described(self, leader_state: ElectedState, seen: Seen, *, with_operations: bool) -> pb.Mount:
         session, recent, volume = seen.session, seen.recent, self._volume_name(seen.session.volume)

@@ -131,6 +131,16 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
         return await self._described(request.name)
 
+    @answering
+    async def EvictSession(self, request: admin_pb2.EvictSessionRequest, call: Call) -> admin_pb2.EvictSessionReply:
+        sessions, volume = self._owner_state().sessions, self._find(request.volume)
+        session = sessions.get(request.session)
+        if session is None or session.volume != volume.id:
+            why = f"volume {volume.name} has no open session {request.session}; `keelfs top` lists the mounts"
+            raise AdminError(errno.ENOENT, "no-session", why)
+        await sessions.close(session, expired=True)
+        return admin_pb2.EvictSessionReply(client=session.client)
+
     # --- the trash ---
 
     @answering
@@ -140,7 +150,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         trash_admin.remover(request, call)  # a refused call must recall no leases
         volume = self._find(request.volume)
         async with leader_state.leasing.suspended(volume.id, tops=call.tops(volume.name)):
-            reply = await trash_admin.remove_tree(self._txn, leader_state.writes, volume, request, call)
+            reply = await trash_admin.remove_tree(
+                self._txn, leader_state.writes, leader_state.leases.claims, volume, request, call
+            )
         if reply.kept and reply.directories and volume.id not in leader_state.tables.reservations.owners_unlimited:
             await trash_admin.free_owners(self._txn, leader_state.writes, volume.id, reply.ino)
         return reply
@@ -164,6 +176,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await self._reported(request.volume)
         volume = self._find(request.volume)
         async with leader_state.leasing.suspended(volume.id):
+            leader_state.leases.claims.require_settled(
+                volume.id, [move.parent for move in request.moves[: trash_admin.MOVES_MAX]]
+            )
             return await trash_admin.restore(self._txn, leader_state.writes, volume, request, call.identity)
 
     async def _described(self, name: str) -> admin_pb2.Volume:
@@ -178,7 +193,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await self._reported(request.volume)
         volume = self._find(request.volume)
         async with leader_state.leasing.suspended(volume.id):
-            return await junction_admin.change(self._txn, leader_state.writes, volume, request, call.identity)
+            return await junction_admin.change(
+                self._txn, leader_state.writes, leader_state.leases.claims, volume, request, call.identity
+            )
 
     @streaming
     async def ListJunctions(

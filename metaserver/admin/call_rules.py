@@ -130,6 +130,7 @@ RULES: Final[dict[str, CallRule]] = {
     "Admin.OwnGrants": CallRule(_MIRROR + _OPERATOR + _MOUNT),
     "Admin.Status": CallRule(_OPERATOR, hide=_hide_in_status),
     **_rows("Admin", "Checkpoint MarkDigest Digest", CallRule(_OPERATOR)),
+    "Admin.EvictSession": CallRule(_OPERATOR, logged=True),
     "Admin.RunBackup": CallRule(_OPERATOR, logged=True),
     "Admin.SetVolume": CallRule(_OPERATOR, _only_schedule, _hide_in_volumes, logged=True, shows=True),
     "Admin.Members": CallRule(_MIRROR + _OPERATOR),

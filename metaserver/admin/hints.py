@@ -38,6 +38,7 @@ class Seen(NamedTuple):
     version: str
     ttl_s: float
     claim: str = ""  # of Kubernetes
+    blocking_s: float = 0.0  # for how long changes of others have waited for its journal
 
     @property
     def silent_s(self) -> float:
@@ -133,6 +134,13 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
         "Compare with the latencies at the leader; if those are low, check the network between the two.",
     ),
     HintRule(
+        "mount-blocks",
+        lambda it: it.blocking_s,
+        1,
+        "(session {it.session.id}) may have unsent changes, and has blocked those of others for {value:.0f} s",
+        "Bring it back or wait until its session expires; if it is dead, run `keelfs client evict`.",
+    ),
+    HintRule(
         "mount-silent",
         _silence_s,
         5,
@@ -203,6 +211,7 @@ LEADER_RULES: Final[tuple[HintRule[Leader], ...]] = (
 
 #: The most important first: what fails, what is slow, what will be a problem.
 CAUSES: Final = (
+    "mount-blocks",
     *("store-errors", "io-errors", "volume-nearly-full", "log-disk-slow", "leader-cpu-bound", "store-slow", "metadata-slow"),
     *("request-stuck", "mount-silent", "quota-nearly-full", "contended-directory", "recall-slow", "mount-cpu-bound"),
     *("cache-disk-out", "cache-disk-full", "sessions-nearly-full", "other-version", "statistics-off"),

@@ -12,11 +12,13 @@ from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode import junctions
-from keelfs.core.model import Volume
+from keelfs.core.model import NAME_MAX, Volume
 from keelfs.core.space import quotas
+from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import require_success
+from keelfs.metaserver.lease.claims import Claims
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.protocol import wire
@@ -27,7 +29,7 @@ _LEVELS_STEP: Final = 1000
 
 
 async def change(
-    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.SetJunctionRequest, by: str
+    txn: ReadTxn, writes: Writes, claims: Claims, volume: Volume, request: admin_pb2.SetJunctionRequest, by: str
 ) -> admin_pb2.Junction:
     """Set or remove the junction at a path. Raises FsError."""
     if len(request.path) > wire.PATH_BYTES_MAX or len(request.target) > wire.PATH_BYTES_MAX:
@@ -36,6 +38,8 @@ async def change(
     if not name:
         raise FsError(errno.EINVAL, "the root of a volume is no junction; name a directory in it")
     parent = reads.at_path(txn, volume.root, above)
+    entry = directory.find(txn, parent.ino, name[: NAME_MAX + 1])
+    claims.require_settled(volume.id, [parent.ino] if entry is None else [parent.ino, entry.ino])
     result = await writes.call(ops.SetJunction(parent.ino, name, request.target), by=by)
     require_success(result)
     return admin_pb2.Junction(path=b"/" + request.path.strip(b"/"), target=request.target)

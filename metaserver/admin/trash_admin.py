@@ -24,6 +24,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin import junction_admin
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError, require_success
+from keelfs.metaserver.lease.claims import Claims
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2
@@ -44,7 +45,7 @@ def remover(request: admin_pb2.RemoveTreeRequest, call: Call) -> ops.Cred:
 
 
 async def remove_tree(
-    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.RemoveTreeRequest, call: Call
+    txn: ReadTxn, writes: Writes, claims: Claims, volume: Volume, request: admin_pb2.RemoveTreeRequest, call: Call
 ) -> admin_pb2.RemoveTreeReply:
     """Remove a file or tree by path. Raises AdminError and FsError."""
     above, _, name = request.path.strip(b"/").rpartition(b"/")
@@ -58,6 +59,7 @@ async def remove_tree(
     held = quotas.of_directory(txn, inode.ino) if inode.is_dir else None
     if held is not None and (attached := await anext(junction_admin.below(txn, volume.id, inode.ino), None)):
         raise FsError(errno.EBUSY, f"volume {attached[0]!r} is attached in this tree; detach it with `keelfs volume detach`")
+    claims.require_settled(volume.id, (parent.ino,), tree=inode.ino if inode.is_dir else 0)
     result = await writes.call(ops.RemoveTree(parent.ino, name, request.skip_trash, cred), by=call.identity)
     require_success(result)
     return admin_pb2.RemoveTreeReply(

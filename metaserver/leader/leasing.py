@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
+from keelfs.base.log import get_logger
 from keelfs.core import keys, reads
 from keelfs.core.cluster import succession
+from keelfs.core.entry import Item
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.lease.admission import Admission
-from keelfs.metaserver.lease.lessor import Lessor
+from keelfs.metaserver.lease.lessor import HELD_MAX, Lessor
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import is_synchronous
 from keelfs.protos.lease_times import LEASE_S
+from keelfs.raft.errors import ReplicationError
+
+CLAIMS_INTERVAL_S: Final = 1.0
+
+_log = get_logger(__name__)
 
 
 class Leasing:
@@ -26,6 +34,7 @@ class Leasing:
         self._leases = leases = tables.leases
         self._writes = writes
         self._stores = stores
+        self._sessions = tables.sessions
         self.admission: Final = Admission(
             self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited
         )
@@ -36,12 +45,14 @@ class Leasing:
             tables.sessions,
             tables.open_files,
             tables.interest,
+            writes,
             self._may_lease,
             resources.clock,
         )
 
     def start(self, tasks: LeaderTasks) -> None:
         tasks.every(LEASE_S / 25, "leases", self._look)
+        tasks.start("claims", self._tend_claims)
 
     def drop_session(self, session: int) -> None:
         self.admission.drop_session(session)
@@ -69,6 +80,25 @@ class Leasing:
     def _look(self) -> None:
         self._leases.revoke_overdue()
         self.recall_forbidden()
+
+    async def _tend_claims(self) -> None:
+        while True:
+            await asyncio.sleep(CLAIMS_INTERVAL_S)
+            for removal in self._leases.claims.take_removals():
+                if (session := self._sessions.get(removal.session)) is not None:
+                    # If this fails, the claims end with the session, or under the next leader.
+                    self._writes.submit(Item(0, 0, 0, removal), None, lambda _: None, session.volume)
+            with contextlib.suppress(ReplicationError):
+                await self._evict_blockers()
+
+    async def _evict_blockers(self) -> None:
+        """Expire the sessions that stay in contact, but never settle their claims. Silent ones expire by themselves."""
+        claims = self._leases.claims
+        for session in filter(None, map(self._sessions.get, claims.sessions())):
+            is_overdue = claims.blocking_s(session.id) > 2 * self._sessions.ttl_s and not session.is_returning
+            if is_overdue or len(claims.of_session(session.id)) > 2 * HELD_MAX:
+                _log.warning("evicting a mount that does not write its changes back", session=session.id, client=session.client)
+                await self._sessions.close(session, expired=True)
 
     def _may_lease(self, volume: int, session: int = 0) -> bool:
         """Whether every change in the volume will be accepted, so that a mount may answer for it."""

@@ -1,6 +1,7 @@
 """Decides when the leader may execute a request, given the leases that mounts hold.
 
 - A request waits until other sessions have returned the directories in its footprint (invariant L1).
+- A change also waits for the holders of revoked leases on them (claims.py).
 - A member of a rotation first waits for its quantum (rotations.py).
 - A change also waits for the leaseholders whose headroom below a quota it may need (headroom.py).
 - A request whose answer sums up many directories waits for reports. The leaseholders keep their leases.
@@ -40,13 +41,20 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease import conflicts
 from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, adjust, any_owner, owner_scope
-from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted
+from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted, leasable_through
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
 _MOVING: Final = changes_that(Does.MOVE_DIRECTORY) | {"run"}
 _COPYING_TREES: Final = changes_that(Does.COPY_TREE)
+#: The changes that can conflict with a journal.
+_CONFLICTING: Final = (
+    frozenset({"run"})
+    .union(*map(changes_that, (Does.ADD_NAME, Does.REMOVE_NAME, Does.WRITE, Does.SET_ATTRIBUTES, Does.COPY_TREE)))
+    .intersection(footprint.FIELDS)
+)
+_OPENING: Final = changes_that(Does.OPEN)
 _SUMMING_UP: Final = requests_that(Does.SUM_UP)
 
 _Target = int | tuple[int, bytes]
@@ -92,6 +100,7 @@ class Admission:
         self._moving: Counter[int] = Counter()
         self._assigned: Counter[int] = Counter()
         self._authors: dict[_Target, list[int]] = {}  # a session for each change of the target
+        self._last_blocked: dict[int, int] = {}  # by session: the highest seq that a claim has blocked
 
     def limits_owners(self, volume: int) -> bool:
         """Whether a user or group may have a quota in the volume."""
@@ -102,7 +111,11 @@ class Admission:
     def concerns(self, stream: Stream) -> bool:
         """Whether any request of this stream may have to wait."""
         table = self._table
-        if table.others_hold(stream.session) or table.grace(stream.volume, stream.session):
+        if (
+            table.others_hold(stream.session)
+            or table.grace(stream.volume, stream.session)
+            or table.claims.any_in(stream.volume)
+        ):
             return True
         if stream.session in table.rotations.directories:
             return True
@@ -132,7 +145,44 @@ class Admission:
         if wanted:
             table.wait(wanted, partial(again, reported))
             return True
+        if kind not in _OPENING and (blocker := self._blocker(stream, request, kind)):
+            table.claims.wait(blocker, partial(again, False))
+            return True
         return kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported))
+
+    def refusal_by_claim(self, stream: Stream, request: meta_pb2.Request, kind: str) -> FsError | None:
+        """The answer to a blocked change that cannot wait here. Its client sends it again."""
+        if (request.at_ns or kind in _OPENING) and self._blocker(stream, request, kind):
+            return FsError(errno.EAGAIN if request.at_ns else errno.EINPROGRESS, "another mount may have unsent changes here")
+        return None
+
+    def was_blocked_after(self, session: int, seq: int) -> bool:
+        """Whether a claim has blocked a later change of the session, which may keep it from acknowledging results."""
+        return self._last_blocked.get(session, 0) > seq
+
+    def _has_claims(self, session: int) -> bool:
+        """Whether claims cover a session's journal. One that has expired gets no leases until it has written back."""
+        return bool(self._table.count(session) or self._table.claims.of_session(session))
+
+    def _blocker(self, stream: Stream, request: meta_pb2.Request, kind: str) -> int:
+        """Find and record a session whose unsent changes may conflict with a request. Returns 0 if there is none."""
+        claims, session = self._table.claims, stream.session
+        if kind not in _CONFLICTING or not claims.any_in(stream.volume):
+            return 0
+        if request.at_ns and self._has_claims(session):
+            return 0
+        message = getattr(request, kind)
+        directories = footprint.parents(kind, message)
+        with contextlib.suppress(CorruptState):  # applying the request will report the corruption
+            if machine.find_result(self._txn, session, request.seq) is not None:
+                return 0
+            directories += [entry.ino for entry in footprint.entries(self._txn, kind, message) if entry.type == DIRECTORY_TYPE]
+            for inode in self._inodes(kind, message):
+                directories += leasable_through(self._txn, inode)
+        if blocker := claims.blocker(stream.volume, directories, session):
+            claims.note_blocking(blocker)
+            self._last_blocked[session] = max(self._last_blocked.get(session, 0), request.seq)
+        return blocker
 
     def _needs_quantum(self, session: int, kind: str, message: Any) -> bool:
         """Whether a member of a rotation uses its directory, or changes a file there, without the lease. Reads of files never
@@ -318,6 +368,8 @@ class Admission:
         message = getattr(request, kind)
         if why := conflicts.of(self._txn, session, request, kind):
             return FsError(errno.EIO, why)
+        if not self._has_claims(session) and (why := conflicts.of_moves(self._txn, session, request, kind)):
+            return FsError(errno.EIO, why)
         renamed = self._renamed_victims(session, request, kind) if request.after or kind == "run" else []
         if any(is_rewritten(self._txn, session, file.ino, step.seen) for step, file in renamed):
             return FsError(errno.EIO, REWRITTEN)
@@ -380,6 +432,7 @@ class Admission:
 
     def drop_session(self, session: int) -> None:
         self.growth.drop_session(session)
+        self._last_blocked.pop(session, None)
         for key in [key for key in self._changes if key[0] == session]:
             self.end(*key)
 

@@ -6,6 +6,7 @@ A change conflicts only if it replaces what another mount has changed:
     mode, owner, flags, an attribute    the value is no longer `Request.before`
     a name that is moved or removed     it leads to an inode that is not in `Request.found`, or a rename's names were swapped
     a file that loses its name          as for its contents
+    a file or a tree that moves         the same for each file, unless a claim has kept others out
 
 The core also refuses a plain user's change of an inode that has another owner by now (`OwnerCheck`).
 
@@ -14,12 +15,17 @@ core/data/late_writes.py tells whether another mount has written a file, and che
 
 from __future__ import annotations
 
-from keelfs.core import footprint, reads
+from typing import Final
+
+from keelfs.core import codec, footprint, keys, reads
 from keelfs.core.data.late_writes import REWRITTEN, is_rewritten
 from keelfs.core.entry import RENAME_EXCHANGE
-from keelfs.core.model import Inode
+from keelfs.core.model import DIRECTORY_TYPE, Inode
 from keelfs.core.txn import ReadTxn
 from keelfs.protos import meta_pb2
+
+#: The most entries below moved directories that one request may have the leader check.
+MOVED_ENTRIES_MAX: Final = 2048
 
 
 def _is_swapped(request: meta_pb2.Request, named: list[int]) -> bool:
@@ -44,6 +50,26 @@ def of(txn: ReadTxn, session: int, request: meta_pb2.Request, kind: str) -> str:
     for inode in footprint.find_all(txn, footprint.inodes(kind, message)):
         if why := _of_inode(txn, session, request, kind, inode):
             return why
+    return ""
+
+
+def of_moves(txn: ReadTxn, session: int, request: meta_pb2.Request, kind: str) -> str:
+    """Why the renames of a change may take another mount's files from where it has stored them; empty if they cannot."""
+    moved = [
+        (entry.ino, entry.type, step.seen)
+        for step_kind, step in (footprint.steps(request.run) if kind == "run" else [(kind, request)])
+        if step_kind == "rename"
+        for entry in footprint.entries(txn, step_kind, step.rename)
+    ]
+    entries_left = MOVED_ENTRIES_MAX
+    while moved:
+        ino, file_type, seen = moved.pop()
+        if is_rewritten(txn, session, ino, seen):
+            return "another mount has written a file that the rename would move"
+        for _, value in txn.scan(keys.listings(ino)) if file_type == DIRECTORY_TYPE else ():
+            if (entries_left := entries_left - 1) < 0:
+                return "the directory has too many files to check whether another mount has written one"
+            moved.append((*codec.decode_listing(value)[:2], seen))
     return ""
 
 

@@ -1,8 +1,8 @@
 """Grants exclusive leases: with a new directory, or on request for an existing one.
 
 No other mount has seen a new directory. For an existing one, the leader first enters the lease in the table, then has the other
-mounts drop the directory from their caches, and only then tells the leaseholder. If another mount uses the directory in
-between, the lease is dropped and the request refused.
+mounts drop the directory from their caches, logs the claim, and only then tells the leaseholder. If another mount uses the
+directory in between, the lease is dropped and the request refused.
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.headroom import OWNERS_MAX
 from keelfs.metaserver.lease.table import EVERYTHING, Lease, LeaseTable
 from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import Sessions
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
+from keelfs.raft.errors import ReplicationError
 
 #: A session with more directories must return them all. Mounts stay well below this.
 HELD_MAX: Final = 40_000
@@ -66,6 +68,7 @@ class Lessor:
     sessions: Sessions
     open_files: OpenFiles
     interest: CacheInterest
+    writes: Writes
     may_grant: Callable[[int, int], bool]
     clock: Callable[[], float]
     _removed: list[int] = field(default_factory=list)  # directories that the current entry has removed
@@ -95,18 +98,29 @@ class Lessor:
 
         request_id = request.id  # the request itself may be large
 
-        def answer(is_open_elsewhere: bool) -> None:
+        def answer(is_refused: bool) -> None:
             stream.lane.release()
-            if is_open_elsewhere and not is_load and self.table.get(directory.ino) is lease:
+            if is_refused and not is_load and self.table.get(directory.ino) is lease:
                 self.table.drop(stream.session, (directory.ino,))
-            if not is_open_elsewhere and self.table.get(directory.ino) is lease:
+            if not is_refused and self.table.get(directory.ino) is lease:
                 self._send(stream, stream.frame.responses.add(id=request_id), directory.ino, lease, message)
             else:
                 wire.encode_error(stream.frame, request_id, FsError(errno.EAGAIN, "another mount uses the directory"))
             stream.wake()
 
+        def claim(is_open_elsewhere: bool) -> None:
+            if is_open_elsewhere or is_load or self.table.get(directory.ino) is not lease:
+                answer(is_open_elsewhere)
+            else:
+                self.writes.submit(
+                    Item(0, 0, 0, ops.SetClaims(stream.session, (directory.ino,), ())), None, claimed, stream.volume
+                )
+
+        def claimed(outcome: Result | ReplicationError) -> None:
+            answer(not isinstance(outcome, Result) or bool(outcome.errno))
+
         stream.lane.suspend()
-        self.interest.evict(stream.session, directory, files, answer)
+        self.interest.evict(stream.session, directory, files, claim)
 
     def _rotate(self, stream: Stream, request_id: int, directory: Inode, action: int) -> None:
         """Change a session's place in a directory's queue, and answer when it has the quantum or has left. A directory with
@@ -219,7 +233,6 @@ class Lessor:
             ops.MkDir: self._on_made,
             ops.RmDir: self._on_removed,
             ops.Rename: self._on_renamed,
-            ops.Unlink: self._keep_open,
             ops.SetQuota: self._on_quota,
         }
 
@@ -231,6 +244,7 @@ class Lessor:
 
     def _on_made(self, item: Item, result: Result) -> None:
         """Lease a new directory to its maker, before any other session can see it."""
+        assert isinstance(item.op, ops.MkDir)
         made, session = result.inode, self.sessions.get(item.session)
         if made is None or session is None or result.again:  # sent again: others may have seen the directory since
             return
@@ -238,10 +252,14 @@ class Lessor:
             above = self.table.get(made.parent)
             if above is not None and above.session == item.session:
                 self.table.add(made.ino, Lease(item.session, made.volume, above.scope, is_sent=True))
-        elif session.stream is not None and not item.is_step:  # the answer to a run has no place for leases
+            elif made.parent in self.table.claims.of_session(item.session):
+                self.table.claims.unsettle(item.session, made.volume, (made.ino,))
+        elif item.op.claims and session.stream is not None and not item.is_step:  # a run's answer has no place for leases
             with contextlib.suppress(CorruptState):  # an observer must not fail
                 if (lease := self._offer(session.stream, made)) is not None:
                     self.table.add(made.ino, lease)
+        if (item.at_ns or item.op.claims) and not self.table.holds(item.session, made.ino):
+            self.table.claims.release(item.session, made.ino)
 
     def _on_removed(self, _: Item, result: Result) -> None:
         if result.inode is not None and not result.again:
@@ -249,19 +267,8 @@ class Lessor:
 
     def _on_renamed(self, item: Item, result: Result) -> None:
         assert isinstance(item.op, ops.Rename)
-        self._keep_open(item, result)
         if result.other is not None and item.op.flags != ops.RENAME_EXCHANGE and not result.again:
             self._removed.append(result.other.ino)
-
-    def _keep_open(self, _: Item, result: Result) -> None:
-        """Hold open the files that leave a revoked directory, until its absent leaseholder is back and lists what it has open.
-        It may have opened any of them."""
-        for directory in filter(None, (result.parent, result.parent2)):
-            for number in self.table.revoked_from(directory.ino):
-                session = self.sessions.get(number)
-                if session is not None and session.stream is None and not self.open_files.is_full(number, leased=True):
-                    for inode in filter(None, (result.inode, result.other)):
-                        self.open_files.add(number, inode.ino)
 
     def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
         """End the leases of the directories that an entry has removed, and recall leaseholders that have run out of headroom.

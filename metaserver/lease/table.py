@@ -1,7 +1,7 @@
 """The table of exclusive leases: which session holds which directory, and the recalls that are in progress.
 
 A leaseholder answers a recall when the state has all its changes. If it has not answered after a lease period, the leader
-revokes the lease. The leaseholder's remaining changes are late then, and admission.py decides whether they still count.
+revokes the lease. The leaseholder's remaining changes are late then. Others may only read the directory (claims.py).
 
 The table lives in the leader's memory. A new leader treats every earlier session as a leaseholder of its whole volume, and
 recalls everything. The volume's grace period lasts until all have answered, or their lease period is over.
@@ -25,9 +25,11 @@ from keelfs.base.log import get_logger
 from keelfs.core import footprint
 from keelfs.core.entry import Item, Result
 from keelfs.core.inode import ancestors
+from keelfs.core.lock import claims
 from keelfs.core.model import Inode, SessionRecord
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
+from keelfs.metaserver.lease.claims import Claims
 from keelfs.metaserver.lease.headroom import HeadroomKeeper, Scope, adjust
 from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.lease.rotations import Rotations
@@ -85,6 +87,13 @@ class _Recall:
     later: list[Callable[[], None]] = field(default_factory=list)
 
 
+def leasable_through(txn: ReadTxn, inode: Inode) -> Iterable[int]:
+    """The directories whose leases could cover an inode."""
+    if inode.is_dir:
+        return (inode.ino,)
+    return ancestors.parents_of(txn, inode) if inode.nlink <= footprint.LEASED_NAMES_MAX else ()
+
+
 class LeaseTable:
     """The leases of one leadership."""
 
@@ -99,8 +108,8 @@ class LeaseTable:
         self._awaited_in: dict[int, int] = {}  # the volume of each of these sessions
         self._held_back: dict[int, list[Callable[[], None]]] = {}  # by volume; wait for _ALL_BUT_ONE
         self._late: set[int] = set()  # sessions that may send late changes
-        self._revoked: dict[int, set[int]] = {}  # by late session: the directories that this leader has taken from it
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
+        self.claims = Claims(txn, clock)
         self.headroom = HeadroomKeeper(txn)
         self.rotations = Rotations()
         self.get = self._leases.get
@@ -115,6 +124,7 @@ class LeaseTable:
         allocates little."""
         for session in sessions:
             self._late.add(session.session)
+            self.claims.unsettle(session.session, session.volume, claims.of_session(self._txn, session.session))
             self._awaited.setdefault(session.volume, {})[session.session] = None
             self._awaited_in[session.session] = session.volume
             self._recalls.setdefault((session.session, EVERYTHING), _Recall(self._clock()))  # `connected` sends it
@@ -125,7 +135,7 @@ class LeaseTable:
 
     def end(self) -> None:
         """Drop all leases and recalls at the end of the leadership, so that nobody waits any more."""
-        for session in {*self._held, *self.rotations.directories, *(session for session, _ in self._recalls)}:
+        for session in {*self._held, *self._late, *self.rotations.directories, *(session for session, _ in self._recalls)}:
             self.drop_session(session)
 
     # --- who holds what ---
@@ -147,10 +157,7 @@ class LeaseTable:
 
     def covering(self, inode: Inode) -> list[int]:
         """The leased directories that may cover an inode."""
-        if inode.nlink > footprint.LEASED_NAMES_MAX and not inode.is_dir:
-            return []
-        places = (inode.ino,) if inode.is_dir else ancestors.parents_of(self._txn, inode)
-        return [ino for ino in places if ino in self._leases]
+        return [ino for ino in leasable_through(self._txn, inode) if ino in self._leases]
 
     def covers(self, item: Item, result: Result) -> bool:
         """Whether a leaseholder made this change under a lease that it still has. Then no other mount has cached the old
@@ -202,10 +209,6 @@ class LeaseTable:
         """Whether the session has leases under which it may make further changes."""
         return session in self._held and session not in self._late and (session, EVERYTHING) not in self._recalls
 
-    def revoked_from(self, ino: int) -> list[int]:
-        """The late sessions whose lease on this directory was revoked."""
-        return [session for session, revoked in self._revoked.items() if ino in revoked]
-
     def grace(self, volume: int, session: int = 0) -> list[Wanted]:
         """What a request of this session must wait for next during a volume's grace period. It waits at most twice, however
         many sessions there are."""
@@ -232,7 +235,7 @@ class LeaseTable:
             return False
         if session in self._late or (session, EVERYTHING) in self._recalls:
             return False
-        return not self.revoked_from(ino)  # late changes would have to recall the new lease
+        return not self.claims.blocker(volume, (ino,))
 
     def bar(self, volume: int, by: int) -> None:
         """Begin (1) or end (-1) a time without new leases in a volume."""
@@ -241,6 +244,7 @@ class LeaseTable:
     def add(self, ino: int, lease: Lease) -> None:
         assert ino not in self._leases, "L1"
         self._leases[ino] = lease
+        self.claims.keep(lease.session, ino)
         self._held.setdefault(lease.session, set()).add(ino)
         self.headroom.count_lease(lease.session, lease.scope, 1)
 
@@ -250,6 +254,7 @@ class LeaseTable:
         for ino in ended:
             self.headroom.count_lease(session, self._leases.pop(ino).scope, -1)
             self._held[session].remove(ino)
+            self.claims.release(session, ino)
         if ended and not self._held[session]:
             del self._held[session]
             self.headroom.release(session)
@@ -347,7 +352,7 @@ class LeaseTable:
     def drop_session(self, session: int) -> None:
         """Forget a session that holds nothing any more, and has no changes left to send."""
         self._late.discard(session)
-        self._revoked.pop(session, None)
+        self.claims.settle(session)
         self._drop_all(session)
         self.rotations.leave(session, self._clock())
 
@@ -369,12 +374,12 @@ class LeaseTable:
         lost = set(held) if what == EVERYTHING else held & {what}
         if session is not None:
             self._late.add(number)
-            self._revoked.setdefault(number, set()).update(lost)
+            self.claims.unsettle(number, session.volume, [ino for ino in lost if self._leases[ino].is_sent])
             if session.stream is not None:
                 session.stream.end(_REVOKED)
         if lost:
             _log.warning(
-                "a mount did not return its directories in time; others may use them now",
+                "a mount did not return its directories in time; changes there wait until it is back, expires or is evicted",
                 session=number,
                 client=self._client(number),
                 directories=len(lost),

@@ -66,7 +66,7 @@ class Expirer:
             while wanted := self.leases.grace(volume) or self.leases.in_the_way(0, directories):
                 await self.leases.answered(wanted)
             # A mount reports its open files when it returns a lease. One that has lost its lease may have opened any.
-            if any(map(self.leases.revoked_from, directories)):
+            if self.leases.claims.blocker(volume, directories):
                 report.skipped[SkipReason.OPEN] += len(batch)
                 return
             batch = self._removable(batch, report)

@@ -74,7 +74,7 @@ class MoveChecks:
         return None
 
     def _may_be_open(self, entry: WalkedEntry) -> bool:
-        if self.users.leases.revoked_from(entry.directory.inode.ino):
+        if self.users.leases.claims.blocker(entry.inode.volume, (entry.directory.inode.ino,)):
             return True
         return any(self.users.open_files.held(number_in(slot, entry.inode.ino)) for slot in (0, *self.slots))
 

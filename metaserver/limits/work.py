@@ -226,7 +226,8 @@ class Work:
         value = self._txn.get(keys.session_acked(op.session))
         if lock_table.count(self._txn, op.session) or (value is not None and codec.decode_acked(value).dormant == CLOSING):
             return WORK_MAX // 2
-        return 2 + sum(1 for _ in islice(self._txn.scan(keys.results(op.session)), WORK_MAX)) // 2
+        prefixes = keys.results(op.session), keys.claims(op.session)
+        return 2 + sum(1 for prefix in prefixes for _ in islice(self._txn.scan(prefix), WORK_MAX)) // 2
 
 
 _ESTIMATES: Final[dict[type, Callable[[Work, Any], int]]] = {

@@ -145,12 +145,15 @@ class LoggedChanges:
         """Check a change that the guard has allowed, and submit or refuse it."""
         seq, acked_seq = request.seq, session.acked_seq
         is_ahead = seq - acked_seq > RESULTS_MIN and seq - acked_seq > _results_max(stream)
-        if is_ahead and not self.clones.is_running(session.id, acked_seq + 1):
+        if is_ahead and not self._may_be_ahead(session, seq):
             stream.end(UNACKNOWLEDGED)
             return
         is_late = self.leases.is_late(session.id) if request.at_ns else bool(request.seen)
         if is_late:
             request.late = True
+            raw = request.SerializeToString()
+        if kind == "mkdir" and not request.at_ns:
+            request.mkdir.claims = stream.leases and self.lessor.may_grant(stream.volume, session.id)
             raw = request.SerializeToString()
         try:
             op = _accept(request, kind)
@@ -174,6 +177,11 @@ class LoggedChanges:
                 _encode(stream, request, error)
                 return
         self._submit(session, stream, request, kind, raw, item)
+
+    def _may_be_ahead(self, session: LiveSession, seq: int) -> bool:
+        """Whether a session cannot acknowledge its results, because the service has not answered an earlier change."""
+        is_blocked = seq - session.acked_seq <= RESULTS_MAX and self.admission.was_blocked_after(session.id, session.acked_seq)
+        return is_blocked or self.clones.is_running(session.id, session.acked_seq + 1)
 
     def _without_recorded(self, session: LiveSession, message: meta_pb2.NoteReads, op: NoteReads) -> NoteReads:
         """Remove the uses that would change nothing from an operation and its message. Raises FsError."""
@@ -218,6 +226,8 @@ class LoggedChanges:
     ) -> Result | FsError | None:
         """The answer to a change that is not to be logged; None if it is. Raises FsError, which is an answer too."""
         op, refusal = item.op, None
+        if (blocked := self.admission.refusal_by_claim(stream, request, kind)) is not None:
+            return blocked
         # The mount has made it under a lease, or before its session expired.
         if (item.at_ns or request.seen) and (conflict := self.admission.conflict(session.id, request, kind)) is not None:
             return conflict

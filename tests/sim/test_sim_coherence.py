@@ -66,6 +66,8 @@ FINDINGS = {
     "syncs-nothing": (["kill_mount"] * 3, "with all that was synced"),
     "closes-dormant-sessions": (["mount_outage"], "with all that was synced|changes were set aside or lost"),
     "gives-up-waiting": (["quorum_outage"], "timed out"),
+    "ignores-claims": (["outlast_lease"], "a name has one owner"),
+    "forgets-claims": (["outlast_lease"] * 3, "a name has one owner"),
     "leaks-acls": ([], "fsck finds nothing"),
     "diverges": ([], "replicas are equal"),
 }

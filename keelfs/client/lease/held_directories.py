@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Any, Final
 
+from keelfs.base.clock import Alarm
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr, version_of
@@ -32,6 +33,9 @@ from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
 
 _Answer = asyncio.Future[pb.Response]
+#: A lease goes back after one to two such periods without a change. If the mount died with it, others would have to wait.
+IDLE_S: Final = 5.0
+_RETURN_STEP: Final = 1024  # the directories in one frame, and about the inodes dropped in one turn of the event loop
 _LISTED_TRASH_MAX: Final = 1024
 #: Loads normally begin with one entry and then double. In a rotation, that would use up the quantum.
 _ROTATION_LOAD_MIN: Final = 48
@@ -56,6 +60,7 @@ class HeldDirectories:
         self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
         self._link = link
+        self._idle_check = Alarm(self._return_idle)
         self._stream: object | None = object()  # stands for the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
         self._renewals: set[_Answer] = set()  # of quota reservations, while they are unanswered
@@ -165,6 +170,7 @@ class HeldDirectories:
         settings = self._link.attachment.settings
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
         self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)  # 0 would refuse spills
+        self._idle_check.set(IDLE_S)
         self.hand_over(touched - self.state.directories.keys())
         self.trim()
 
@@ -227,8 +233,26 @@ class HeldDirectories:
         """Return every directory, without relying on the records in the local state."""
         directories = list(self.state.directories)
         self._forget_all()
-        for ino in directories:
-            self._give_back(ino)
+        for at in range(0, len(directories), _RETURN_STEP):
+            self._give_back(*directories[at : at + _RETURN_STEP])
+
+    def _return_idle(self) -> None:
+        """Return the directories that have not changed for a period, and then begin the next period."""
+        state = self.state
+        if state.idle and len(state.idle) == len(state.directories):
+            self.return_all()  # much cheaper than dropping each inode
+        directories: list[int] = []
+        inodes: list[int] = []
+        while state.idle and len(inodes) < _RETURN_STEP:
+            directories.append(state.idle.pop())
+            inodes += state.drop(directories[-1])
+        if directories:
+            self._left(inodes, directories)
+            self._give_back(*directories)
+            self._idle_check.set(0)
+        elif state.directories:
+            state.idle.update(state.directories)
+            self._idle_check.set(IDLE_S)
 
     def trim(self) -> None:
         """Return the least recently changed directories, or the oldest files of large ones, until the state fits."""
@@ -246,6 +270,7 @@ class HeldDirectories:
     def reset(self, *, connected: bool) -> None:
         """Drop all leases when a stream ends or begins. The service recalls everything on the new one."""
         self._stream = object() if connected else None
+        self._idle_check.cancel()
         self.rotation.stop()
         self.state.clear()
         self.gate = self.live_gate = self.journal.last
@@ -276,15 +301,15 @@ class HeldDirectories:
         self._renewals.add(renewal)
         renewal.add_done_callback(self._renewals.discard)
 
-    def _give_back(self, what: int) -> None:
-        """Return a directory, a report or everything, once the service has all changes so far, and only on this stream."""
+    def _give_back(self, *what: int) -> None:
+        """Return directories, a report or everything, once the service has all changes so far, and only on this stream."""
         stream = self._stream
 
         def send_return() -> None:
-            if what == pb.Recall.EVERYTHING and self._renewals:
+            if pb.Recall.EVERYTHING in what and self._renewals:
                 next(iter(self._renewals)).add_done_callback(lambda _: send_return())
             elif stream is self._stream:
-                self._link.sender.send_frame(pb.ClientFrame(returned=[what]))
+                self._link.sender.send_frame(pb.ClientFrame(returned=what))
 
         self.journal.when_answered(self.journal.last, send_return)
 

@@ -146,6 +146,7 @@ class LocalState:
         self.store = LocalStore()
         self.directories: dict[int, bytes] = {}
         self.levels: dict[int, int] = {}
+        self.idle: set[int] = set()  # directories without a change since HeldDirectories last looked
         self.partial = PartialDirectories()
         self.inodes: set[int] = set()
         self.subdirectories: set[int] = set()  # came as entries of `directories`, and are neither removed nor the trash
@@ -263,6 +264,7 @@ class LocalState:
         store, dropped = self.store, [ino]
         if self.directories.pop(ino, None) is not None:
             del self.levels[ino]
+            self.idle.discard(ino)
             self.subdirectories.discard(ino)
             if not self.directories:
                 self.owners = None
@@ -309,6 +311,7 @@ class LocalState:
         self.directories.clear()
         self.owners = None
         self.levels.clear()
+        self.idle.clear()
         self.partial = PartialDirectories()
         self.inodes.clear()
         self.subdirectories.clear()
@@ -338,6 +341,9 @@ class LocalState:
             for piece in op.slices if type(op) is entry.CommitSlices else ():
                 if piece.data:
                     self._count_contents(piece.slice, piece.size)
+        if self.idle:
+            for inode in filter(None, (result.parent or result.inode, result.parent2)):
+                self.idle.discard(inode.ino if inode.is_dir else inode.parent)
         if result.parent is not None and result.inode is not None:
             ino, parent = result.inode.ino, result.parent.ino
             self.inodes.add(ino)

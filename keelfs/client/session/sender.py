@@ -28,6 +28,7 @@ HOLD_BACK_S: Final = 0.002  # the longest that a request is held back while anot
 WRITE_BACK_S: Final = 0.025  # how long a change that nobody waits for stays here; large batches save the servers' CPU
 RELEASE_WAIT_S: Final = 0.1  # a release waits this long for a frame that can carry it
 RELEASE_TRIES: Final = 10  # and this many times longer for a moment without opens under way
+POSTPONED_S: Final = 0.5  # until a postponed request is sent again
 HEARTBEATS_PER_TTL: Final = 4
 
 
@@ -57,6 +58,7 @@ class RequestSender:
         self._hold_back_timer: asyncio.TimerHandle | None = None
         self._write_back_timer: asyncio.TimerHandle | None = None
         self._releases = Alarm(self._send_releases, clock)
+        self._postponed = Alarm(self._send_postponed, clock)
         self._deadlines = Alarm(self._pass_deadlines, clock)
         self._heartbeats = Alarm(self._heartbeat, clock)
 
@@ -152,6 +154,8 @@ class RequestSender:
             self._hold_back_timer = None
         if self._urgent and self._session.wants_frame:
             self.wake()
+        if self._session.postponed:
+            self._postponed.set(POSTPONED_S)
         if self._all_answered is not None and not self._session.unanswered and not self._all_answered.done():
             self._all_answered.set_result(None)
 
@@ -166,7 +170,7 @@ class RequestSender:
         self.wake()
 
     def close(self) -> None:
-        for alarm in (self._heartbeats, self._releases, self._deadlines):
+        for alarm in (self._heartbeats, self._releases, self._deadlines, self._postponed):
             alarm.close()
 
     def wake(self) -> None:
@@ -214,6 +218,10 @@ class RequestSender:
         if self._session.unanswered:
             shortest = min(t for t in (self._timeouts.read_s, self._timeouts.change_s) if t is not None)
             self._deadlines.set(min(1.0, shortest / 2))
+
+    def _send_postponed(self) -> None:
+        self._session.queue_postponed()
+        self.flush()
 
     def _send_releases(self) -> None:
         if not self._session.has_releases:

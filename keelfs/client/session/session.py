@@ -6,6 +6,7 @@ It turns requests into frames, and responses into results; sender.py and receive
  - A change keeps its place until it is answered, even if its caller is gone. Only then may the watermark of answered seqs pass
    it, which lets the service forget results. A read whose caller is gone is dropped if it was not sent yet.
  - Requests beyond the limits wait in a queue, first in, first out.
+ - EINPROGRESS is no answer: the request is *postponed*, and later sent again as it is.
  - `_held` counts open handles per inode. The response to a request with `opens` adds one before the caller gets it.
 """
 
@@ -90,6 +91,7 @@ class Session:
         self.acked_seq = 0  # every seq up to this one is answered
         self._answered: set[int] = set()  # seqs above the watermark
         self._waiting: deque[_Pending] = deque()  # not sent on this stream, a subset of _pending
+        self.postponed: list[_Pending] = []
         self.in_flight = 0  # requests that were sent on this stream and have no answer
         self._in_flight_bytes = 0
         self._held: dict[int, int] = {}
@@ -227,6 +229,9 @@ class Session:
         """Complete the requests that these responses answer. Responses to unknown requests are ignored."""
         pop = self._pending.pop
         for response in responses:
+            if response.errno == errno.EINPROGRESS:
+                self._postpone(response.id)
+                continue
             pending = pop(response.id, None)
             if pending is None:
                 continue
@@ -251,6 +256,17 @@ class Session:
                 future.set_exception(kind(response.errno, response.detail))
             else:
                 future.set_result(response)
+
+    def _postpone(self, id: int) -> None:
+        if (pending := self._pending.get(id)) is not None:
+            self.in_flight -= 1
+            self._in_flight_bytes -= len(pending.raw)
+            self._openings_in_flight -= pending.opens
+            self.postponed.append(pending)
+
+    def queue_postponed(self) -> None:
+        self._waiting.extend(self.postponed)
+        self.postponed.clear()
 
     def _settle(self, seq: int) -> None:
         if seq != self.acked_seq + 1:
@@ -332,6 +348,7 @@ class Session:
         for pending in [p for p in self._pending.values() if p.seq == 0 and p.future.done()]:
             del self._pending[pending.id]
         self._waiting = deque(self._pending.values())
+        self.postponed.clear()
 
     def give_up(self, id: int, error: FsError) -> None:
         """Fail a request between two streams, if it is unanswered. It is not sent again."""

@@ -35,6 +35,8 @@ def _sessions(state: State) -> Iterator[Violation]:
             yield Violation(16, f"result {seq} of session {number} is kept and nobody may ask for it")
     for number in sorted({keys.number_at(key) for key, _ in state.pairs(keys.LATE_WRITES)} - acked.keys()):
         yield Violation(16, f"session {number} is not open and has late writes")
+    for number in sorted({keys.number_at(key) for key, _ in state.pairs(keys.CLAIM)} - acked.keys()):
+        yield Violation(16, f"session {number} is not open and has claims")
 
 
 def _locks(state: State) -> Iterator[Violation]:

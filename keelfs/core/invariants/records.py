@@ -135,6 +135,7 @@ KINDS: Final[dict[bytes, RecordKind]] = {
     keys.SESSION: _exactly(_U64, _session),
     keys.SESSION_ACKED: _exactly(_U64, _value(codec.decode_acked)),
     keys.RESULT: _exactly(2 * _U64, _value(codec.decode_result)),
+    keys.CLAIM: _exactly(2 * _U64, _mark),
     keys.LATE_WRITES: _exactly(2 * _U64, _value(codec.decode_ranges)),
     keys.INODE_ALLOCATION: _exactly(_U64, _value(codec.decode_ranges)),
     keys.VOLUME: _exactly(_U32, _volume),

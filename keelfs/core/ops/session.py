@@ -16,6 +16,7 @@ from keelfs.core import codec, keys, numbers
 from keelfs.core.context import Context, load, load_volume
 from keelfs.core.entry import CloseSession, OpenSession, Result
 from keelfs.core.errors import FsError
+from keelfs.core.lock import claims
 from keelfs.core.model import CLOSING, SessionRecord
 from keelfs.core.session_closing import close, forget
 from keelfs.core.snapshots import catalog
@@ -73,5 +74,6 @@ def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
 
 def abandon(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
     """Close the session if the locks are damaged: they stay, and a repair removes them (I25)."""
+    claims.drop_session(txn, op.session)
     forget(txn, op.session)
     return Result(count=1)

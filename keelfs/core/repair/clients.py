@@ -8,6 +8,7 @@ order, and those that conflict with an earlier one are lost.
 from __future__ import annotations
 
 from collections import Counter
+from itertools import chain
 
 from keelfs.core import codec, keys
 from keelfs.core.data import slice_allocations, slice_uses
@@ -34,7 +35,7 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
         number = keys.number_at(key)
         if number not in whole or keys.number_at(key, 9) <= acked[number].seq:
             planned.delete(key)
-    for key, _ in state.pairs(keys.LATE_WRITES):
+    for key, _ in chain(state.pairs(keys.LATE_WRITES), state.pairs(keys.CLAIM)):
         if keys.number_at(key) not in whole:
             planned.delete(key)
     _repair_inode_allocations(planned, state, whole)

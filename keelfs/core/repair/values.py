@@ -27,6 +27,7 @@ _LOST: Final = {
     keys.SYMLINK: "the target of a symbolic link",
     keys.SESSION: "a session; its client opens a new one",
     keys.SESSION_ACKED: "a session; its client opens a new one",
+    keys.CLAIM: "a claim on a directory; its client may set files aside",
     keys.LATE_WRITES: "the late writes of a session; its client may set files aside",
     keys.LOCKS: "the locks of an inode",
     keys.ACL: "an access control list",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from types import SimpleNamespace
 
 from jepsen import defects
 from jepsen.defects import patch
@@ -15,6 +16,7 @@ from keelfs.core import codec
 from keelfs.core.inode import acl, acl_store
 from keelfs.core.space import quotas
 from keelfs.core.space.accounting import UsageAccounting
+from keelfs.metaserver.lease import table
 from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.metaserver.store import layered
@@ -86,6 +88,11 @@ def gives_up_waiting() -> None:
     patch(meta_client, Timeouts=partial(meta_client.Timeouts, read_s=SESSION_TTL_S, change_s=SESSION_TTL_S))
 
 
+def forgets_claims() -> None:
+    """A new leader does not load the claims."""
+    patch(table, claims=SimpleNamespace(of_session=lambda *_: ()))
+
+
 def leaks_acls() -> None:
     """A stored ACL is never released. No client can notice that."""
     patch(acl_store, disuse=lambda *_: None)
@@ -106,7 +113,7 @@ def diverges() -> None:
 _OWN = (
     *(keeps_permissions, misses_new_acls, inherits_only_modes),
     *(ignores_limits, charges_half, recalls_no_reservations, keeps_dead_reservations),
-    *(syncs_nothing, closes_dormant_sessions, gives_up_waiting, leaks_acls, diverges),
+    *(syncs_nothing, closes_dormant_sessions, gives_up_waiting, forgets_claims, leaks_acls, diverges),
 )
 OWN = {defect.__name__.replace("_", "-"): defect for defect in _OWN}
 DEFECTS = OWN | {name: defect.patch for name, defect in defects.DEFECTS.items()}

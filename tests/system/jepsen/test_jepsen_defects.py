@@ -40,6 +40,7 @@ LAWS = {
     "answers-from-old-state": {OLD_STATE, REFUSED},
     "reads-without-lease": {OLD_STATE, REFUSED},
     "saves-no-data": {"a snapshot shows one moment"},
+    "ignores-claims": {"a name has one owner"},
     "overlooks-leases": {"a snapshot has what was closed before its creation"},
     "leaves-changes-behind": LOST_NAMES,
     "reaps-on-arrival": {"no error reaches a program"},

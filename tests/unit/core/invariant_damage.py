@@ -145,6 +145,7 @@ DAMAGE = {
         drop(keys.session(1)),
         put(keys.session_acked(1), codec.encode_acked(1, 1)),
         put(keys.result(9, 1), codec.encode_result(e.Result())),
+        put(keys.claim(9, 4), codec.MARK),
         put(keys.late_writes(9, 4), codec.encode_ranges([(4, 1)])),
     ],
     17: [

@@ -262,13 +262,15 @@ async def test_a_holder_that_does_not_answer_delays_others_once(short_lease: Non
 
 
 async def late_changes(held: Scene, meanwhile: dict[str, Any]) -> tuple[Mount, list[pb.Request]]:
-    """The holder has changed its file and made another one, but was cut off. It is back after another mount's request."""
+    """The holder has changed its file and made another one, but has expired. It is back after another mount's request."""
     attached, at_ns = held.mine.attached, time.time_ns()
     await held.mine.close()
+    sessions = held.harness.server.leader_state.sessions
+    await sessions.close(sessions.get(attached.session), expired=True)
     assert not (await ask(held.theirs, meanwhile)).errno
     back = held.harness.stranger(Mount)
     back.frozen = True
-    await back.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
+    await back.attach(wakes=True, session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
     chmod = pb.Request(seq=100, at_ns=at_ns, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o600))
     chmod.before = b"%x" % 0o100644
     return back, [
@@ -394,10 +396,11 @@ async def test_a_file_that_an_absent_holder_may_have_open_is_kept_until_it_is_ba
     await held.mine.send(pb.ClientFrame(released=[held.below]))
     await until(lambda: not open_files.held(held.below))
     await held.mine.close()
-    await held.theirs.unlink(b"a file", held.leased)
+    removing = asyncio.create_task(held.theirs.unlink(b"a file", held.leased))
+    await until(lambda: held.table.claims.blocking_s(attached.session))
+    await mount(held.harness, session=attached.session, secret=attached.secret, open_inodes=[held.below])
+    assert not (await removing).errno
     assert open_files.held(held.below)
-    await mount(held.harness, session=attached.session, secret=attached.secret)
-    assert not open_files.held(held.below)
 
 
 async def test_requests_for_leases_get_only_a_share_of_the_time(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

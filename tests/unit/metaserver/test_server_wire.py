@@ -147,6 +147,7 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.GrowClone, U64, U64, U32, U64, U64, st.lists(PIECE, max_size=3).map(tuple)),
     st.just(ops.ChangeClasses(1, "Cool", (2,), (3,), (b"C",), (4,), ("Hot",), (5,))),
     st.builds(ops.DropClone, U64, U64),
+    st.builds(ops.SetClaims, U64, st.tuples(U64), st.tuples(U64, U64)),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),
     st.just(ops.RaiseFormat(8)),

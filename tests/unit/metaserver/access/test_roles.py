@@ -62,6 +62,7 @@ EXPECTED = {
     "Admin.MoveVolume": ("", VOL),
     "Admin.MoveStep": ("", {"group": 2}),
     "Admin.Dump": ("", VOL),
+    "Admin.EvictSession": ("operator", VOL),
     "Admin.RunBackup": ("operator", VOL),
     "Admin.SetBackups": ("", {}),
     "Admin.GetBackups": ("", {}),

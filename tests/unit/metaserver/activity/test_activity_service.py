@@ -281,6 +281,7 @@ TROUBLES = {
     "io-errors": {"recent": HEALTHY._replace(errors=1)},
     "store-slow": {"recent": HEALTHY._replace(store_s=200)},
     "metadata-slow": {"recent": HEALTHY._replace(meta_s=90)},
+    "mount-blocks": {"blocking_s": 2},
     "mount-silent": {"now_s": 110},
     "request-stuck": {"moment": Moment(longest_wait_ms=11_000)},
     "recall-slow": {"now_s": 20},

@@ -25,6 +25,7 @@ HOUSEKEEPING = {
     "finish_deletes",
     "note_reads",
     "reap",
+    "set_claims",
     "recharge",
     "change_classes",
     "set_lock",

@@ -1,0 +1,26 @@
+"""`keelfs client evict`."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from keelfs.base.console import say
+from keelfs.base.printable import plain
+from keelfs.cli.commands.shared_options import AdminOption
+from keelfs.config.target import volume_path
+
+
+def evict(
+    target: Annotated[str, typer.Argument(metavar="PATH|URL", help="A mount of the volume, or keel://host[:port]/volume.")],
+    session: Annotated[int, typer.Argument(metavar="SESSION", min=1, max=2**64 - 1, help="Its number, from `keelfs top`.")],
+    admin_at: AdminOption = "",
+) -> None:
+    """Expire a mount's session now, so that nobody waits for its locks and leases."""
+    from keelfs.admin_client import asked  # slow to import
+
+    url, _ = volume_path(target)
+    with asked(str(url), admin_at, target) as client:
+        name = client.evict_session(url.volume, session)
+    say(f"evicted session {session} of {plain(name)}")

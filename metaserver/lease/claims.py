@@ -1,0 +1,147 @@
+"""Keeps others from changing what an absent leaseholder may have changed (invariant L10, decision 0093).
+
+Each claim in the state (core/lock/claims.py) is one of three kinds:
+
+    leased      its lease is in the table, and requests recall that
+    unsettled   its lease was revoked, or is from an earlier leader. Changes wait for the session's journal, or for its end
+    unneeded    its lease was returned, or never sent. The leader deletes it soon
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from keelfs.core.entry import SetClaims
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.lease.region import Region
+
+_REMOVED_MAX: Final = 1024  # by one operation
+
+
+@dataclass(slots=True)
+class _Claimant:
+    """A session with unsettled claims. `blocks_since_s`: when they first kept a change from going on."""
+
+    volume: int
+    directories: set[int] = field(default_factory=set)
+    waiting: list[Callable[[], None]] = field(default_factory=list)
+    blocks_since_s: float | None = None
+
+
+class Claims:
+    """The unsettled and the unneeded claims of one leadership. `clock`: monotonic seconds."""
+
+    def __init__(self, txn: ReadTxn, clock: Callable[[], float]) -> None:
+        self._txn = txn
+        self._clock = clock
+        self._claimants: dict[int, _Claimant] = {}  # by session
+        # By volume and directory. A new leader cannot tell which claims were unneeded, so there may be several.
+        self._sessions: dict[int, dict[int, set[int]]] = {}
+        self._unneeded: dict[int, set[int]] = {}  # directories by session
+
+    # --- unsettled claims ---
+
+    def unsettle(self, session: int, volume: int, directories: Iterable[int]) -> None:
+        """Block changes in these directories until `settle`."""
+        for directory in directories:
+            self.keep(session, directory)
+            self._claimants.setdefault(session, _Claimant(volume)).directories.add(directory)
+            self._sessions.setdefault(volume, {}).setdefault(directory, set()).add(session)
+
+    def settle(self, session: int) -> None:
+        """Let the waiting changes go on, because the session has written back or has ended."""
+        if (claimant := self._claimants.pop(session, None)) is None:
+            return
+        sessions = self._sessions[claimant.volume]
+        for directory in claimant.directories:
+            self.release(session, directory)
+            sessions[directory].remove(session)
+            if not sessions[directory]:
+                del sessions[directory]
+        if not sessions:
+            del self._sessions[claimant.volume]
+        for then in claimant.waiting:
+            then()
+
+    def sessions(self) -> list[int]:
+        return list(self._claimants)
+
+    def of_session(self, session: int) -> Collection[int]:
+        """The directories on which a session has unsettled claims."""
+        return self._claimants[session].directories if session in self._claimants else ()
+
+    def any_in(self, volume: int) -> bool:
+        return volume in self._sessions
+
+    def blocker(self, volume: int, directories: Iterable[int], asking: int = 0) -> int:
+        """A session other than `asking` that may have changed one of these directories, or moved one above them; 0 if there is
+        none. To move a directory, a mount needs leases on it and on its parent."""
+        if (sessions := self._sessions.get(volume)) is None:
+            return 0
+        passed: set[int] = set()
+        for directory in directories:
+            blockers = set(sessions.get(directory, ()))
+            with contextlib.suppress(CorruptState):  # it is gone, or the change will report the damage
+                for ino, account in quotas.above(self._txn, directory):
+                    if ino in passed:
+                        break
+                    passed.add(ino)
+                    if ino in sessions:
+                        blockers |= sessions[ino].intersection(sessions.get(account.parent, ()))
+            if blockers := blockers - {asking}:
+                return min(blockers)
+        return 0
+
+    def require_settled(self, volume: int, directories: Iterable[int], tree: int = 0) -> None:
+        """Raise FsError(EBUSY) if a claim blocks an admin call that changes these directories, and all of `tree`. Such a call
+        cannot wait: it has a deadline, and the volume gets no leases meanwhile."""
+        blocker = self.blocker(volume, directories)
+        if tree and not blocker:
+            sessions = self._sessions.get(volume, {})
+            blocker = next((min(sessions[ino]) for ino in filter(Region(self._txn, (tree,)).contains, sessions)), 0)
+        if blocker:
+            self.note_blocking(blocker)
+            raise FsError(
+                errno.EBUSY,
+                f"the mount with session {blocker} does not answer, and may have unsent changes here; "
+                "try again when it is back or has expired, or end its session with `keelfs client evict`",
+            )
+
+    def note_blocking(self, blocker: int) -> None:
+        if (claimant := self._claimants[blocker]).blocks_since_s is None:
+            claimant.blocks_since_s = self._clock()
+
+    def blocking_s(self, session: int) -> float:
+        """For how long a session has blocked changes."""
+        claimant = self._claimants.get(session)
+        return 0.0 if claimant is None or claimant.blocks_since_s is None else self._clock() - claimant.blocks_since_s
+
+    def wait(self, blocker: int, then: Callable[[], None]) -> None:
+        """Call `then` when a session's claims are settled."""
+        self._claimants[blocker].waiting.append(then)
+
+    # --- unneeded claims ---
+
+    def release(self, session: int, directory: int) -> None:
+        """Have a claim deleted, unless it is unsettled."""
+        if directory not in self.of_session(session):
+            self._unneeded.setdefault(session, set()).add(directory)
+
+    def keep(self, session: int, directory: int) -> None:
+        """Undo `release`."""
+        if session in self._unneeded:
+            self._unneeded[session].discard(directory)
+
+    def take_removals(self) -> Iterator[SetClaims]:
+        """Yield the operations that delete the unneeded claims. Submit them at once, before any that adds one again."""
+        unneeded, self._unneeded = self._unneeded, {}
+        for session, directories in unneeded.items():
+            ordered = sorted(directories)
+            for at in range(0, len(ordered), _REMOVED_MAX):
+                yield SetClaims(session, (), tuple(ordered[at : at + _REMOVED_MAX]))

@@ -1,0 +1,65 @@
+"""A leaseholder has taken a lock by name, and has not sent it. No event lets another mount take it, except an eviction."""
+
+from __future__ import annotations
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.waiting import wait_for
+from tests.pairs import slow_mount
+from tests.pairs.events import Event, another_raft_group, failover, killed_server
+from tests.pairs.place import Stage
+
+pytestmark = [pytest.mark.full, pytest.mark.leases]
+
+
+def take_unsent_lock(stage: Stage, gate: Path) -> Path:
+    """Take a lock on the first mount, and return its path on the second."""
+    stage.cluster.mount_patch = slow_mount.__name__
+    stage.cluster.options += ("--session-ttl", "60s")
+    stage.start()
+    here, there = (top / "leased" / "lock" for top in stage.tops)
+    here.parent.mkdir()
+    (here.parent / "job").touch()
+    sync_file_system(here.parent)
+    gate.touch()
+    here.symlink_to(slow_mount.held_by(gate).decode())
+    return there
+
+
+def blocking_session(stage: Stage) -> str:
+    def named() -> list[str]:
+        return re.findall(r"session (\d+)\) may have unsent", stage.cluster.keelfs("top", stage.cluster.url, "--once").stdout)
+
+    wait_for(named, "the hint about the blocking mount")
+    return named()[0]
+
+
+@pytest.mark.parametrize(
+    ("options", "event"),
+    [({"takeover": True}, killed_server), ({"nodes": 3}, failover), ({"raft_groups": 2}, another_raft_group)],
+    ids=["restart", "failover", "groups"],
+)
+def test_an_unsent_lock_outlasts_an_event(home: Path, options: dict[str, Any], event: Event) -> None:
+    with ThreadPoolExecutor() as programs, Stage(home, **options) as stage:
+        lock = take_unsent_lock(stage, gate := home / "gate")
+        event(stage)
+        taking = programs.submit(lock.touch, exist_ok=False)
+        blocking_session(stage)
+        gate.unlink()
+        assert isinstance(taking.exception(), FileExistsError)
+        stage.is_whole()
+
+
+def test_an_eviction_frees_the_lock(home: Path) -> None:
+    with ThreadPoolExecutor() as programs, Stage(home) as stage:
+        lock = take_unsent_lock(stage, home / "gate")
+        stage.cluster.kill_mount("one")
+        taking = programs.submit(lock.mkdir)
+        stage.cluster.keelfs("client", "evict", stage.cluster.url, blocking_session(stage))
+        taking.result()

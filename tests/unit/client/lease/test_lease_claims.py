@@ -1,0 +1,86 @@
+"""What two mounts see when one is away with a lease (invariants L4, L10), and how idle leases end."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from keelfs.base.errors import FsError
+from keelfs.client.lease import held_directories
+from keelfs.metaserver.lease import conflicts
+from keelfs.metaserver.lease.table import EVERYTHING
+from tests.kit.client.kernel_calls import answer
+from tests.kit.waiting import until
+from tests.unit.client.lease_scene import scene
+
+
+async def test_a_blocked_create_delays_no_other_file_and_then_finds_the_lock_taken(tmp_path: Path) -> None:
+    async with scene(tmp_path) as both:
+        await both.two.write("file", b"data")
+        await both.one.mkdir("d")
+        await both.one.write("d/job")
+        await both.one.sync()
+        async with both.away():
+            await both.one.write("d/lock", flags=os.O_EXCL)
+            both.harness.server.leader_state.leases._revoke(both.one.meta.session_id, EVERYTHING)  # noqa: SLF001
+            taking = asyncio.create_task(both.two.write("d/lock", flags=os.O_EXCL))
+            await until(lambda: both.two.meta.session.postponed)
+            assert await both.two.read("file") == b"data"
+            await until(lambda: not both.two.meta.session.has_releases)
+            assert not taking.done()
+        with pytest.raises(FsError) as refusal:
+            await taking
+        assert refusal.value.errno == errno.EEXIST
+
+
+@pytest.mark.parametrize(
+    ("moved", "written", "entries_max", "stays"),
+    [
+        ("d/a/b/f", "d/a/b/f", 9, True),
+        ("d/a", "d/a/b/f", 9, True),
+        ("d/a", "d/a/b/new", 9, True),
+        ("d/a", "d/beside", 9, False),
+        ("d/a", "d/beside", 1, True),
+    ],
+)
+async def test_a_rename_after_an_expiry_moves_nothing_that_another_mount_has_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moved: str, written: str, entries_max: int, stays: bool
+) -> None:
+    monkeypatch.setattr(conflicts, "MOVED_ENTRIES_MAX", entries_max)
+    async with scene(tmp_path, sets_aside=stays) as both:
+        for path in ("d", "d/a", "d/a/b"):
+            await both.one.mkdir(path)
+        await both.one.write("d/a/b/f", b"old")
+        await both.one.sync()
+        async with both.away():
+            await both.one.rename(moved, "d/moved")
+            await both.expire()
+            await both.two.write(written, b"synced")
+            await both.two.sync()
+        await answer(both.one.meta.drained())
+        assert await both.two.read(written) == b"synced"
+        assert (await both.two.find("d/moved") is None) == stays
+
+
+async def test_only_idle_leases_go_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(held_directories, "IDLE_S", 600)
+    async with scene(tmp_path) as both:
+        held, leases = both.one.meta.router.held, both.harness.server.leader_state.leases
+        for path in ("idle", "busy"):
+            await both.one.mkdir(path)
+            await both.one.write(f"{path}/f", b"old")
+        held._idle_check.reset(0)  # noqa: SLF001
+        await until(lambda: held.state.idle)
+        await both.one.write("busy/f", b"new")
+        held._idle_check.reset(0)  # noqa: SLF001
+        await until(lambda: len(leases) == 1 and held.state.idle)
+        assert await both.one.holds("busy")
+        held._idle_check.reset(0)  # noqa: SLF001
+        await until(lambda: not len(leases))
+        await both.two.write("idle/f", b"theirs")
+        assert await both.one.read("idle/f") == b"theirs"
+        assert not leases.recalled

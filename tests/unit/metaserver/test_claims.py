@@ -1,0 +1,132 @@
+"""Changes wait for a leaseholder that does not answer, also at a new leader (invariant L10)."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import grpc
+import pytest
+
+from keelfs.core import keys, session_closing
+from keelfs.core.lock import claims
+from keelfs.metaserver.lease.table import EVERYTHING
+from keelfs.metaserver.serving import changes
+from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.stream_peer import Harness, ino_of, serving
+from tests.kit.waiting import until
+from tests.unit.metaserver.leased_scene import Mount, Scene, mount, scene
+
+
+@pytest.fixture(autouse=True)
+def short_periods(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("leader.leasing", "lease.table", "serving.session_streams"):
+        monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
+    monkeypatch.setattr("keelfs.metaserver.leader.leasing.CLAIMS_INTERVAL_S", 0.02)
+
+
+@pytest.fixture
+async def held(tmp_path: Path) -> AsyncIterator[Scene]:
+    async with scene(tmp_path) as made:
+        yield made
+
+
+async def blocked_mkdir(harness: Harness, rival: Mount, directory: int, holder: Mount) -> asyncio.Task[pb.Response]:
+    task = asyncio.create_task(rival.change(mkdir=pb.MkDir(parent=directory, name=b"lock", mode=0o755)))
+    await until(lambda: task.done() or harness.server.leader_state.leases.claims.blocking_s(holder.attached.session))
+    assert not task.done()
+    return task
+
+
+async def resume(harness: Harness, holder: Mount, monkeypatch: pytest.MonkeyPatch) -> Mount:
+    monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 60)
+    back = harness.stranger(Mount)
+    back.frozen, back.seq = True, holder.seq
+    return await back.attach(session=holder.attached.session, secret=holder.attached.secret, leases=True, acknowledges=True)
+
+
+async def test_a_change_waits_for_the_journal_and_a_read_does_not(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    await held.mine.close()
+    taking = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
+    assert ino_of(await held.theirs.lookup(b"a file", held.leased)) == held.below
+    back = await resume(held.harness, held.mine, monkeypatch)
+    lock, _ = await back.mkdir(b"lock", held.leased, at_ns=1)
+    assert (await held.theirs.create(b"owner", lock)).errno == errno.EINPROGRESS
+    await back.send(pb.ClientFrame(returned=[EVERYTHING]))
+    assert (await taking).errno == errno.EEXIST
+    await until(lambda: not list(held.harness.server.store.scan(keys.CLAIM)))
+
+
+async def test_a_new_leader_blocks_only_the_directories_that_a_dead_mount_had_leased(tmp_path: Path) -> None:
+    async with scene(tmp_path) as old:
+        returned, _ = await old.mine.mkdir(b"returned")
+        journaled, _ = await old.mine.mkdir(b"journaled", old.leased, at_ns=1)
+        below_movable, _ = await old.mine.mkdir(b"below", journaled, at_ns=1)
+        below_fixed, _ = await old.mine.mkdir(b"below", old.leased, at_ns=1)
+        assert not (await old.mine.read(acquire_lease=pb.AcquireLease(ino=old.other))).errno
+        await old.mine.send(pb.ClientFrame(returned=[returned, below_movable, below_fixed]))
+        await until(lambda: not claims.exists(old.harness.server.store, old.mine.attached.session, returned))
+    async with serving(tmp_path, volume=False) as harness:
+        rival = await mount(harness)
+        for directory in (old.leased, journaled, below_movable, old.other):
+            assert (await rival.create(b"lock", directory)).errno == errno.EINPROGRESS
+            assert (await rival.read(acquire_lease=pb.AcquireLease(ino=directory, entries_max=9))).errno == errno.EAGAIN
+        for directory in (rival.root, returned, below_fixed):
+            assert not (await rival.create(b"lock", directory)).errno
+
+
+async def test_a_leased_mkdir_is_one_log_entry(held: Scene) -> None:
+    before = held.harness.server.replicator.status().index_applied
+    assert (await held.mine.mkdir(b"new"))[1]
+    assert held.harness.server.replicator.status().index_applied == before + 1
+
+
+async def test_an_operator_evicts_the_blocker_that_a_refused_removal_names(held: Scene) -> None:
+    session = held.mine.attached.session
+    await held.mine.close()
+    taking = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
+    async with held.harness.admin_stub() as stub:
+        with pytest.raises(grpc.aio.AioRpcError, match=f"session {session} does not answer"):
+            await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"leased"))
+        await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"other"))
+        await stub.EvictSession(admin_pb2.EvictSessionRequest(volume="vol", session=session))
+    assert not (await taking).errno
+
+
+async def test_a_holder_that_stays_in_contact_and_never_writes_back_is_evicted(
+    held: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await held.mine.close()
+    taking = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
+    await resume(held.harness, held.mine, monkeypatch)
+    sessions = held.harness.server.leader_state.sessions
+    monkeypatch.setattr(sessions, "_is_overdue", lambda *_: False)
+    sessions.ttl_s = 0.01
+    assert not (await taking).errno
+
+
+async def test_a_snapshot_does_not_wait_for_an_absent_holder(held: Scene) -> None:
+    await held.mine.close()
+    assert not (await held.theirs.change(create_snapshot=pb.CreateSnapshot(ino=held.leased, name=b"now"))).errno
+    assert held.table.claims.of_session(held.mine.attached.session)
+
+
+async def test_a_blocked_change_does_not_stop_the_later_ones(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The session cannot acknowledge their results meanwhile."""
+    await held.mine.close()
+    assert (await held.theirs.create(b"lock", held.leased)).errno == errno.EINPROGRESS
+    monkeypatch.setattr(changes, "IDENTITY_RESULTS_MAX", 0)
+    await held.theirs.mkdir(b"later", held.other, seq=2 * changes.RESULTS_MIN)
+
+
+async def test_an_unmount_deletes_its_claims_in_steps(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session_closing, "STEP_WORK", 2)
+    for number in range(4):
+        await held.mine.mkdir(b"%d" % number)
+    await held.mine.send(pb.ClientFrame(detach=True))
+    store = held.harness.server.store
+    await until(lambda: store.get(keys.session(held.mine.attached.session)) is None)
+    assert not list(store.scan(keys.CLAIM))
