@@ -79,9 +79,9 @@ async def test_a_new_leader_blocks_only_the_directories_that_a_dead_mount_had_le
 
 
 async def test_a_leased_mkdir_is_one_log_entry(held: Scene) -> None:
-    before = held.harness.server.replicator.status().index_applied
+    before = held.harness.server.resources.replicator.status().index_applied
     assert (await held.mine.mkdir(b"new"))[1]
-    assert held.harness.server.replicator.status().index_applied == before + 1
+    assert held.harness.server.resources.replicator.status().index_applied == before + 1
 
 
 async def test_an_operator_evicts_the_blocker_that_a_refused_removal_names(held: Scene) -> None:

@@ -290,6 +290,7 @@ async def test_late_changes_count_if_they_overwrite_nothing(short_lease: None, h
 async def test_a_late_change_that_would_overwrite_another_is_refused(short_lease: None, held: Scene, what: str) -> None:
     """Invariant L4. The change after it is not applied either."""
     chmod, unlink = pb.SetAttr(ino=held.below, valid=1, mode=0o640), pb.Unlink(parent=held.leased, name=b"a file")
+    await held.theirs.read(open=pb.Open(ino=held.below))  # so that the removed file is not freed
     back, late = await late_changes(held, {"setattr": chmod} if what == "chmod" else {"unlink": unlink})
     assert [one.errno for one in await back.ask(late)] == [errno.EIO, errno.ECANCELED]
     assert (await held.theirs.lookup(b"after", held.leased)).errno == errno.ENOENT
