@@ -347,7 +347,7 @@ class AdminClient(FileCalls):
         return self._call("RecentTrash", request, reads=True)  # type: ignore[no-any-return]
 
     def restore(self, volume: str, moves: Sequence[admin_pb2.Move]) -> list[admin_pb2.Moved]:
-        return list(self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves)).moved)
+        return list(self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves), timeout_s=_LONG_S).moved)
 
     def snapshots(self, method: str, volume: str, path: bytes, request: bytes = b"") -> admin_pb2.SnapshotsReply:
         """Call ReadSnapshots, ChangeSnapshots or RestoreSnapshot, as `method` says."""
@@ -363,7 +363,7 @@ class AdminClient(FileCalls):
 
     def set_junction(self, volume: str, path: bytes, target: str) -> None:
         """Attach the volume `target` at a path. An empty `target` detaches."""
-        self._call("SetJunction", admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target))
+        self._call("SetJunction", admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target), timeout_s=_LONG_S)
 
     def set_policy(self, volume: str, path: bytes, policy: str, ino: int = 0) -> None:
         self._call("SetPolicy", policy_pb2.SetPolicyRequest(volume=volume, path=path, policy=policy, ino=ino))

@@ -13,6 +13,7 @@ import errno
 import uuid
 from collections.abc import AsyncGenerator
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from keelfs.base.clock import Alarm
@@ -149,10 +150,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await self._reported(request.volume, call)
         trash_admin.remover(request, call)  # a refused call must recall no leases
         volume = self._find(request.volume)
-        async with leader_state.leasing.suspended(volume.id, tops=call.tops(volume.name)):
-            reply = await trash_admin.remove_tree(
-                self._txn, leader_state.writes, leader_state.leases.claims, volume, request, call
-            )
+        remove = partial(trash_admin.remove_tree, self._txn, leader_state.writes, volume, request, call)
+        reply = await leader_state.leasing.change_names(volume.id, remove, call.tops(volume.name))
         if reply.kept and reply.directories and volume.id not in leader_state.tables.reservations.owners_unlimited:
             await trash_admin.free_owners(self._txn, leader_state.writes, volume.id, reply.ino)
         return reply
@@ -175,11 +174,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         leader_state = self._owner_state()
         await self._reported(request.volume)
         volume = self._find(request.volume)
-        async with leader_state.leasing.suspended(volume.id):
-            leader_state.leases.claims.require_settled(
-                volume.id, [move.parent for move in request.moves[: trash_admin.MOVES_MAX]]
-            )
-            return await trash_admin.restore(self._txn, leader_state.writes, volume, request, call.identity)
+        restore = partial(trash_admin.restore, self._txn, leader_state.writes, volume, request, call.identity)
+        return await leader_state.leasing.change_names(volume.id, restore)
 
     async def _described(self, name: str) -> admin_pb2.Volume:
         pending = await status.pending_deletion_counts(self._txn)
@@ -192,10 +188,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         leader_state = self._owner_state()
         await self._reported(request.volume)
         volume = self._find(request.volume)
-        async with leader_state.leasing.suspended(volume.id):
-            return await junction_admin.change(
-                self._txn, leader_state.writes, leader_state.leases.claims, volume, request, call.identity
-            )
+        change = partial(junction_admin.change, self._txn, leader_state.writes, volume, request, call.identity)
+        return await leader_state.leasing.change_names(volume.id, change)
 
     @streaming
     async def ListJunctions(

@@ -29,7 +29,7 @@ _LEVELS_STEP: Final = 1000
 
 
 async def change(
-    txn: ReadTxn, writes: Writes, claims: Claims, volume: Volume, request: admin_pb2.SetJunctionRequest, by: str
+    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.SetJunctionRequest, by: str, claims: Claims
 ) -> admin_pb2.Junction:
     """Set or remove the junction at a path. Raises FsError."""
     if len(request.path) > wire.PATH_BYTES_MAX or len(request.target) > wire.PATH_BYTES_MAX:

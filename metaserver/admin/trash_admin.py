@@ -45,7 +45,7 @@ def remover(request: admin_pb2.RemoveTreeRequest, call: Call) -> ops.Cred:
 
 
 async def remove_tree(
-    txn: ReadTxn, writes: Writes, claims: Claims, volume: Volume, request: admin_pb2.RemoveTreeRequest, call: Call
+    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.RemoveTreeRequest, call: Call, claims: Claims
 ) -> admin_pb2.RemoveTreeReply:
     """Remove a file or tree by path. Raises AdminError and FsError."""
     above, _, name = request.path.strip(b"/").rpartition(b"/")
@@ -150,12 +150,13 @@ def _trashed(txn: ReadTxn, entry: ListingEntry) -> admin_pb2.Trashed:
 
 
 async def restore(
-    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.RestoreRequest, by: str
+    txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.RestoreRequest, by: str, claims: Claims
 ) -> admin_pb2.RestoreReply:
     """Move files out of the trash, or to another directory within it, without replacing anything. Returns one result for
     each."""
     if len(request.moves) > MOVES_MAX:
         raise AdminError(errno.E2BIG, "too-many", f"{len(request.moves)} moves at a time; the limit is {MOVES_MAX}")
+    claims.require_settled(volume.id, [move.parent for move in request.moves])
     outcomes: list[ops.Result] = []
     while moves := request.moves[len(outcomes) : len(outcomes) + _MOVES_STEP]:
         count = _step(txn, [one.parent for one in moves])

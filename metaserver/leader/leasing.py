@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
-from typing import Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import Final, TypeVar
 
 from keelfs.base.log import get_logger
 from keelfs.core import keys, reads
@@ -16,6 +16,7 @@ from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lease.claims import Blocked, Claims
 from keelfs.metaserver.lease.lessor import HELD_MAX, Lessor
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
@@ -25,6 +26,7 @@ from keelfs.raft.errors import ReplicationError
 
 CLAIMS_INTERVAL_S: Final = 1.0
 
+_T = TypeVar("_T")
 _log = get_logger(__name__)
 
 
@@ -70,6 +72,17 @@ class Leasing:
         finally:
             for volume in numbers:
                 self._leases.bar(volume, -1)
+
+    async def change_names(self, volume: int, change: Callable[[Claims], Awaitable[_T]], tops: Sequence[int] = ()) -> _T:
+        """Run an admin call's `change` with leases suspended. If it raises Blocked, wait with leases allowed, and repeat it."""
+        while True:
+            try:
+                async with self.suspended(volume, tops=tops):
+                    return await change(self._leases.claims)
+            except Blocked as blocked:
+                settled = asyncio.Event()
+                self._leases.claims.wait(blocked.session, settled.set)
+                await settled.wait()
 
     def recall_forbidden(self) -> None:
         """Recall the leases in volumes that no longer allow any."""

@@ -10,18 +10,24 @@ Each claim in the state (core/lock/claims.py) is one of three kinds:
 from __future__ import annotations
 
 import contextlib
-import errno
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.core.entry import SetClaims
-from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.errors import CorruptState
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease.region import Region
 
 _REMOVED_MAX: Final = 1024  # by one operation
+
+
+class Blocked(Exception):
+    """An admin call has changed nothing, and must wait for the claims of `session` (`Leasing.change_names`)."""
+
+    def __init__(self, session: int) -> None:
+        self.session = session
 
 
 @dataclass(slots=True)
@@ -99,19 +105,14 @@ class Claims:
         return 0
 
     def require_settled(self, volume: int, directories: Iterable[int], tree: int = 0) -> None:
-        """Raise FsError(EBUSY) if a claim blocks an admin call that changes these directories, and all of `tree`. Such a call
-        cannot wait: it has a deadline, and the volume gets no leases meanwhile."""
+        """Raise Blocked if a claim blocks an admin call that changes these directories, and all of `tree`."""
         blocker = self.blocker(volume, directories)
         if tree and not blocker:
             sessions = self._sessions.get(volume, {})
             blocker = next((min(sessions[ino]) for ino in filter(Region(self._txn, (tree,)).contains, sessions)), 0)
         if blocker:
             self.note_blocking(blocker)
-            raise FsError(
-                errno.EBUSY,
-                f"the mount with session {blocker} does not answer, and may have unsent changes here; "
-                "try again when it is back or has expired, or end its session with `keelfs client evict`",
-            )
+            raise Blocked(blocker)
 
     def note_blocking(self, blocker: int) -> None:
         if (claimant := self._claimants[blocker]).blocks_since_s is None:

@@ -7,7 +7,6 @@ import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import grpc
 import pytest
 
 from keelfs.core import keys, session_closing
@@ -79,21 +78,22 @@ async def test_a_new_leader_blocks_only_the_directories_that_a_dead_mount_had_le
 
 
 async def test_a_leased_mkdir_is_one_log_entry(held: Scene) -> None:
-    before = held.harness.server.resources.replicator.status().index_applied
+    before = held.harness.server.store.index_applied
     assert (await held.mine.mkdir(b"new"))[1]
-    assert held.harness.server.resources.replicator.status().index_applied == before + 1
+    assert held.harness.server.store.index_applied == before + 1
 
 
-async def test_an_operator_evicts_the_blocker_that_a_refused_removal_names(held: Scene) -> None:
+async def test_the_removal_of_a_tree_waits_until_a_holder_in_it_is_evicted(held: Scene) -> None:
     session = held.mine.attached.session
+    await held.mine.mkdir(b"deep", held.other)
     await held.mine.close()
-    taking = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
     async with held.harness.admin_stub() as stub:
-        with pytest.raises(grpc.aio.AioRpcError, match=f"session {session} does not answer"):
-            await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"leased"))
-        await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"other"))
+        removing = stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"other"))
+        await until(lambda: held.table.claims.blocking_s(session))
+        await stub.RemoveTree(admin_pb2.RemoveTreeRequest(volume="vol", path=b"file"))
+        assert not removing.done()
         await stub.EvictSession(admin_pb2.EvictSessionRequest(volume="vol", session=session))
-    assert not (await taking).errno
+        assert (await removing).ino == held.other
 
 
 async def test_a_holder_that_stays_in_contact_and_never_writes_back_is_evicted(
