@@ -18,12 +18,13 @@ from keelfs.core.entry import SetClaims
 from keelfs.core.errors import CorruptState
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.lease.region import Region
 
 _REMOVED_MAX: Final = 1024  # by one operation
 
 
-class Blocked(Exception):
+class Blocked(MetaserverError):
     """An admin call has changed nothing, and must wait for the claims of `session` (`Leasing.change_names`)."""
 
     def __init__(self, session: int) -> None:

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from keelfs.api.async_volume import AsyncVolume
+from keelfs.base.errors import FsError
 from keelfs.client.session.events import DORMANT
 from tests.sim.coherence.hosts import Host, pause
 
@@ -69,7 +70,7 @@ class Mount:
         while True:
             try:
                 return await self.call(AsyncVolume.run, lambda client: client.files.syncfs())
-            except OSError as error:
+            except FsError as error:
                 # A late change that conflicts is set aside, and the next sync reports that. The other changes must be kept.
                 if error.errno != errno.EIO or not (self.may_conflict or self.has_rival):
                     raise

@@ -150,7 +150,7 @@ async def test_only_steps_that_stay_in_one_directory_are_allowed(tmp_path: Path)
 @pytest.mark.full
 @pytest.mark.parametrize("way", ["in one run", "in two requests", "through another directory"])
 async def test_a_late_rename_does_not_hide_a_conflict_from_the_removal_after_it(tmp_path: Path, way: str) -> None:
-    """Invariant L4. When the leader checks the removal, the file does not have its new name yet."""
+    """Invariant L4. When the leader checks the removal, the file does not have its new name. The rename is refused too."""
     async with scene(tmp_path) as one:
         assert not (await one.theirs.change(fallocate=pb.Fallocate(ino=one.below, length=1))).errno
         one.table.make_late(one.mine.attached.session)
@@ -161,7 +161,7 @@ async def test_a_late_rename_does_not_hide_a_conflict_from_the_removal_after_it(
         ]
         if way == "in one run":
             requests = [pb.Request(seq=100, at_ns=1, run=pb.Run(steps=requests))]
-        assert (await one.mine.ask(requests))[-1].errno == errno.EIO
+        assert [answer.errno for answer in await one.mine.ask(requests)] == [errno.EIO, errno.ECANCELED][: len(requests)]
 
 
 async def test_a_late_removal_tells_nothing_about_a_file_elsewhere(tmp_path: Path) -> None:
