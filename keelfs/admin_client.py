@@ -787,18 +787,3 @@ def asked(server: str, admin_at: str, target: str = "") -> AbstractContextManage
     """An `admin` client for the cluster to which `server` belongs, as a command's arguments name it. `target`: the argument
     that led to `server`, if that is another."""
     return admin(server_admin_addresses(server, admin_at), target=target or server)
-
-
-def patiently(call: Callable[[], T], limit_s: float, *, errno: int = 0, tell: Callable[[ClientError], None] | None = None) -> T:
-    """Repeat an idempotent call every second while the cluster is unavailable, or else while it refuses with `errno`."""
-    until_s = time.monotonic() + limit_s
-    while True:
-        try:
-            return call()
-        except ClientError as error:
-            may_pass = error.errno == errno if errno else error.exit_code == ExitCode.UNAVAILABLE
-            if not may_pass or time.monotonic() > until_s:
-                raise
-            if tell is not None:
-                tell(error)
-        time.sleep(1)

@@ -27,10 +27,10 @@ from dotenv import dotenv_values
 from keelfs.admin.mounting.bare_mountpoint import immutable
 from keelfs.admin.mounting.remounting import remount
 from keelfs.admin.mounting.unmounting import unmount_and_store
-from keelfs.admin_client import patiently
 from keelfs.base.console import fail, fail_by_bug, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, MountExitCode
+from keelfs.base.patience import patiently
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.mount import SETTINGS, SWITCHES, effective_options, mount_in_background
 from keelfs.fuseclient.kernel.mount import SELINUX_OPTIONS

@@ -15,8 +15,9 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from keelfs.admin.stores import store_owner
-from keelfs.admin_client import AdminClient, patiently
+from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
+from keelfs.base.patience import patiently
 from keelfs.core.inode import junctions
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.objects import sharing

@@ -16,9 +16,10 @@ from typing import Any, Final
 from keelfs.admin.node.groups import add_up_to
 from keelfs.admin.stores import store_owner
 from keelfs.admin.volume import formatting
-from keelfs.admin_client import AdminClient, patiently
+from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
+from keelfs.base.patience import patiently
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
 from keelfs.csi import api, secret
