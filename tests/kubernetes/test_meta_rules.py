@@ -13,8 +13,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from keelfs import admin_client
 from keelfs.admin.node import node_directory
+from keelfs.base import patience
 from keelfs.base.errors import ClientError
 from keelfs.csi.meta import backups, issuing, membership, setup
 from keelfs.csi.meta.issuing import Secrets, WantedSecrets, issue
@@ -53,7 +53,7 @@ def test_only_a_new_cluster_gets_the_newest_format_even_if_a_pod_is_starting(
     monkeypatch: pytest.MonkeyPatch, volumes: list[str], attempts: int
 ) -> None:
     monkeypatch.setattr(setup, "formatting", Mock(find_volume=lambda *_: None))
-    monkeypatch.setattr(admin_client, "time", Mock(monotonic=lambda: 0))
+    monkeypatch.setattr(patience, "time", Mock(monotonic=lambda: 0))
     finalize = Mock(side_effect=[ClientError("a node is not connected", errno=errno.EBUSY), None])
     setup.first_volume(Mock(volumes=lambda: volumes, finalize=finalize, grants=lambda _: Mock(grants_json=[])), "main", {})
     assert finalize.call_count == attempts

@@ -188,8 +188,9 @@ def waits_in(pid: int, *functions: str) -> bool:
 def test_changes_arrive_late_after_a_pause_beyond_the_lease_period(held: Held) -> None:
     (held.path / "late").mkdir()
     (held.path / "late" / "mine").write_bytes(b"x" * 10_000)
-    with held.pause():
-        (held.cluster.mountpoint / "late" / "theirs").touch()  # waits until the lease is revoked
+    with ThreadPoolExecutor(1) as program, held.pause():
+        os.listdir(held.cluster.mountpoint / "late")  # waits until the lease is revoked
+        program.submit((held.cluster.mountpoint / "late" / "theirs").touch)  # waits for the next worker
     assert (held.cluster.mountpoint / "late" / "mine").read_bytes() == b"x" * 10_000
     assert sorted(os.listdir(held.path / "late")) == ["mine", "theirs"]
 
