@@ -39,8 +39,10 @@ from keelfs.raft.errors import ReplicationError
 
 #: A session with more directories must return them all. Mounts stay well below this.
 HELD_MAX: Final = 40_000
-#: The most invalidations that one grant may cause.
-INVALIDATIONS_MAX: Final = 20_000
+#: That come with one lease.
+ENTRIES_MAX: Final = 20_000
+#: Even the smallest lease may empty the cache of another mount, if that can fill it again with so many requests.
+_WORTH_MIN: Final = 128
 #: Collecting records for one stream takes at most this share of the leader's time, averaged over CREDIT_S.
 SHARE: Final = 0.25
 CREDIT_S: Final = 1.0
@@ -90,8 +92,7 @@ class Lessor:
         lease = self.table.get(directory.ino) if is_load else self._offer(stream, directory)
         if lease is None or lease.session != stream.session or lease.is_sent != is_load:
             raise FsError(errno.EAGAIN, "the directory cannot be leased now")
-        readers = len(self.interest.entry_watchers(directory))
-        entries_max = min(asked.entries_max, INVALIDATIONS_MAX // max(readers, 1))
+        entries_max = min(asked.entries_max, ENTRIES_MAX)
         message, files = (self._load if is_load else self._collect)(stream, directory, asked, entries_max)
         if not is_load:
             self.table.add(directory.ino, lease)
@@ -108,9 +109,9 @@ class Lessor:
                 wire.encode_error(stream.frame, request_id, FsError(errno.EAGAIN, "another mount uses the directory"))
             stream.wake()
 
-        def claim(is_open_elsewhere: bool) -> None:
-            if is_open_elsewhere or is_load or self.table.get(directory.ino) is not lease:
-                answer(is_open_elsewhere)
+        def claim(is_used_elsewhere: bool) -> None:
+            if is_used_elsewhere or is_load or self.table.get(directory.ino) is not lease:
+                answer(is_used_elsewhere)
             else:
                 self.writes.submit(
                     Item(0, 0, 0, ops.SetClaims(stream.session, (directory.ino,), ())), None, claimed, stream.volume
@@ -120,7 +121,7 @@ class Lessor:
             answer(not isinstance(outcome, Result) or bool(outcome.errno))
 
         stream.lane.suspend()
-        self.interest.evict(stream.session, directory, files, claim)
+        self.interest.make_exclusive(stream.session, directory, files, max(entries_max, _WORTH_MIN), claim)
 
     def _rotate(self, stream: Stream, request_id: int, directory: Inode, action: int) -> None:
         """Change a session's place in a directory's queue, and answer when it has the quantum or has left. A directory with

@@ -94,8 +94,9 @@ class Stream(Outbox):
         self.guard: Final = guard
         self.barrier: Final = barrier
         self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.token, throttle)
-        self.slot = 0  # identifies the stream in the table of watches (cache_interest.py)
+        self.slot = 0  # identifies the stream in the table of watches (watches.py)
         self.bit = 0  # 1 << slot
+        self.extra_watches = 0  # beyond the usual limit, for open files
         self.watcher: Stream | None = None  # stands for it in that table, if it comes through a proxy
         self.process = 0  # as in Attach
         self.proxy = ""  # the name of that node
@@ -104,6 +105,8 @@ class Stream(Outbox):
         self.rests = False  # the client lets its lease lapse, and goes on acknowledging
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
+        self.keeps_pages = False  # until its first frame, the client may show the pages that an earlier stream has watched
+        self.reads_under_lease = False  # ClientFrame.has_lease counts
         self.snapshot = 0  # the number of the snapshot that the session's root is in
         self.leases = False  # the client may hold directories exclusively
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)

@@ -18,6 +18,7 @@ from keelfs.core import keys, reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import STAMPED
 from tests.kit.run_messages import run_of_files
 from tests.kit.servers.granted import secured
 from tests.kit.servers.samples import MISSING, SECRET, Sample, mkdir, other_requests, requests_about, sample, state, write
@@ -154,6 +155,13 @@ async def test_claiming_that_a_file_is_open(scene: Scene) -> None:
         assert (await first.ask(pb.GetAttr(ino=scene.other.file))).errno == errno.ENOENT
     async with scene.eve(open_inodes=scene.other, **first.proof) as eve:
         await assert_out_of_reach(scene, eve, scene.other)
+
+
+async def test_an_attach_has_no_stamps_of_files_outside_the_grant(scene: Scene) -> None:
+    async with scene.eve() as first:
+        await first.ask(pb.Confirm())
+    async with scene.eve(open_inodes=[*scene.other, scene.own.file], acknowledges=True, **first.proof) as eve:
+        assert [ino for ino, _ in STAMPED.iter_unpack(eve.attached.stamps)] == [scene.own.file]
 
 
 async def test_an_open_file_that_is_moved_out_stays_open_but_cannot_be_brought_back(scene: Scene) -> None:
@@ -344,7 +352,7 @@ async def test_changes_outside_are_not_announced(scene: Scene) -> None:
         await sample(scene.admin, SECRET, scene.own.dir)
         notes = await notifications(eve)
         assert {note.inval_entry.name for note in notes} == {b"", b"dir"}
-        assert scene.own.dir in [note.inval_directory.ino for note in notes], "its listing would be stale if it came back"
+        assert scene.own.dir in [note.watch_ended.ino for note in notes], "its listing would be stale if it came back"
         await sample(scene.admin, b"later", scene.own.dir)
         assert await notifications(eve) == []
 
@@ -352,7 +360,10 @@ async def test_changes_outside_are_not_announced(scene: Scene) -> None:
 async def test_too_many_watches_do_not_subscribe_to_the_whole_volume(scene: Scene) -> None:
     peer = await scene.site.client("eve").peer(subdir=b"home")
     await peer.send_requests(*[pb.Request(seq=n, mkdir=pb.MkDir(parent=peer.root, name=b"%d" % n)) for n in range(1, 30)])
-    assert "too many directories" in (await peer.ending())[2]
+    await peer.until(lambda: any(note.HasField("watch_ended") for note in peer.notes))
+    await sample(scene.admin, SECRET)
+    await peer.lookup(b"29")
+    assert {note.WhichOneof("what") for note in peer.notes} == {"watch_ended"}
 
 
 # --- as another user ---
