@@ -95,7 +95,7 @@ _ALL: Final = (
     Nemesis("kill-all", "SIGKILL to all nodes at once", (nodes.kill_all,)),
     Nemesis("restart", "SIGTERM to the leader, or to all, one after the other", (nodes.restart_leader, nodes.restart_all)),
     Nemesis("freeze", "SIGSTOP to the leader or a follower, SIGCONT later", _FREEZES),
-    Nemesis("cut-leader", "the leader loses the other nodes, with or without a client on its side", _CUTS[:2], (3.0, 6.0)),
+    Nemesis("cut-leader", "the leader loses the other nodes, with or without a client on its side", _CUTS[:2], (3.0, 12.0)),
     Nemesis(
         "partition", "the leader or a follower is cut off: wholly, in one direction, from one node, again and again", _CUTS
     ),
