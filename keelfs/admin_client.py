@@ -347,7 +347,7 @@ class AdminClient(FileCalls):
         return self._call("RecentTrash", request, reads=True)  # type: ignore[no-any-return]
 
     def restore(self, volume: str, moves: Sequence[admin_pb2.Move]) -> list[admin_pb2.Moved]:
-        return list(self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves)).moved)
+        return list(self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves), timeout_s=_LONG_S).moved)
 
     def snapshots(self, method: str, volume: str, path: bytes, request: bytes = b"") -> admin_pb2.SnapshotsReply:
         """Call ReadSnapshots, ChangeSnapshots or RestoreSnapshot, as `method` says."""
@@ -363,7 +363,7 @@ class AdminClient(FileCalls):
 
     def set_junction(self, volume: str, path: bytes, target: str) -> None:
         """Attach the volume `target` at a path. An empty `target` detaches."""
-        self._call("SetJunction", admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target))
+        self._call("SetJunction", admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target), timeout_s=_LONG_S)
 
     def set_policy(self, volume: str, path: bytes, policy: str, ino: int = 0) -> None:
         self._call("SetPolicy", policy_pb2.SetPolicyRequest(volume=volume, path=path, policy=policy, ino=ino))
@@ -385,6 +385,10 @@ class AdminClient(FileCalls):
     def own_grants(self) -> list[str]:
         """The grants that the caller can use now."""
         return list(self._call_node("OwnGrants", admin_pb2.OwnGrantsRequest()).grants_json)
+
+    def evict_session(self, volume: str, session: int) -> str:
+        """Expire a session, and return its client's name."""
+        return str(self._call("EvictSession", admin_pb2.EvictSessionRequest(volume=volume, session=session)).client)
 
     def revoke_token(self, text: str) -> bool:
         """Revoke a token, and return whether it was revoked before."""
@@ -783,18 +787,3 @@ def asked(server: str, admin_at: str, target: str = "") -> AbstractContextManage
     """An `admin` client for the cluster to which `server` belongs, as a command's arguments name it. `target`: the argument
     that led to `server`, if that is another."""
     return admin(server_admin_addresses(server, admin_at), target=target or server)
-
-
-def patiently(call: Callable[[], T], limit_s: float, *, errno: int = 0, tell: Callable[[ClientError], None] | None = None) -> T:
-    """Repeat an idempotent call every second while the cluster is unavailable, or else while it refuses with `errno`."""
-    until_s = time.monotonic() + limit_s
-    while True:
-        try:
-            return call()
-        except ClientError as error:
-            may_pass = error.errno == errno if errno else error.exit_code == ExitCode.UNAVAILABLE
-            if not may_pass or time.monotonic() > until_s:
-                raise
-            if tell is not None:
-                tell(error)
-        time.sleep(1)

@@ -13,6 +13,7 @@ import errno
 import uuid
 from collections.abc import AsyncGenerator
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from keelfs.base.clock import Alarm
@@ -131,6 +132,16 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
         return await self._described(request.name)
 
+    @answering
+    async def EvictSession(self, request: admin_pb2.EvictSessionRequest, call: Call) -> admin_pb2.EvictSessionReply:
+        sessions, volume = self._owner_state().sessions, self._find(request.volume)
+        session = sessions.get(request.session)
+        if session is None or session.volume != volume.id:
+            why = f"volume {volume.name} has no open session {request.session}; `keelfs top` lists the mounts"
+            raise AdminError(errno.ENOENT, "no-session", why)
+        await sessions.close(session, expired=True)
+        return admin_pb2.EvictSessionReply(client=session.client)
+
     # --- the trash ---
 
     @answering
@@ -139,8 +150,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await self._reported(request.volume, call)
         trash_admin.remover(request, call)  # a refused call must recall no leases
         volume = self._find(request.volume)
-        async with leader_state.leasing.suspended(volume.id, tops=call.tops(volume.name)):
-            reply = await trash_admin.remove_tree(self._txn, leader_state.writes, volume, request, call)
+        remove = partial(trash_admin.remove_tree, self._txn, leader_state.writes, volume, request, call)
+        reply = await leader_state.leasing.change_names(volume.id, remove, call.tops(volume.name))
         if reply.kept and reply.directories and volume.id not in leader_state.tables.reservations.owners_unlimited:
             await trash_admin.free_owners(self._txn, leader_state.writes, volume.id, reply.ino)
         return reply
@@ -163,8 +174,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         leader_state = self._owner_state()
         await self._reported(request.volume)
         volume = self._find(request.volume)
-        async with leader_state.leasing.suspended(volume.id):
-            return await trash_admin.restore(self._txn, leader_state.writes, volume, request, call.identity)
+        restore = partial(trash_admin.restore, self._txn, leader_state.writes, volume, request, call.identity)
+        return await leader_state.leasing.change_names(volume.id, restore)
 
     async def _described(self, name: str) -> admin_pb2.Volume:
         pending = await status.pending_deletion_counts(self._txn)
@@ -177,8 +188,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         leader_state = self._owner_state()
         await self._reported(request.volume)
         volume = self._find(request.volume)
-        async with leader_state.leasing.suspended(volume.id):
-            return await junction_admin.change(self._txn, leader_state.writes, volume, request, call.identity)
+        change = partial(junction_admin.change, self._txn, leader_state.writes, volume, request, call.identity)
+        return await leader_state.leasing.change_names(volume.id, change)
 
     @streaming
     async def ListJunctions(
