@@ -8,7 +8,7 @@
 
 A call that changes the state proposes an operation, as SetVolume does (docs/ARCHITECTURE.md, "Adding an operation").
 Mounts write changes back under leases. So a call that reads files or usage first awaits `_reported` (base_service.py).
-One that changes what mounts may do runs inside `Leasing.suspended` (leader/leasing.py).
+One that changes what mounts may do runs inside `Leasing.suspended` (leader/leasing.py), and begins with `call.require_grants`.
 One that changes names uses `Leasing.change_names`.
 For the call's command, see keelfs/cli/__init__.py.
 

@@ -127,6 +127,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
             # Otherwise a returning mount's truncation would be applied, and the data that it wrote afterwards refused.
             await leader_state.sessions.close_dormant(volume.id)
         async with leader_state.leasing.suspended(volume.id):
+            call.require_grants()
             change = ops.SetVolume(volume.id, request.settings_json)
             volume_admin.require_done(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
@@ -151,7 +152,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         trash_admin.remover(request, call)  # a refused call must recall no leases
         volume = self._find(request.volume)
         remove = partial(trash_admin.remove_tree, self._txn, leader_state.writes, volume, request, call)
-        reply = await leader_state.leasing.change_names(volume.id, remove, call.tops(volume.name))
+        reply = await leader_state.leasing.change_names(volume.id, call.require_grants, remove, call.tops(volume.name))
         if reply.kept and reply.directories and volume.id not in leader_state.tables.reservations.owners_unlimited:
             await trash_admin.free_owners(self._txn, leader_state.writes, volume.id, reply.ino)
         return reply
@@ -175,7 +176,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await self._reported(request.volume)
         volume = self._find(request.volume)
         restore = partial(trash_admin.restore, self._txn, leader_state.writes, volume, request, call.identity)
-        return await leader_state.leasing.change_names(volume.id, restore)
+        return await leader_state.leasing.change_names(volume.id, call.require_grants, restore)
 
     async def _described(self, name: str) -> admin_pb2.Volume:
         pending = await status.pending_deletion_counts(self._txn)
@@ -189,7 +190,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await self._reported(request.volume)
         volume = self._find(request.volume)
         change = partial(junction_admin.change, self._txn, leader_state.writes, volume, request, call.identity)
-        return await leader_state.leasing.change_names(volume.id, change)
+        return await leader_state.leasing.change_names(volume.id, call.require_grants, change)
 
     @streaming
     async def ListJunctions(
@@ -260,6 +261,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         await self._reported(request.whose.volume, call)
         volume, _ = self._account(request.whose, call, changes=True)  # a refused call must recall no leases
         async with leader_state.leasing.suspended(volume.id, tops=call.tops(volume.name)):
+            call.require_grants()
             volume, found = self._account(request.whose, call, changes=True)
             limits = quota_accounts.changed_limits(found.held, request)
             change = ops.SetQuota(volume.id, found.kind, found.number, limits)

@@ -168,6 +168,8 @@ class AdminPortService:
             if self._leadership.leader_state is not leader_state:  # the end of a leadership also ends the wait
                 raise not_leader(self.leader_admin())
         await self._current()
+        if call is not None:
+            call.require_grants()
 
     async def _current(self) -> None:
         """Return when the state includes every operation acknowledged before the call. Raises ReplicationError."""

@@ -30,6 +30,8 @@ class Call:
     write: Callable[[Any], Awaitable[None]]
     ended: Denied | AdminError | None = None  # why a stream must end
     is_polling: bool = False  # for a dashboard's page, which repeats it: it must be cheap, and disturb no leaseholder
+    #: Raises Denied or AdminError if one of `grants` is gone. Call it after each wait for leaseholders.
+    require_grants: Callable[[], None] = lambda: None
 
     @property
     def identity(self) -> str:

@@ -112,11 +112,12 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 grants = await self._authorize(method, caller, request)
                 self._refer(method, request, grants)
                 call = Call(caller, grants, None, context.abort, context.write)
+                call.require_grants = partial(self._require_grants, method, request, caller, grants)
                 call.is_polling = caller.dashboard is not None and method in VISITS
                 if call.role is Role.MOUNT:
                     call.tenant = Tenant(self._txn, caller.name, grants)
                 if streams and not caller.insecure:
-                    ending.callback(self._reviews.start(self._review(method, request, call, connection)).cancel)
+                    ending.callback(self._reviews.start(self._review(call, connection)).cancel)
                 if RULES[method].logged:
                     _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)
                 yield call
@@ -192,15 +193,19 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
             raise AdminError(errno.EAGAIN, "grants-unknown", message) from error
         return authorize(method, caller.name, self._policy.grants(caller), request)
 
-    async def _review(self, method: str, request: object, call: Call, connection: AdminConnection) -> None:
-        """Watch the grants of a streaming call, and end the call when one of them is gone."""
-        caller = call.caller
-        while set(call.grants) <= set(grants := self._policy.grants(caller)):  # noqa: ASYNC110  # grants also expire
-            await asyncio.sleep(REVIEW_S)
-        try:
+    def _require_grants(self, method: str, request: object, caller: RemoteCaller, used: tuple[Grant, ...]) -> None:
+        """Check that a caller still has the grants under which its call began. Raises Denied, AdminError."""
+        if not set(used) <= set(grants := self._policy.grants(caller)):
             authorize(method, caller.name, grants, request)
-            call.ended = AdminError(errno.EAGAIN, "grant-changed", f"the grants of {caller.name} have changed; try again")
-        except Denied as refusal:
+            raise AdminError(errno.EAGAIN, "grant-changed", f"the grants of {caller.name} have changed; try again")
+
+    async def _review(self, call: Call, connection: AdminConnection) -> None:
+        """Watch the grants of a streaming call, and end the call when one of them is gone."""
+        try:
+            while True:  # grants also expire
+                call.require_grants()
+                await asyncio.sleep(REVIEW_S)
+        except (Denied, AdminError) as refusal:
             call.ended = refusal
         await asyncio.sleep(GRACE_S)
         connection.close()

@@ -68,6 +68,7 @@ class PolicyAdmin(AdminPortService):
         if name := text and rules.parse(text).write_class:
             await self._list_write_class(request.volume, name, call)
         async with leader_state.leasing.suspended(inode.volume, tops=[inode.ino]):
+            call.require_grants()
             if {request.ino or inode.ino, self._to_change(request.volume, request.path, call).inode.ino} != {inode.ino}:
                 raise FsError(errno.ESTALE, "the path now leads to another directory; repeat the command")
             require_success(await leader_state.writes.call(ops.SetPolicy(inode.ino, text), by=call.identity))

@@ -58,7 +58,6 @@ class LeaderRole:
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> None: ...
     def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None: ...
     def abandon(self, forwarded: Forwarded | None) -> None: ...
-    def left(self, stream: Stream) -> None: ...
     def reattached(self, session: int) -> None: ...
 
     def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
@@ -78,6 +77,9 @@ class LeaderRole:
         using its lease at the last leader, or showing outdated pages."""
         if not stream.leases and self._tables.leases.may_hold(stream.session):
             self._tables.leases.connected(stream.session, leases=False)
+
+    def left(self, stream: Stream) -> None:
+        self._tables.leases.claims.leave(stream)
 
     def is_leased_elsewhere(self, stream: Stream, inode: Inode) -> bool:
         leases, session = self._tables.leases, stream.session

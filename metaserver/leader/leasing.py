@@ -73,16 +73,26 @@ class Leasing:
             for volume in numbers:
                 self._leases.bar(volume, -1)
 
-    async def change_names(self, volume: int, change: Callable[[Claims], Awaitable[_T]], tops: Sequence[int] = ()) -> _T:
+    async def change_names(
+        self,
+        volume: int,
+        require_grants: Callable[[], None],
+        change: Callable[[Claims], Awaitable[_T]],
+        tops: Sequence[int] = (),
+    ) -> _T:
         """Run an admin call's `change` with leases suspended. If it raises Blocked, wait with leases allowed, and repeat it."""
         while True:
             try:
                 async with self.suspended(volume, tops=tops):
+                    require_grants()  # a revocation ends the caller's own blocking session, and so this wait
                     return await change(self._leases.claims)
             except Blocked as blocked:
                 settled = asyncio.Event()
-                self._leases.claims.wait(blocked.session, settled.set)
-                await settled.wait()
+                self._leases.claims.wait(blocked.session, settled, settled.set)
+                try:
+                    await settled.wait()
+                finally:
+                    self._leases.claims.leave(settled)
 
     def recall_forbidden(self) -> None:
         """Recall the leases in volumes that no longer allow any."""

@@ -146,7 +146,7 @@ class Admission:
             table.wait(wanted, partial(again, reported))
             return True
         if kind not in _OPENING and (blocker := self._blocker(stream, request, kind)):
-            table.claims.wait(blocker, partial(again, False))
+            table.claims.wait(blocker, stream, partial(again, False))
             return True
         return kind in wire.CHANGES and self._awaits_headroom(stream, request, kind, partial(again, reported))
 

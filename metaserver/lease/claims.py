@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final
 
 from keelfs.core.entry import SetClaims
@@ -37,7 +38,7 @@ class _Claimant:
 
     volume: int
     directories: set[int] = field(default_factory=set)
-    waiting: list[Callable[[], None]] = field(default_factory=list)
+    waiting: dict[object, list[Callable[[], None]]] = field(default_factory=dict)  # by stream or admin call
     blocks_since_s: float | None = None
 
 
@@ -73,7 +74,7 @@ class Claims:
                 del sessions[directory]
         if not sessions:
             del self._sessions[claimant.volume]
-        for then in claimant.waiting:
+        for then in chain.from_iterable(claimant.waiting.values()):
             then()
 
     def sessions(self) -> list[int]:
@@ -124,9 +125,14 @@ class Claims:
         claimant = self._claimants.get(session)
         return 0.0 if claimant is None or claimant.blocks_since_s is None else self._clock() - claimant.blocks_since_s
 
-    def wait(self, blocker: int, then: Callable[[], None]) -> None:
-        """Call `then` when a session's claims are settled."""
-        self._claimants[blocker].waiting.append(then)
+    def wait(self, blocker: int, waiter: object, then: Callable[[], None]) -> None:
+        """Call `then` when a session's claims are settled, or when `waiter` leaves."""
+        self._claimants[blocker].waiting.setdefault(waiter, []).append(then)
+
+    def leave(self, waiter: object) -> None:
+        """End the waits of a stream or a call that has ended. Otherwise its requests would stay in memory for minutes."""
+        for then in [then for claimant in self._claimants.values() for then in claimant.waiting.pop(waiter, ())]:
+            then()
 
     # --- unneeded claims ---
 

@@ -15,6 +15,7 @@ from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.serving import changes
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.mirrored import equal, sites
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.leased_scene import Mount, Scene, mount, scene
@@ -130,3 +131,36 @@ async def test_an_unmount_deletes_its_claims_in_steps(held: Scene, monkeypatch: 
     store = held.harness.server.store
     await until(lambda: store.get(keys.session(held.mine.attached.session)) is None)
     assert not list(store.scan(keys.CLAIM))
+
+
+async def test_a_blocked_change_does_not_outlast_its_stream(held: Scene) -> None:
+    """A client could fill the leader's memory by reconnecting, and use up the share of its identity's other mounts."""
+    await held.mine.close()
+    taking = await blocked_mkdir(held.harness, held.theirs, held.leased, held.mine)
+    session = held.harness.server.leader_state.sessions.get(held.theirs.attached.session)
+    lane = session.stream.lane
+    assert lane.held_bytes
+    taking.cancel()
+    await held.theirs.close()
+    await until(lambda: session.stream is None)
+    assert not lane.held_bytes
+
+
+@pytest.mark.full
+async def test_changes_from_a_mirror_wait_for_a_holder_at_the_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with sites(tmp_path, "away") as (source, mirror):
+        holder, rival = await mount(source), await mount(mirror)
+        leased, _ = await holder.mkdir(b"leased")
+        await holder.close()
+        taking = await blocked_mkdir(source, rival, leased, holder)
+        create = pb.Create(parent=leased, name=b"free", mode=0o644, exclusive=True)
+        assert (await rival.change(create=create)).errno == errno.EINPROGRESS
+        assert (await rival.lookup(b"lock", leased)).errno == errno.ENOENT
+        assert claims.exists(mirror.server.store, holder.attached.session, leased)  # for a promotion
+        back = await resume(source, holder, monkeypatch)
+        await back.mkdir(b"lock", leased, at_ns=1)
+        await back.send(pb.ClientFrame(returned=[EVERYTHING]))
+        assert (await taking).errno == errno.EEXIST
+        assert ino_of(await rival.change(seq=rival.seq, create=create)) == ino_of(await rival.lookup(b"free", leased))
+        await until(lambda: not list(mirror.server.store.scan(keys.CLAIM)))
+        await equal(source, mirror)

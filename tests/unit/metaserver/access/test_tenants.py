@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from keelfs.core.access.grant import Mode
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of
+from tests.kit.waiting import until
 from tests.unit.metaserver.admin_calls import Failure, changes, is_denied, line, outcome_of
 
 READS = ("Admin.InodeInfo", "Admin.Summary", "Admin.GetQuota")
@@ -128,3 +130,22 @@ async def test_the_changelog_and_the_status_name_the_identity(w):
     last = {one.op: one.identity for one in await changes(w.admin)}
     assert {last[op] for op in ("open_session", "create", "set_quota", "remove_tree")} == {"bob"}
     assert {last[op] for op in ("create_volume", "revoke_grant")} == {"admin"}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("method", ["Admin.RemoveTree", "Admin.SetQuota"])
+async def test_a_call_that_has_waited_for_a_leaseholder_does_not_outlast_its_grant(w, monkeypatch, method):
+    """A tenant could block its own removal of a tree. Revoking its grant ended the blocking session, and so set it off."""
+    holder = await w.site.client("bob").peer(subdir=b"own", leases=True, acknowledges=True)
+    assert (await holder.change(mkdir=pb.MkDir(parent=w.inos[b"own/sub"], name=b"leased"))).lease.ino
+    leases, place = w.site.server.leader_state.leases, {"volume": "vol", "path": b"own/sub"}
+    if method == "Admin.RemoveTree":
+        monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 0.1)
+        call = asyncio.create_task(w.bob(method, **place))
+        await until(lambda: leases.claims.blocking_s(holder.attached.session))
+    else:
+        call = asyncio.create_task(w.bob(method, whose=place, bytes=1))
+        await holder.until(lambda: any(note.HasField("recall") for note in holder.notes))
+    await w.site.revoke("bob")
+    assert isinstance(await call, Failure)
+    assert not (await w.peer.create(b"file", ino_of(await w.peer.lookup(b"sub", w.inos[b"own"])))).errno
