@@ -144,6 +144,10 @@ class Dentries:
                 if dentry[0] in self._places:
                     self._places[dentry[0]] = (parent, name)
 
+    def is_directory(self, ino: int) -> bool:
+        """Whether the kernel has got this inode as a directory."""
+        return ino in self._places or ino in self._names or ino == self._nodes.root
+
     def contend(self, directory: int) -> None:
         """Record that another mount changes the directory."""
         self._contended.put(directory, self._clock() + CONTENDED_S)

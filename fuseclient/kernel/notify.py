@@ -305,6 +305,10 @@ class KernelNotifier:
         if self._directory_changes(ino):
             self._expire_names(ino)
 
+    def note_remote_change(self, ino: int) -> None:
+        if self._dentries is not None and self._dentries.is_directory(ino):
+            self._dentries.contend(ino)
+
     def caches_names(self, ino: int) -> bool:
         return self._dentries is None or self._dentries.has_cached(ino)
 

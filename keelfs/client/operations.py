@@ -139,6 +139,9 @@ class KernelCache(Protocol):
     def expire_directory(self, ino: int) -> None:
         """Look the names of a directory up again when they are used next, and drop its listing. Mounts on them stay."""
 
+    def note_remote_change(self, ino: int) -> None:
+        """Record that another mount has changed an inode. For a while, new names in such a directory get no lifetime."""
+
     def caches_names(self, ino: int) -> bool:
         """Whether the kernel may use a name in this directory without a lookup."""
 

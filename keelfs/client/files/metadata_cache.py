@@ -198,6 +198,9 @@ class MetadataCache:
         nothing. The caches here are current already, the kernel's need a moment."""
         if self.kernel is None:
             return None
+        for notification in notifications:  # not in `notified`, which also gets this mount's own invalidations
+            if ino := notification.inval_inode.ino:
+                self.kernel.note_remote_change(ino)
         inodes = {one.inval_inode.ino or one.inval_entry.parent or one.watch_ended.ino for one in notifications}
         return self.kernel.cleared([ino for ino in inodes if ino])
 

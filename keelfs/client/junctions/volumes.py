@@ -387,6 +387,9 @@ class VolumeKernel:
     def expire_directory(self, ino: int) -> None:
         self._kernel.expire_directory(self._volume.shown(ino))
 
+    def note_remote_change(self, ino: int) -> None:
+        self._kernel.note_remote_change(self._volume.shown(ino))
+
     def caches_names(self, ino: int) -> bool:
         return self._kernel.caches_names(self._volume.shown(ino))
 

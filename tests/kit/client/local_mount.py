@@ -52,6 +52,7 @@ class Kernel:
         self.old_sizes: list[tuple[int, int]] = []
         self.refused: list[tuple[int, int, int]] = []
         self.directories: list[int] = []
+        self.remote_changes: set[int] = set()
         self.expiries = 0  # of all names
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
@@ -70,6 +71,9 @@ class Kernel:
 
     def expire_directory(self, ino: int) -> None:
         self.directories.append(ino)
+
+    def note_remote_change(self, ino: int) -> None:
+        self.remote_changes.add(ino)
 
     def caches_names(self, ino: int) -> bool:
         return True

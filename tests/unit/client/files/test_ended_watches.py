@@ -70,6 +70,17 @@ async def test_a_new_file_costs_a_reader_of_its_directory_no_request(both: Scene
     assert both.one.meta.session.last_id == last_id
 
 
+async def test_the_kernel_learns_of_contention_without_a_watch_on_the_changed_name(both: Scene) -> None:
+    """Otherwise names there keep their lifetimes, and each drop of one may close the directory's gate."""
+    await both.one.mkdir("own")
+    both.one.meta.router.held.return_all()
+    await both.two.mkdir("shared")
+    shared, kernel = await both.one.ino("shared"), both.one.fs.cache.kernel
+    await both.two.write("shared/shard")
+    assert (shared, b"shard") not in kernel.entries
+    assert kernel.remote_changes - {both.one.fs.root} == {shared}
+
+
 async def test_closed_files_keep_their_pages_unless_they_have_changed(both: Scene) -> None:
     await epoch(both.one)
     use_up_credit(both)

@@ -201,6 +201,13 @@ def test_a_name_that_the_kernel_would_look_up_needs_no_notification(listener: Li
     assert not listener.notifier.names.queued
 
 
+def test_a_remote_change_makes_only_a_directory_contended(listener: Listener) -> None:
+    listener.dentries.moved(500, (9, b"empty directory"))
+    for ino in (500, 501):
+        listener.notifier.note_remote_change(ino)
+    assert (listener.dentries.is_contended(500), listener.dentries.is_contended(501)) == (True, False)
+
+
 def test_a_directory_is_contended_for_a_while_after_a_change(listener: Listener) -> None:
     listener.notifier.invalidate_entry(9, b"new")
     assert (listener.dentries.is_contended(9), listener.dentries.is_contended(77)) == (True, False)
