@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.kit.real.held_mounts import Held
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.waiting import wait_for
 from tests.pairs import slow_mount
@@ -63,3 +64,13 @@ def test_an_eviction_frees_the_lock(home: Path) -> None:
         taking = programs.submit(lock.mkdir)
         stage.cluster.keelfs("client", "evict", stage.cluster.url, blocking_session(stage))
         taking.result()
+
+
+def test_an_unsent_lock_outlasts_a_takeover(home: Path) -> None:
+    with ThreadPoolExecutor() as programs, Stage(home, takeover=True) as stage:
+        lock = take_unsent_lock(stage, gate := home / "gate")
+        with Held(stage.cluster, "one").pause():
+            taking = programs.submit(lock.touch, exist_ok=False)
+            blocking_session(stage)
+            gate.unlink()
+        assert isinstance(taking.exception(), FileExistsError)

@@ -9,6 +9,7 @@ from keelfs.client.blocks import disk_tier
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.junctions import volumes
 from keelfs.metaserver.serving import listing_pages
+from tests.kit.real import few_watches
 
 #: The large caches and queues are this many times smaller.
 DIVISOR: Final = 100
@@ -28,3 +29,4 @@ def patch() -> None:
     disk_tier._ABSENT_MAX //= DIVISOR  # noqa: SLF001
     listing_pages.ENTRIES_MAX //= DIVISOR
     volumes.OPEN_MAX = OPEN_VOLUMES_MAX
+    few_watches.patch()

@@ -29,7 +29,9 @@ class Run:
     `watches_backups`: check the listed backups after each step, and not only at the end."""
 
     def __init__(self, home: Path, seed: int, defect: str = "", *, watches_backups: bool = True) -> None:
-        self._world = World(home, is_encrypted=is_encrypted(seed), has_bucket=has_bucket(seed), defect=defect)
+        self._world = World(
+            home, is_encrypted=is_encrypted(seed), has_bucket=has_bucket(seed), has_few_watches=seed % 4 >= 2, defect=defect
+        )
         self._seed = seed
         self._watches_backups = watches_backups
         self._numbers = itertools.count(1)

@@ -24,10 +24,11 @@ from keelfs.base.errors import ClientError
 from keelfs.metaserver.groups.addresses import shifted
 from keelfs.tls.certificates import make_node
 from tests.kit.needs import require
-from tests.kit.real import suspensions
+from tests.kit.real import few_watches, suspensions
 from tests.kit.real.cluster import SUITE_SETTINGS, VOLUME, Cluster, keelfs
 from tests.kit.real.held_mounts import Held
 from tests.kit.real.timeline_writers import replaced_writers
+from tests.kit.real.zygote import INHERITED_PATCH
 from tests.kit.stores.class_server import bucket_with_classes
 from tests.kit.waiting import wait_for
 from tests.system.whole import defects
@@ -58,7 +59,9 @@ class World:
     """Everything lies below `home`. The volumes of one mount are all encrypted, or none is.
     `has_bucket`: the second volume has its data in a bucket with storage classes."""
 
-    def __init__(self, home: Path, *, is_encrypted: bool, has_bucket: bool, defect: str = "") -> None:
+    def __init__(
+        self, home: Path, *, is_encrypted: bool, has_bucket: bool, has_few_watches: bool = False, defect: str = ""
+    ) -> None:
         require("fuse")
         self.home = home
         self._stack = contextlib.ExitStack()
@@ -74,6 +77,8 @@ class World:
         self.clocks = ServerClocks(home / "clocks")
         for server in (*self.cluster.nodes.values(), self.mirror.server):
             server.env.update(self.clocks.env)
+            if has_few_watches:
+                server.env[INHERITED_PATCH] += f" {few_watches.__name__}"
         suspensions.prepare(self.cluster)
         if defect:
             defects.plant(defect, self.cluster, self.mirror)
