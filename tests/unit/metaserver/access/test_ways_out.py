@@ -186,7 +186,7 @@ async def test_a_cached_file_can_be_opened_until_its_move_is_acknowledged_and_no
         moving = asyncio.create_task(scene.admin.change(rename=rename))
         await until(lambda: scene.site.server.leader_state.tables.acknowledgements.unfinished)
         assert (await eve.ask(pb.Open(ino=scene.other.file))).errno == errno.ENOENT
-        ino_of(await eve.ask(pb.Open(ino=scene.own.file)))
+        ino_of(await eve.ask(pb.Open(ino=scene.own.file), at_once=True))  # as a mount reports a cached open
         eve.send(released=[scene.own.file], acknowledged=2**32)
         await moving
         assert (await eve.ask(pb.Open(ino=scene.own.file))).errno == errno.ENOENT
