@@ -160,6 +160,7 @@ class Listings:
         """Drop the kernel's copy of a listing, and read on. This is early enough: the kernel uses only a complete listing."""
         kernel, handle.tick = self._cache.kernel, self._attrs.tick
         assert kernel is not None
+        handle.uncached = None  # its old entries must not enter a copy that another handle fills
         kernel.invalidate_inode(handle.ino, data=True)
         if (cleared := kernel.cleared([handle.ino])) is not None:
             await cleared

@@ -148,7 +148,7 @@ async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move
         moving = asyncio.create_task(author.change(rename=pb.Rename(parent=inside, name=b"f", parent2=author.root, name2=b"f")))
         await mount.until(lambda: mount.told("inval_inode"))
         if how == "open":
-            await mount.read(open=pb.Open(ino=file))
+            await mount.read(open=pb.Open(ino=file), at_once=True)
         else:
             again, proof = Mount(proxy.listen, mount._tls), {"session": mount.attached.session, "secret": mount.attached.secret}
             await again.attach(cluster.volume, subdir=b"inside", acknowledges=True, any_node=True, open_inodes=[file], **proof)
