@@ -59,7 +59,7 @@ def parsed() -> argparse.Namespace:
     add("--ranks", type=_count, help="of each mount; default: 2 real, 8 simulated")
     add("--steps", type=_count, help="checkpoints; default: 3 real, 1 simulated")
     add("--pause", type=float, default=1.0, help="seconds before the start and before each save; default: %(default)s")
-    add("--limit", type=float, default=120.0, help="seconds for one phase; default: %(default)s")
+    add("--limit", type=float, default=300.0, help="seconds for one phase; default: %(default)s")
     add("--checkout", type=Path, default=_ROOT, help="whose code KeelFS runs; default: this one")
     add("--wait", action="store_true", help="wait for SIGUSR1 before and after the phases, to attach a profiler or read logs")
     add("--chart", type=Path, help="also draw the chart into this file")

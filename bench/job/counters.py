@@ -24,6 +24,7 @@ from keelfs.protos import meta_pb2 as pb
 REQUEST: Final = "request "
 NOTIFICATION: Final = "notification "
 LOST_STREAM: Final = "lost "
+REASON: Final = "reason "  # why a stream was lost
 _ANSWER_S: Final = 60.0
 
 
@@ -44,6 +45,7 @@ def install() -> None:
         outcome = await serve(receiver, *arguments)
         if not (isinstance(outcome, StreamEnded) and outcome.end is StreamEnd.MOVING):  # mounts move to spread the load
             counts[f"{LOST_STREAM}{os.getpid()}-{id(receiver)}"] += 1
+            counts[f"{REASON}{outcome if isinstance(outcome, StreamEnded) else 'another node leads'}"] += 1
         return outcome
 
     def count_notification(notification: pb.Notification) -> None:

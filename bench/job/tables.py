@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
-from bench.job.counters import LOST_STREAM, NOTIFICATION, REQUEST
+from bench.job.counters import LOST_STREAM, NOTIFICATION, REASON, REQUEST
 from bench.job.running import JUICEFS, KEELFS, SIMULATED, Sample
 from bench.job.workload import PHASES, Job
 
@@ -74,6 +74,7 @@ def progress(result: Result) -> str:
     """Describe a result in more detail than the tables do."""
     figures = "; ".join(f"{column} {cell}" for column, cell in zip(_COLUMNS, result.cells(), strict=True) if cell)
     kinds = [f"    {prefix.strip()}s per rank: {text}" for prefix in (REQUEST, NOTIFICATION) if (text := result.kinds(prefix))]
+    kinds += [f"    {count} streams lost: {reason}" for reason, count in result.counts(REASON).most_common(3)]
     return "\n".join([f"{result.system}, {result.job.mounts} mounts, {result.phase}: {figures}", *kinds])
 
 

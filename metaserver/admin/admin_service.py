@@ -136,6 +136,10 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     @answering
     async def EvictSession(self, request: admin_pb2.EvictSessionRequest, call: Call) -> admin_pb2.EvictSessionReply:
         sessions, volume = self._owner_state().sessions, self._find(request.volume)
+        # A mount that is only cut off still trusts its caches. A new leader has no watches, so its grace period must last.
+        while wanted := (leases := self._owner_state().leases).grace(volume.id):
+            await leases.answered(wanted)
+        call.require_grants()
         session = sessions.get(request.session)
         if session is None or session.volume != volume.id:
             why = f"volume {volume.name} has no open session {request.session}; `keelfs top` lists the mounts"
