@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -76,6 +77,17 @@ async def test_a_new_leader_blocks_only_the_directories_that_a_dead_mount_had_le
             assert (await rival.read(acquire_lease=pb.AcquireLease(ino=directory, entries_max=9))).errno == errno.EAGAIN
         for directory in (rival.root, returned, below_fixed):
             assert not (await rival.create(b"lock", directory)).errno
+
+
+async def test_an_eviction_does_not_shorten_the_grace_period(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mount may be only cut off, and still answer from its caches."""
+    async with scene(tmp_path) as old:
+        session = old.mine.attached.session
+    monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 2)
+    began_s = time.monotonic()
+    async with serving(tmp_path, volume=False) as harness, harness.admin_stub() as stub:
+        await stub.EvictSession(admin_pb2.EvictSessionRequest(volume="vol", session=session))
+        assert time.monotonic() - began_s >= 2
 
 
 async def test_a_leased_mkdir_is_one_log_entry(held: Scene) -> None:
