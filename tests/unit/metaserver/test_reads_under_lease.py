@@ -6,12 +6,11 @@ import asyncio
 
 import pytest
 
-from keelfs.client.session import sender
+from keelfs.client.session import cache_lease, sender
 from keelfs.client.session.cache_lease import lease_time
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.lease_times import TRUSTED_S
 from tests.kit.waiting import until
 from tests.unit.metaserver.fake_cluster import cluster
 
@@ -37,12 +36,13 @@ async def test_only_cacheable_reads_under_a_lease_skip_the_barrier(tmp_path):
 
 
 async def test_a_client_claims_its_lease_only_while_it_is_valid(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache_lease, "TRUSTED_S", 3600.0)  # nothing renews it without a quorum, and the machine may be busy
     async with cluster(tmp_path) as nodes:
         client = await MetaClient.connect(VolumeUrl.parse(f"keel://{nodes['n1'].listen}/vol"), "test")
         async with client:
             nodes.log.quorum = False
             with monkeypatch.context() as patch:
-                patch.setattr(sender, "lease_time", lambda: lease_time() + TRUSTED_S)
+                patch.setattr(sender, "lease_time", lambda: lease_time() + cache_lease.TRUSTED_S)
                 unleased = client.read(pb.Request(getattr=pb.GetAttr(ino=client.root)))
                 await until(lambda: not client.session.wants_frame)
             await asyncio.wait_for(client.read(pb.Request(getattr=pb.GetAttr(ino=client.root))), 30)

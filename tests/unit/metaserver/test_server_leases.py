@@ -399,9 +399,11 @@ async def test_a_file_that_an_absent_holder_may_have_open_is_kept_until_it_is_ba
     await held.mine.close()
     removing = asyncio.create_task(held.theirs.unlink(b"a file", held.leased))
     await until(lambda: held.table.claims.blocking_s(attached.session))
-    await mount(held.harness, session=attached.session, secret=attached.secret, open_inodes=[held.below])
+    back = await mount(held.harness, session=attached.session, secret=attached.secret, open_inodes=[held.below])
     assert not (await removing).errno
     assert open_files.held(held.below)
+    await back.send(pb.ClientFrame(released=[held.below]))
+    await until(lambda: not open_files.held(held.below))
 
 
 async def test_requests_for_leases_get_only_a_share_of_the_time(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -125,13 +125,13 @@ async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_
         removing = asyncio.create_task(author.unlink(b"f"))
         # The leader also announces the number of sessions, at any moment.
         await until(lambda: all(any(note.HasField("inval_entry") for note in one.notes) for one in answering), "invalidations")
-        lookups = asyncio.gather(*(one.lookup(b"f") for one in answering))
+        lookups = [asyncio.ensure_future(one.lookup(b"f")) for one in answering]
         await asyncio.gather(*(one.lookup(b"unrelated") for one in answering))
-        assert not lookups.done()
+        assert not any(lookup.done() for lookup in lookups)
         assert not removing.done()
         clock.now_s += LEASE_S
         assert not (await removing).errno
-        assert all(response.errno for response in await lookups)
+        assert all(response.errno for response in await asyncio.gather(*lookups))
         await asyncio.gather(*(one.lookup(b"f") for one in answering))  # they keep their streams
         ino_of(await author.create(b"f"))  # and the silent ones are not waited for again
 

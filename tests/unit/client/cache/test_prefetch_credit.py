@@ -56,7 +56,7 @@ async def reader(tmp_path: Path) -> AsyncIterator[Reader]:
         yield Reader(both)
 
 
-@pytest.mark.parametrize("shards", [128, 1024])
+@pytest.mark.parametrize("shards", [128, pytest.param(1024, marks=pytest.mark.full)])
 async def test_a_node_that_reads_its_own_shards_does_not_list_the_others(reader: Reader, shards: int) -> None:
     code, checkpoint = await reader.fill("code", 40), await reader.fill("checkpoint", shards)
     await reader.use(code)  # which earns nothing in another directory
@@ -69,7 +69,6 @@ async def test_a_node_that_reads_its_own_shards_does_not_list_the_others(reader:
 async def test_a_whole_directory_takes_few_requests(reader: Reader, files: int, call: str, is_shuffled: bool) -> None:
     paths = await reader.fill("data", files)
     counts = await reader.use(random.Random(1).sample(paths, files) if is_shuffled else paths, call)
-    print(files, call, is_shuffled, counts)
     assert counts["requests"] <= UNPAID_MISSES + files // 30
     assert counts["entries"] <= 2 * files
 
