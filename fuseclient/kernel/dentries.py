@@ -162,7 +162,7 @@ class Dentries:
         self._until_s = {directory: until_s for directory, until_s in self._until_s.items() if until_s > now_s}
         return list(self._until_s)
 
-    def expired_s(self, directory: int) -> float:
+    def last_expiry_s(self, directory: int) -> float:
         """When the last name in the directory expires."""
         return self._until_s.get(directory, 0.0)
 

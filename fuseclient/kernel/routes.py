@@ -290,7 +290,7 @@ def _getattr(port: RouteContext, ino: int, r: codec.GetAttr, caller: Caller) -> 
 
 
 async def _getattr_at_gate(port: RouteContext, ino: int, caller: Caller) -> Attr:
-    await port.notifier.gates.wait(ino, caller.pid, port.dentries.expired_s(ino))
+    await port.notifier.gates.wait(ino, caller.pid, port.dentries.last_expiry_s(ino))
     await result_of(port.operations.check_lease())
     return await result_of(port.operations.attributes.getattr(ino, None))
 

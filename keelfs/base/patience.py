@@ -1,4 +1,4 @@
-"""Repeats a blocking call of a command while its failure may pass."""
+"""Repeats a blocking call of a command while its failure may be temporary."""
 
 from __future__ import annotations
 

@@ -142,7 +142,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         call.require_grants()
         session = sessions.get(request.session)
         if session is None or session.volume != volume.id:
-            why = f"volume {volume.name} has no open session {request.session}; `keelfs top` lists the mounts"
+            why = f"volume {volume.name} has no open session {request.session}; `keelfs status` lists the sessions"
             raise AdminError(errno.ENOENT, "no-session", why)
         await sessions.close(session, expired=True)
         return admin_pb2.EvictSessionReply(client=session.client)

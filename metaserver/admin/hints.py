@@ -137,8 +137,8 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
         "mount-blocks",
         lambda it: it.blocking_s,
         1,
-        "(session {it.session.id}) may have unsent changes, and has blocked those of others for {value:.0f} s",
-        "Bring it back or wait until its session expires; if it is dead, run `keelfs client evict`.",
+        "(session {it.session.id}) may have unsent changes, and has blocked other mounts for {value:.0f} s",
+        "Bring it back or wait until its session expires; if it is dead, run `keelfs client evict URL SESSION`.",
     ),
     HintRule(
         "mount-silent",
@@ -268,7 +268,7 @@ def about_hot(hot: Sequence[Directory]) -> list[Hint]:
         Hint(
             cause="contended-directory",
             text=f"The {_directory(one.ino, one.path)} in {_home(one)} is changed by {one.mounts} mounts.",
-            advice="Give each mount a directory of its own, because a change in a shared one waits for the other mounts.",
+            advice="This is fine for a checkpoint; if the mounts write many small files, give each a directory of its own.",
             volume=one.volume,
             path=one.path,
             persistent_volume=one.persistent_volume,

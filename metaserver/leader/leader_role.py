@@ -23,7 +23,7 @@ from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.serving.queries import Authority
 from keelfs.metaserver.serving.renewals import Renewals
-from keelfs.metaserver.serving.requests import NOTHING, WITH_LEASE, Requests
+from keelfs.metaserver.serving.requests import WITH_LEASE, WITHOUT_LEASE, Requests
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -101,7 +101,7 @@ class LeaderRole:
         if requests:
             # No later leader has changed the volume while the lease was valid, because its grace period waits for this session.
             has_lease = frame.has_lease and stream.reads_under_lease
-            self._requests.execute(session, stream, requests, WITH_LEASE if has_lease else NOTHING)
+            self._requests.execute(session, stream, requests, WITH_LEASE if has_lease else WITHOUT_LEASE)
 
     def _route_later(self, session: LiveSession, stream: Stream, raw: bytes) -> None:
         frame = wire.decode_frame(raw)

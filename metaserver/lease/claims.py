@@ -137,7 +137,7 @@ class Claims:
     # --- unneeded claims ---
 
     def release(self, session: int, directory: int) -> None:
-        """Have a claim deleted, unless it is unsettled."""
+        """Schedule a claim for deletion, unless it is unsettled."""
         if directory not in self.of_session(session):
             self._unneeded.setdefault(session, set()).add(directory)
 

@@ -39,9 +39,9 @@ from keelfs.raft.errors import ReplicationError
 
 #: A session with more directories must return them all. Mounts stay well below this.
 HELD_MAX: Final = 40_000
-#: That come with one lease.
+#: The most entries that come with one lease.
 ENTRIES_MAX: Final = 20_000
-#: Even the smallest lease may empty the cache of another mount, if that can fill it again with so many requests.
+#: Even the smallest lease may empty the cache of another mount, if refilling it takes at most this many requests.
 _WORTH_MIN: Final = 128
 #: Collecting records for one stream takes at most this share of the leader's time, averaged over CREDIT_S.
 SHARE: Final = 0.25

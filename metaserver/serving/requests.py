@@ -56,7 +56,7 @@ class _Passed(NamedTuple):
     has_lease: bool = False  # which replaces the barrier for cacheable reads
 
 
-NOTHING: Final = _Passed()
+WITHOUT_LEASE: Final = _Passed()
 WITH_LEASE: Final = _Passed(has_lease=True)
 
 
@@ -92,7 +92,7 @@ class Requests:
         self._supervision = supervision
         self._decoded: dict[bytes, meta_pb2.Request] = {}
 
-    def execute(self, session: LiveSession, stream: Stream, requests: list[bytes], passed: _Passed = NOTHING) -> None:
+    def execute(self, session: LiveSession, stream: Stream, requests: list[bytes], passed: _Passed = WITHOUT_LEASE) -> None:
         """Answer the requests, or have them wait. Call this within a turn of the stream's lane."""
         try:
             try:

@@ -146,7 +146,7 @@ class SessionStreams:
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
             elif lane.begin(began_s, size := 2 * len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)):
-                if not (has_work and self._waits_for_relief(session, stream, raw, began_s)):
+                if not (has_work and self._defer_if_overloaded(session, stream, raw, began_s)):
                     self._handle(session, stream, frame, began_s)
                 lane.finish(began_s)
             else:
@@ -183,8 +183,8 @@ class SessionStreams:
     def _is_overloaded(self) -> bool:
         return self._relief is not None
 
-    def _waits_for_relief(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> bool:
-        """Leave a frame in its lane if the write queue or the store is overloaded, and return whether it is."""
+    def _defer_if_overloaded(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> bool:
+        """Leave a frame in its lane if the write queue or the store is overloaded. Returns whether it was left."""
         if not (self._role.is_full or self._pressure.overloaded):
             return False
         self._relief = self._relief or asyncio.create_task(self._until_relieved(), name="wait for the end of an overload")
@@ -265,7 +265,7 @@ class SessionStreams:
                 self._activity.take_report(session, frame.report, len(stream.budget.levels[0].streams), is_last=frame.detach)
 
     def _handle_in_turn(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> None:
-        if not self._waits_for_relief(session, stream, raw, arrived_s):
+        if not self._defer_if_overloaded(session, stream, raw, arrived_s):
             self._handle_later(session, stream, raw, arrived_s)
 
     def _handle_later(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> None:

@@ -38,7 +38,7 @@ ATTRIBUTES: Final = b"/attributes"  # including the contents, but not what a dir
 ANY_CHANGE: Final = b"/any"  # of the inode, even of only a directory's times
 LISTING: Final = b"/listing"  # a directory's entries and their inodes. Changes that share only this are independent
 WATCHES: Final = b"/watches"  # watches on the inode have ended
-#: Of each change without a seq. A proxy has no other way to find such a change.
+#: A subject of every change without a seq. A proxy has no other way to find such a change.
 SERVICE: Final[Subject] = (0, LISTING)
 
 

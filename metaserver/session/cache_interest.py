@@ -36,7 +36,7 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.session.watches import ProxyWatches, WatchTable, slots
 from keelfs.protos.session_limits import HELD_MAX
 
-#: A directory is contended for so long after another session has changed a name in it.
+#: A directory is contended for this long after another session has changed a name in it.
 CONTENDED_S: Final = 2.0
 _CONTENDED_MAX: Final = 1 << 16
 #: Ending a stream's watches visits the whole table. So this fraction of the streams, or of one's watches, goes at a time.

@@ -32,7 +32,7 @@ class Exclusive(NamedTuple):
     """An exclusive lease that is being prepared; see CacheInterest.make_exclusive."""
 
     inodes: Sequence[int]  # the directory, and then its files
-    worth: int
+    worth: int  # the most requests that another mount may need to refill its cache
 
 
 class Outbox:

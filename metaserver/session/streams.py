@@ -106,7 +106,7 @@ class Stream(Outbox):
         self.is_uncached = False  # the client has lost the right to cache, so no change waits for it
         self.cached_opens = False  # the client may open a file before it sends Open
         self.keeps_pages = False  # until its first frame, the client may show the pages that an earlier stream has watched
-        self.reads_under_lease = False  # ClientFrame.has_lease counts
+        self.reads_under_lease = False  # whether the leader honours ClientFrame.has_lease
         self.snapshot = 0  # the number of the snapshot that the session's root is in
         self.leases = False  # the client may hold directories exclusively
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)

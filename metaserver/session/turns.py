@@ -50,7 +50,7 @@ class Allowance(NamedTuple):
     turn_s: float
     writes: float  # the weight of its changes without a result (serving/changes.py)
     entries: int  # in one page of a listing
-    tasks: int = 1  # such as attaches
+    tasks: int = 1  # how many waiting tasks, such as attaches, a turn starts
     #: Debt is forgiven after so many rounds. The frames of a thousand mounts add to it faster than rounds pay it off.
     rounds_max: float = math.inf
 

@@ -17,7 +17,7 @@ from typing import Final
 
 #: The credit of a new directory watch: enough for one file to be created, written and renamed.
 FIRST_CREDIT: Final = 4
-#: For each stream. Months of lookups must not keep a writer from an exclusive lease for hours.
+#: The most credit per stream. Months of lookups must not keep a writer from an exclusive lease for hours.
 CREDIT_MAX: Final = 1 << 14
 #: A listing watches each excluded child, so they must be few.
 _EXCLUDED_MAX: Final = 8

@@ -14,7 +14,7 @@ from keelfs.config.target import volume_path
 
 def evict(
     target: Annotated[str, typer.Argument(metavar="PATH|URL", help="A mount of the volume, or keel://host[:port]/volume.")],
-    session: Annotated[int, typer.Argument(metavar="SESSION", min=1, max=2**64 - 1, help="Its number, from `keelfs top`.")],
+    session: Annotated[int, typer.Argument(metavar="SESSION", min=1, max=2**64 - 1, help="A number from `keelfs status`.")],
     admin_at: AdminOption = "",
 ) -> None:
     """Expire a mount's session now, so that nobody waits for its locks and leases."""

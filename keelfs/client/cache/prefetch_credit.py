@@ -1,10 +1,10 @@
-"""Limits the directory entries that a mount prefetches by those that its programs use.
+"""Keeps the number of directory entries that a mount prefetches in proportion to the number that its programs use.
 
 A *use* is the first lookup or the first read of a file. It is a *hit* if prefetching has saved its request, or else a *miss*.
 
 - In a directory, one small page is free, and each use pays for ENTRIES_PER_USE more entries. The first misses pay nothing.
   So a node that reads its few shards of a checkpoint does not list those of all other nodes.
-- All directories draw on one reserve, which fits into the caches and which uses refill slowly. So a shuffled epoch over a
+- All directories draw on one reserve, which fits into the caches. Each use refills it a little. So a shuffled epoch over a
   larger data set fills the caches once, instead of replacing entries that nobody has used yet.
 """
 

@@ -17,7 +17,7 @@ from keelfs.client.files.open_files import OpenFile
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import CACHED_S
 
-#: Other mounts' changes wait meanwhile. So the pages of a file whose version takes longer are dropped.
+#: The longest wait for an open file's version. After that its pages are dropped, because other mounts' changes are waiting.
 _COMPARE_S: Final = 1.0
 
 
@@ -25,7 +25,7 @@ class EndedWatches:
     def __init__(self, cache: MetadataCache) -> None:
         self._cache = cache
         self._ended: set[int] = set()  # by the frame that is being delivered
-        self._forgotten: list[int] = []  # with them
+        self._forgotten: list[int] = []  # the inodes that those watches covered
         cache.meta.events.notification.subscribe(self._notified)
         cache.meta.events.in_effect.subscribe(self._in_effect)
 

@@ -115,13 +115,13 @@ class FileIo:
         return attr, self._opened(file, flags, attr)
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
-        """Open a file. A possible reader needs no request if the mount knows enough; every other open asks the server."""
+        """Open a file. O_RDONLY and plain O_RDWR need no request if the mount knows enough; other opens ask the server."""
         attr, writes = self._attrs.get(ino), flags & (os.O_ACCMODE | os.O_TRUNC)
         if attr is not None and not writes and not caller.enforce:
             opened = self._open_leased(attr, flags) if self._meta.is_leased(ino) else self._open_cached(attr, flags)
             if opened is not None:
                 return opened
-        elif attr is not None and self._may_only_read(attr, flags, caller) and (opened := self._open_cached(attr, flags)):
+        elif attr is not None and self._is_plain_rdwr(attr, flags, caller) and (opened := self._open_cached(attr, flags)):
             return opened
         if writes and self.terms is not None:
             self._require_mode(attr or await self._ask_attr(ino), flags)
@@ -142,7 +142,7 @@ class FileIo:
         if tick < self._attrs.watch_ended_tick and file.stale and self._cache.pages.get(file.ino) is not None:
             await watch_again(self._cache, [file])
 
-    def _may_only_read(self, attr: Attr, flags: int, caller: Caller) -> bool:
+    def _is_plain_rdwr(self, attr: Attr, flags: int, caller: Caller) -> bool:
         """Whether this is a plain O_RDWR, with which many programs only read, and the server would allow it to any reader."""
         if flags & (os.O_ACCMODE | os.O_TRUNC | os.O_APPEND) != os.O_RDWR or caller.enforce or self.terms is not None:
             return False

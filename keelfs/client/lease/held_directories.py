@@ -33,7 +33,7 @@ from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
 
 _Answer = asyncio.Future[pb.Response]
-#: A lease goes back after one to two such periods without a change. If the mount died with it, others would have to wait.
+#: A lease is returned after one to two such periods without a change. If the mount died with it, others would have to wait.
 IDLE_S: Final = 5.0
 _RETURN_STEP: Final = 1024  # the directories in one frame, and about the inodes dropped in one turn of the event loop
 _LISTED_TRASH_MAX: Final = 1024

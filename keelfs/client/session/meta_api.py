@@ -55,7 +55,8 @@ class MetaApi(Protocol):
         uses them. Callers that cannot wait answer `events.needs_lease`."""
 
     def trusted_s(self) -> float:
-        """For how many more seconds changes of what the latest stream has watched wait for this mount, even if it has ended."""
+        """The seconds left on the latest stream's lease, even if that stream has ended. Until then, changes to what it has
+        watched wait for this mount."""
 
     def drained(self) -> asyncio.Future[None] | None:
         """Like `settled`, but leaves it to fsync to report lost changes."""
