@@ -77,6 +77,13 @@ def _own_environment() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def _lasting_leases() -> Iterator[None]:
+    """A stall of a busy machine must not make a client in this process return its leases as idle."""
+    with mock.patch("keelfs.client.lease.held_directories.IDLE_S", 3600):
+        yield
+
+
+@pytest.fixture(autouse=True)
 def _own_logging() -> Iterator[None]:
     """Once a test has configured structlog, no record reaches the `caplog` of later tests."""
     yield

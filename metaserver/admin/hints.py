@@ -158,8 +158,8 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
         "recall-slow",
         _recall_s,
         SLOW_RECALL_S,
-        "took {value:.1f} s to return a directory that another mount needed",
-        "Check its load and its object store, because it stores its changes before it returns a directory.",
+        "kept another mount waiting for a directory for {value:.1f} s",
+        "If it is alive, check its load and its object store, because it stores its changes before it returns a directory.",
     ),
     HintRule(
         "mount-cpu-bound",

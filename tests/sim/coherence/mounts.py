@@ -72,7 +72,7 @@ class Mount:
                 return await self.call(AsyncVolume.run, lambda client: client.files.syncfs())
             except FsError as error:
                 # A late change that conflicts is set aside, and the next sync reports that. The other changes must be kept.
-                if error.errno != errno.EIO or not (self.may_conflict or self.has_rival):
+                if error.errno != errno.EIO or not (self.may_conflict or (self.has_rival and self.expiries)):
                     raise
                 await pause(0.1)
 

@@ -30,7 +30,7 @@ class Run:
 
     def __init__(self, home: Path, seed: int, defect: str = "", *, watches_backups: bool = True) -> None:
         self._world = World(
-            home, is_encrypted=is_encrypted(seed), has_bucket=has_bucket(seed), has_few_watches=seed % 4 >= 2, defect=defect
+            home, is_encrypted=is_encrypted(seed), has_bucket=has_bucket(seed), has_few_watches=seed % 5 >= 2, defect=defect
         )
         self._seed = seed
         self._watches_backups = watches_backups
