@@ -29,9 +29,6 @@ class DirectoryCredit:
     spent: int = 0
     misses: int = 0  # since another mount last changed the directory
 
-    def forfeit(self) -> None:
-        self.earned, self.misses = min(self.earned, self.spent), 0
-
 
 class PrefetchCredit:
     """The credit of one mount. All sizes are in entries."""

@@ -239,8 +239,7 @@ class MetadataCache:
         if file is not None:
             file.stale, file.has_own_watch = True, False
         elif (directory := self.dirs.get(ino)) is not None:
-            directory.misses = 0
-            directory.credit.forfeit()  # a listing is not worth prefetching while another mount changes it
+            directory.misses = directory.credit.misses = 0  # a listing is not worth prefetching while another mount changes it
         if data:
             self.pages.drop(ino)
         if self.kernel is not None:
