@@ -314,7 +314,7 @@ def test_a_path_through_two_moved_directories_works_while_a_rename_waits(cluster
         cluster.mounts["frozen"].tell(signal.SIGSTOP)
         try:
             renaming = thread.submit(os.rename, top / "from/renamed", top / "to/renamed")
-            wait_for((here / "to/renamed").exists, "the rename at the server")
+            wait_for(lambda: (here / "to").stat().st_nlink == 3, "the rename at the server")  # a lookup would wait for it
             if lists:  # the kernel fails to move the name here too, and does not say so
                 assert os.listdir(top / "second") == ["outer"]
             assert (top / "second/outer/inner").stat().st_nlink == 2
