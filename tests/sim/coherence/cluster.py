@@ -189,7 +189,9 @@ class Cluster:
     def set_quota(self, directory: str, **limits: int) -> None:
         leader = next(node for node in self.nodes if node.leads)
         request = admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume="vol", path=f"/{directory}".encode()), **limits)
-        call = SimpleNamespace(identity="", tenant=None, is_polling=False, entries_max=sys.maxsize, tops=lambda _: [])
+        call = SimpleNamespace(
+            require_grants=lambda: None, identity="", tenant=None, is_polling=False, entries_max=sys.maxsize, tops=lambda _: []
+        )
         self.complete(leader.host.create_task(leader.server.admin.SetQuota(request, call)), "setting a quota")
 
     def check_replicas(self) -> None:
