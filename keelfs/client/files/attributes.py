@@ -127,7 +127,8 @@ class Attributes:
         """Fetch the attributes from the server, even if they are cached."""
         tick = self._attrs.tick
         try:
-            response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))
+            request = pb.Request(getattr=pb.GetAttr(ino=ino))
+            response = await self._cache.repeated_lookups.keep_during(ino, self._meta.read(request))
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise
@@ -342,7 +343,7 @@ class Attributes:
         tick = self._attrs.tick
         request = pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, cred=cred_of(caller)))
         try:
-            response = await self._meta.read(request)
+            response = await self._cache.repeated_lookups.keep_during(ino, self._meta.read(request))
         except FsError as error:
             if error.errno == errno.EOPNOTSUPP and name in ACL_NAMES:
                 # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.

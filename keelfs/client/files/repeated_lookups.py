@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.client.session.meta_api import MetaApi
+from keelfs.protos import meta_pb2 as pb
 
 #: How long a process is expected to repeat its lookup, and how long the result is held. It takes milliseconds on an idle
 #: machine.
@@ -59,6 +61,18 @@ class RepeatedLookups:
             self._meta.release(ino)
         self._held[ino] = asyncio.get_running_loop().call_later(HOLD_S, self._let_go, ino)
 
+    async def keep_during(self, ino: int, request: Awaitable[pb.Response]) -> pb.Response:
+        """Await a request about an inode. If that is held, HOLD_S begins again with the answer: the kernel checks permissions
+        between its lookup and its open, which can take longer on a busy cluster."""
+        if ino not in (held := self._held):
+            return await request
+        self._meta.hold(ino)
+        try:
+            return await request
+        finally:
+            if held is self._held:  # otherwise the hold has ended with its session
+                self.found(ino)
+
     def has_found(self, ino: int, pid: int) -> bool:
         """Whether the process may have found the inode by a repeated lookup."""
         return ino in self._held and pid in self.pids
@@ -67,7 +81,7 @@ class RepeatedLookups:
         """Forget the holds, which ended with the session. Releasing them now would release those of the next one."""
         for timer in self._held.values():
             timer.cancel()
-        self._held.clear()
+        self._held = {}
 
     def _let_go(self, ino: int) -> None:
         del self._held[ino]
