@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from types import SimpleNamespace
 
+import pytest
+
 from keelfs.client.files import repeated_lookups
-from tests.kit.client.kernel_calls import close
-from tests.kit.client.local_mount import USER
+from tests.kit.client.kernel_calls import close, lookup, make
+from tests.kit.client.local_meta import LocalMeta
+from tests.kit.client.local_mount import USER, mount
+from tests.kit.waiting import until
 from tests.unit.client.lease_scene import scene
 
 
@@ -24,3 +29,22 @@ async def test_a_slow_second_attempt_opens_a_file_that_is_replaced_again(tmp_pat
         for _ in range(repeated_lookups.LOOKUPS_MIN):
             await both.one.find("f")
         assert not lookups.expected(USER.pid)
+
+
+async def test_the_hold_outlasts_a_slow_permission_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    fs = mount(meta := LocalMeta())
+    ino, repeated = await make(fs, fs.root, b"f"), fs.cache.repeated_lookups
+    fs.looks_again(USER.pid)
+
+    async def answer_late() -> None:
+        await until(lambda: meta.held and not repeated.has_found(ino, USER.pid))
+        monkeypatch.setattr(repeated_lookups, "HOLD_S", 3600)
+        meta.deliver()
+
+    monkeypatch.setattr(repeated_lookups, "HOLD_S", 0.01)
+    await lookup(fs, fs.root, b"f")
+    meta.holding, answering = True, asyncio.create_task(answer_late())
+    await fs.attributes.ask_server(ino)
+    await answering
+    assert repeated.has_found(ino, USER.pid)
+    assert meta.holds[ino] == 1
