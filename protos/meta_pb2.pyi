@@ -3581,6 +3581,7 @@ class Lease(_message.Message):
     PARTIAL_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     LIST_AFTER_FIELD_NUMBER: _builtins.int
+    IN_TRASH_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     format: _builtins.int
     """of the records (docs/internals/keyspace.md); a client that has another one returns the lease"""
@@ -3592,6 +3593,8 @@ class Lease(_message.Message):
     """the records are only those of the directory itself"""
     list_after: _builtins.int
     """the cookie of the last of them; absent: no more follow"""
+    in_trash: _builtins.bool
+    """it allows only removals, and ends with any InvalEntry for the directory"""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """the records of the directory, its listing, and the files that the lease covers"""
@@ -3614,10 +3617,11 @@ class Lease(_message.Message):
         partial: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.bytes] | None = ...,
         list_after: _builtins.int | None = ...,
+        in_trash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "list_after", b"list_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "in_trash", b"in_trash", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
     _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015

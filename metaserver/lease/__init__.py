@@ -14,6 +14,7 @@ Only the callers of `wait` and `answered` know the cause:
     headroom below a quota runs short            admission.py, growth.py, lessor.py, background/recharger.py
     a policy removes files                       lifecycle/expiry.py
     a mount holds too many directories           lessor.py
+    a directory leaves the trash                 lessor.py
     an admin call changes the volume             `Leasing.suspended` (leader/leasing.py)
     the volume allows no leases any more         `Leasing.recall_forbidden`; for one session, serving/queries.py
     a new leader, or a new stream                `LeaseTable.load`, `LeaseTable.connected`

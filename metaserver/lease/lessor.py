@@ -3,6 +3,9 @@
 No other mount has seen a new directory. For an existing one, the leader first enters the lease in the table, then has the other
 mounts drop the directory from their caches, logs the claim, and only then tells the leaseholder. If another mount uses the
 directory in between, the lease is dropped and the request refused.
+
+A lease in the trash allows only removals, so it needs no headroom. It gets no claim either, because no program locks by a name
+there. The service adds and evicts entries without a recall; the invalidation of such an entry ends the lease.
 """
 
 from __future__ import annotations
@@ -19,9 +22,10 @@ from keelfs.core import codec, footprint, keys, reads
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.inode.inode_flags import IMMUTABLE
 from keelfs.core.model import Inode
 from keelfs.core.space import quotas
+from keelfs.core.tree.directory import is_removed
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease import records
 from keelfs.metaserver.lease.admission import Admission
@@ -110,7 +114,7 @@ class Lessor:
             stream.wake()
 
         def claim(is_used_elsewhere: bool) -> None:
-            if is_used_elsewhere or is_load or self.table.get(directory.ino) is not lease:
+            if is_used_elsewhere or is_load or lease.in_trash or self.table.get(directory.ino) is not lease:
                 answer(is_used_elsewhere)
             else:
                 self.writes.submit(
@@ -198,10 +202,11 @@ class Lessor:
             return None
         if self.admission.is_changing(directory.ino, directory.parent) or self.txn.get(keys.tree(directory.ino)) is None:
             return None
-        if next(islice(quotas.above(self.txn, directory.ino), footprint.LEASED_DEPTH_MAX + 1, None), None) is not None:
+        above = [ino for ino, _ in islice(quotas.above(self.txn, directory.ino), footprint.LEASED_DEPTH_MAX + 2)]
+        if len(above) > footprint.LEASED_DEPTH_MAX + 1 or is_removed(self.txn, volume, above, trashed=False):
             return None
-        if directory.flags & TRASH or reads.is_removed(self.txn, directory._replace(parent=directory.ino)):
-            return None
+        if is_removed(self.txn, volume, above):
+            return None if directory.flags & IMMUTABLE else Lease(session, volume, (), in_trash=True)
         scope = table.headroom.scope(volume, (directory.ino,))
         return Lease(session, volume, scope) if table.headroom.admits_lease(scope) else None
 
@@ -211,6 +216,7 @@ class Lessor:
         lease.is_sent = True
         message.ino, message.limits_owners = ino, self.admission.limits_owners(lease.volume)
         message.limit = lease.scope[0] if lease.scope else keys.OWNER if message.limits_owners else b""
+        message.in_trash = lease.in_trash
         response.lease.CopyFrom(message)
         stream.account(message.ByteSize())
 
@@ -270,6 +276,10 @@ class Lessor:
         assert isinstance(item.op, ops.Rename)
         if result.other is not None and item.op.flags != ops.RENAME_EXCHANGE and not result.again:
             self._removed.append(result.other.ino)
+        if result.inode is not None and result.inode.is_dir and item.op.parent != item.op.parent2 and not item.at_ns:
+            with contextlib.suppress(CorruptState):  # an observer must not fail
+                if reads.is_removed(self.txn, result.inode._replace(parent=item.op.parent)):  # its leases have no claims
+                    self.table.wait(self.table.everything(result.inode.volume, (result.inode.ino,)))
 
     def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
         """End the leases of the directories that an entry has removed, and recall leaseholders that have run out of headroom.

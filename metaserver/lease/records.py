@@ -16,6 +16,7 @@ from typing import Final
 from keelfs.core import codec, footprint, keys
 from keelfs.core.context import load_known
 from keelfs.core.errors import FsError
+from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.model import CHUNK_BYTES, DIRECTORY_TYPE, NAME_MAX, Inode
 from keelfs.core.tree.directory import find
 from keelfs.core.txn import ReadTxn
@@ -88,7 +89,7 @@ def _is_leasable(file: Inode) -> bool:
 def of_inode(txn: ReadTxn, inode: Inode) -> Iterator[tuple[bytes, bytes]]:
     """The records of one inode, without a directory's entries."""
     wanted = [keys.inode(inode.ino)]
-    if inode.allocated:
+    if inode.allocated and not inode.flags & TRASHED:  # a leaseholder can only remove such a file
         yield from txn.scan(keys.chunks(inode.ino))
     if inode.xattr_bytes:
         yield from txn.scan(keys.xattrs(inode.ino))

@@ -62,6 +62,7 @@ class Lease:
     volume: int
     scope: Scope
     is_sent: bool = False
+    in_trash: bool = False
 
 
 class Leaseholder(NamedTuple):

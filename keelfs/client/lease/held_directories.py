@@ -28,6 +28,7 @@ from keelfs.client.lease.rotation import Rotation
 from keelfs.core import footprint
 from keelfs.core.cluster import formats
 from keelfs.core.declaration import Does
+from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.operations import changes_that
 from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
@@ -57,6 +58,8 @@ class HeldDirectories:
         self.gate = 0  # the last change of the journal that may concern an inode which has left the state
         self.live_gate = 0  # the same, without the inodes that have left because they were removed
         self._listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
+        self._trash_gate = 0  # the last change of the journal that may add an entry to the trash
+        self._invalidated: set[int] = set()  # those of `acquiring` in which the service has changed an entry meanwhile
         self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
         self._unwatched: Overtakes[int] = Overtakes()  # inodes whose watches have ended, for leases under way
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
@@ -96,6 +99,7 @@ class HeldDirectories:
             _log.debug("no lease", directory=ino, why=str(error))
         finally:
             del self.acquiring[ino], self._touched[ino]
+            self._invalidated.discard(ino)
 
     async def fetch(self, kind: str, message: Any, named: list[int]) -> None:
         """Ask for what the state lacks for a change of these inodes. If the service refuses, hand them over."""
@@ -168,6 +172,8 @@ class HeldDirectories:
             return
         touched = touched.union(*self._remote.values())
         is_outdated = lease.ino in touched or self._unwatched.hit(lease.ino, tick)
+        if lease.in_trash:
+            is_outdated |= lease.ino in self._invalidated or self.journal.reached(self._trash_gate) is not None
         if is_outdated or self.journal.has_failed or not formats.OLDEST <= lease.format <= formats.NEWEST:
             self._give_back(lease.ino)
             return
@@ -175,6 +181,8 @@ class HeldDirectories:
         self.may_spill = bool(settings.encryption) or settings.inline_bytes > 0
         self.state.load(lease, settings.inline_bytes or int(self.may_spill), acl=settings.acl)  # 0 would refuse spills
         self._idle_check.set(IDLE_S)
+        if self.state.inode(lease.ino).flags & TRASH:
+            self.note_trash_listing(lease.ino)
         self.hand_over(touched - self.state.directories.keys())
         self.trim()
 
@@ -191,10 +199,15 @@ class HeldDirectories:
             asyncio.get_running_loop().call_soon(self.recall, notification.recall.ino)
 
     def _return_unwatched(self, notification: pb.Notification) -> None:
-        """Return an inode whose watch has ended. The local state would fill the caches again, and these outlast the lease."""
+        """Return an inode whose watch has ended. The local state would fill the caches again, and these outlast the lease.
+        Also return a directory of the trash that the service has changed."""
         if ino := notification.watch_ended.ino:
             self.hand_over((ino,))
             self._unwatched.mark(ino)
+        elif (ino := notification.inval_entry.parent) in self.state.in_trash:
+            self.hand_over((ino,))
+        elif ino in self.acquiring:
+            self._invalidated.add(ino)
 
     def recall(self, what: int) -> None:
         """Answer the recall of a directory, a report, or everything. A directory that is not here is on its way back."""
@@ -220,11 +233,13 @@ class HeldDirectories:
 
     def removed(self, ino: int) -> None:
         """Drop an inode and its lease, when the change that removes its last name is about to enter the journal."""
+        if ino not in self.state.in_trash:
+            self._trash_gate = self.state.version
+            self._invalidate_trash()  # the service would do that only when it has the change
         self.state.drop(ino)
         self.demand.removed(ino)
         self.departures.mark(ino)
         self.gate = self.state.version
-        self._invalidate_trash()  # the service would do that only when it has the change
         if self._link.session.is_open(ino):
             self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))
 

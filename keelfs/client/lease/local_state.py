@@ -23,6 +23,7 @@ from keelfs.core import codec, entry, footprint, keys
 from keelfs.core.context import Context
 from keelfs.core.entry import Op, Result
 from keelfs.core.inode import acl_store
+from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import Cost
 from keelfs.core.model import DIRECTORY_TYPE, LEASED_LEVELS, Inode, StateSettings
 from keelfs.core.operations import OPERATIONS, function
@@ -65,10 +66,10 @@ class _NoBudgets(Removals):
     def __init__(self) -> None: ...
 
     def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
-        return inode
+        return self.release(inode)
 
     def release(self, inode: Inode) -> Inode:
-        return inode
+        return inode._replace(flags=inode.flags & ~TRASHED) if inode.flags & TRASHED else inode
 
 
 class _Unlimited(UsageAccounting):
@@ -149,6 +150,7 @@ class LocalState:
         self.idle: set[int] = set()  # directories without a change since HeldDirectories last looked
         self.partial = PartialDirectories()
         self.inodes: set[int] = set()
+        self.in_trash: set[int] = set()  # those of `inodes` whose lease allows only removals (Lease.in_trash)
         self.subdirectories: set[int] = set()  # came as entries of `directories`, and are neither removed nor the trash
         self.names: dict[int, bytes] = {}  # one of each inode, to tell users which file was set aside
         self.version = 0
@@ -202,7 +204,7 @@ class LocalState:
 
     def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool) -> None:
         """Add the records of a lease (metaserver/lease/records.py). `inline_bytes`, `acl`: the volume's settings."""
-        self._load_records(lease.ino, dict(zip(lease.keys, lease.values, strict=True)))
+        self._load_records(lease, dict(zip(lease.keys, lease.values, strict=True)))
         settings = StateSettings(0, 0, inline_bytes, acl)
         self._volume = self.inode(lease.ino).volume
         self._accounting = _Unlimited(settings, _alone)
@@ -229,14 +231,16 @@ class LocalState:
             else:
                 listing[key] = b""
         files = {key: value for key, value in records.items() if key.startswith(keys.ACL) or keys.number_at(key) in added}
-        self._load_records(lease.ino, files | {key: value for key, value in listing.items() if value})
+        self._load_records(lease, files | {key: value for key, value in listing.items() if value})
         return added
 
-    def _load_records(self, parent: int, records: Mapping[bytes, bytes]) -> None:
-        store = self.store
+    def _load_records(self, lease: pb.Lease, records: Mapping[bytes, bytes]) -> None:
+        store, parent = self.store, lease.ino
         for key, value in records.items():
             if key.startswith(keys.INODE):
                 self._load_inode(codec.decode_inode(keys.number_at(key), value), records)
+                if lease.in_trash:
+                    self.in_trash.add(keys.number_at(key))
             elif key.startswith(keys.LISTING):
                 ino, kind, name = codec.decode_listing(value)
                 directory.put_entry(store, parent, name, ino, kind, keys.number_at(key, 9))
@@ -279,6 +283,7 @@ class LocalState:
                 store.delete(key)
         inode_removal.remove(store, self._context(0), inode)
         self.inodes.remove(ino)
+        self.in_trash.discard(ino)
         self.names.pop(ino, None)
         return dropped
 
@@ -314,6 +319,7 @@ class LocalState:
         self.idle.clear()
         self.partial = PartialDirectories()
         self.inodes.clear()
+        self.in_trash.clear()
         self.subdirectories.clear()
         self.names.clear()
         self._contents.clear()

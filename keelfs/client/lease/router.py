@@ -66,6 +66,9 @@ class Router:
     def version(self) -> int:
         return self.state.version
 
+    def covers(self, ino: int) -> bool:
+        return ino in self.leased and ino not in self.state.in_trash
+
     def pack_with(self, packer: Packer, buffer_bytes: int) -> None:
         """Store small files in the background. Their local copies take at most a quarter of the buffer."""
         self.journal.use(packer)
@@ -82,7 +85,7 @@ class Router:
 
     def write_back_bytes(self, ino: int) -> int:
         packer = self.journal.packer
-        if packer is None or ino not in self.state.inodes or not self.held.may_spill or packer.is_paused:
+        if packer is None or not self.covers(ino) or not self.held.may_spill or packer.is_paused:
             return 0
         return min(SPILL_MAX, packer.pack_bytes)
 
@@ -139,6 +142,8 @@ class Router:
             return None
         if kind == "readdir" and (message.ino in self.state.partial.rests or message.HasField("from_name")):
             return None
+        if kind == "read_slices" and message.ino in self.state.in_trash:
+            return None
         try:
             response = answer(self.state.store, message)
         except errors.FsError as refusal:
@@ -152,7 +157,9 @@ class Router:
         except errors.CorruptState:
             return None
         if kind == "open" or (kind == "lookup" and message.hold):
-            self._link.session.hold(Attr(response.attr).ino)
+            if (ino := Attr(response.attr).ino) in self.state.in_trash:  # the service deletes it unless it knows of the open
+                return None
+            self._link.session.hold(ino)
         return self._done(response)
 
     def _ask(self, request: pb.Request, tick: int) -> _Answer:
@@ -236,12 +243,14 @@ class Router:
 
     async def _after_fetching(self, request: pb.Request, kind: str, named: list[int]) -> pb.Response:
         await self.held.fetch(kind, getattr(request, kind), named)
-        return await self.change(request, may_acquire=False)
+        return await self.change(request, may_acquire=named[0] in self.state.in_trash)  # the name may be a subdirectory
 
     def _local_cost(self, kind: str, message: Any, named: list[int], subdirectories: list[int]) -> int | None:
         """What a change of local inodes takes of the journal's window. None: the service has to decide the change."""
         state = self.state
         if kind in footprint.REMOTE or (kind == "rename" and not self._is_plain_rename(message, subdirectories)):
+            return None
+        if state.in_trash and kind not in REMOVALS and not state.in_trash.isdisjoint(named):
             return None
         if subdirectories and not state.partial.rests.keys().isdisjoint(subdirectories):  # are they empty?
             return None

@@ -68,6 +68,9 @@ class LeaseRouter(Protocol):
     def version(self) -> int:
         """An upper bound on the versions of all leased inodes."""
 
+    def covers(self, ino: int) -> bool:
+        """Whether a lease lets the mount open and change the inode by itself."""
+
     # as in MetaClient
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]: ...
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]: ...
@@ -248,7 +251,7 @@ class MetaClient:
     # leases. Without them, a change is durable when it is answered.
 
     def is_leased(self, ino: int) -> bool:
-        return self.router is not None and ino in self.router.leased
+        return self.router is not None and self.router.covers(ino)
 
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
         return None if self.router is None else self.router.journal.settled(ino)
