@@ -40,6 +40,7 @@ from keelfs.core.tree import clone_admission, clone_walk
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.metaserver.errors import require_success
+from keelfs.metaserver.replica.background_share import BACKLOG_FULL, BackgroundShare
 from keelfs.metaserver.replica.writes import Done, VolumeFrozen, Writes
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.raft.answers import settle
@@ -48,9 +49,9 @@ from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 _log = get_logger(__name__)
 
 CLONES_MAX: Final = 4
-#: Limits of one step, which blocks other operations for a few milliseconds.
-STEP_PIECES: Final = 32
-STEP_BYTES: Final = 256 << 10
+#: Limits of one step.
+STEP_PIECES: Final = 128
+STEP_BYTES: Final = 512 << 10
 #: A file may leave its directory just before that gets its snapshot.
 _ATTEMPTS: Final = 3
 RETRY_S: Final = 1.0
@@ -109,11 +110,17 @@ class Clones:
     """All clones of one leadership, which cancels the `tasks` at its end."""
 
     def __init__(
-        self, txn: ReadTxn, writes: Writes, snapshots: TaskSnapshots, on_fatal: Callable[[BaseException], None]
+        self,
+        txn: ReadTxn,
+        writes: Writes,
+        snapshots: TaskSnapshots,
+        share: BackgroundShare,
+        on_fatal: Callable[[BaseException], None],
     ) -> None:
         self._txn = txn
         self._writes = writes
         self._snapshots = snapshots
+        self._share = share
         self._on_fatal = on_fatal
         self._under_way: dict[_Key, _Clone] = {}
         self._turns = asyncio.Semaphore(CLONES_MAX)
@@ -173,7 +180,7 @@ class Clones:
             with contextlib.suppress(CorruptState):
                 if volumes.of_key(self._txn, key) == volume:
                     op = ops.DropClone(keys.number_at(key), keys.number_at(key, 9))
-                    self._writes.submit(Item(0, 0, 0, op), None, lambda _: None, volume)
+                    self._writes.submit(Item(0, 0, 0, op), None, lambda _: None, volume, overtakes=True)
 
     # --- one clone ---
 
@@ -247,10 +254,15 @@ class Clones:
         cost = clone_admission.cost_of_copy(source.view, source.top())
         clone.progress = CloneCounts(0, cost.files + cost.dirs)
         walk, used = source.pieces(cred), 0
-        while batch := _next_step(walk):
-            if clone.cancelled:
-                raise FsError(errno.ECANCELED, "the session has ended")
-            result = await self._writes.call(ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch))
+        while True:
+            async with self._share.step(BACKLOG_FULL):  # a program waits for the clone, however small
+                source.top()
+                if not (batch := _next_step(walk)):
+                    return
+                if clone.cancelled:
+                    raise FsError(errno.ECANCELED, "the session has ended")
+                grow = ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch)
+                result = await self._writes.call(grow, overtakes=True)
             source.top()
             require_success(result)
             used, names = result.count, sum([1 for piece in batch if piece.name or piece.inode is not None])

@@ -17,7 +17,7 @@ from keelfs.core import keys
 from keelfs.core.declaration import DiskUse, Does
 from keelfs.core.entry import Item, Result
 from keelfs.core.inode.inode_flags import TRASHED
-from keelfs.core.inode.usage import ledger
+from keelfs.core.inode.usage import UNIT, ledger
 from keelfs.core.model import Ino, Usage
 from keelfs.core.operations import types_that
 from keelfs.core.ops.set_quota import OWNERS
@@ -25,8 +25,8 @@ from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.observers import Handlers
 
-#: Per step, which then takes about 10 ms.
-VICTIMS_MAX: Final = 100
+#: Per step, which then takes about 25 ms.
+VICTIMS_MAX: Final = 256
 _LATER_S: Final = 0.02
 _PAGE: Final = 200
 _CURSORS_MAX: Final = 10_000
@@ -124,6 +124,13 @@ class Evictions:
     def _resume(self) -> None:
         while self._later:
             self.again(*self._later.popitem())
+
+    def backlog(self, account: bytes, volume: int) -> int:
+        """The most inodes that an account may have to evict; 0 if it is within its limits. Raises CorruptState."""
+        if self._txn.get(keys.ledger(volume)) is None:
+            return 0
+        excess = self._excess(account, volume)
+        return min(max(excess.inodes, -(-excess.bytes // UNIT)), budgets.of_account(self._txn, account).kept.inodes)
 
     def victims(self, account: bytes, volume: int) -> list[Victim]:
         """The next entries to evict for an account. Raises CorruptState."""

@@ -24,6 +24,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Ino
 from keelfs.core.operations import types_that
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session.open_files import OpenFiles
@@ -39,7 +40,8 @@ _RETRY_S: Final = 1.0
 class Orphans:
     """The set of orphans, and the task that reaps them."""
 
-    def __init__(self, txn: ReadTxn, writes: Writes, open_files: OpenFiles) -> None:
+    def __init__(self, txn: ReadTxn, writes: Writes, open_files: OpenFiles, share: BackgroundShare) -> None:
+        self._share = share
         self._txn = txn
         self._writes = writes
         self._held = open_files.held
@@ -118,8 +120,10 @@ class Orphans:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            while batch := self._next_batch():
-                if not all(await asyncio.gather(*[self._reap(part) for part in batch.values()])):
+            while self._ready:
+                async with self._share.step(len(self._ready)):
+                    succeeded = await asyncio.gather(*map(self._reap, self._next_batch().values()))
+                if not all(succeeded):
                     await asyncio.sleep(_RETRY_S)
 
     def _next_batch(self) -> dict[int, list[int]]:
@@ -149,8 +153,9 @@ class Orphans:
         return volumes.CLUSTER if must_stay else inode.volume
 
     async def _reap(self, batch: list[int]) -> bool:
+        reap, can_wait = ops.Reap(tuple(map(Ino, batch)), CHUNKS_PER_REAP), not (self._ready or self._share.is_contended)
         try:
-            result = await self._writes.call(ops.Reap(tuple([Ino(ino) for ino in batch]), CHUNKS_PER_REAP), can_wait=True)
+            result = await self._writes.call(reap, overtakes=True, can_wait=can_wait)
             if result.errno:
                 _log.error("reaping was refused", errno=result.errno, detail=result.detail)
         except ReplicationError as error:
@@ -158,7 +163,9 @@ class Orphans:
             self._ready.update(dict.fromkeys(batch))
             return False
         for ino in batch:
-            if self._orphan_of(ino):  # larger than one step; a partly removed inode must not be opened
+            if result.count < len(batch) and self._orphan_of(
+                ino
+            ):  # larger than one step; a partly removed inode must not be opened
                 self._ready[ino] = None
             else:
                 self._orphans.discard(ino)

@@ -19,18 +19,17 @@ from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import Ino
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease.table import EVERYTHING, LeaseTable
+from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
-#: Between two steps, so that they take less than a third of the leader's time.
-PAUSE_S: Final = 0.05
 #: After a round through all files in which no step succeeded.
 IDLE_S: Final = 1.0
 
 
-async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable) -> None:
+async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: BackgroundShare) -> None:
     """Work off backlogs until cancelled."""
     while True:
         key, pause_s = b"", IDLE_S
@@ -38,12 +37,12 @@ async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable) -> None:
             key, value = pair
             try:
                 if _is_here(txn, key) and await _step(
-                    txn, writes, leases, Ino(keys.number_at(key)), codec.decode_backlog(value)[0]
+                    txn, writes, leases, share, Ino(keys.number_at(key)), codec.decode_backlog(value)[0]
                 ):
                     pause_s = 0.0
             except (CorruptState, ReplicationError) as error:
                 _log.warning("charging the directories of a file is delayed", reason=str(error))
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(0)
         await asyncio.sleep(pause_s)
 
 
@@ -53,7 +52,7 @@ def _is_here(txn: ReadTxn, key: bytes) -> bool:
     return not (moves.is_frozen(txn, volume) if volume else moves.incomplete(txn))
 
 
-async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, ino: Ino, after: int) -> bool:
+async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, share: BackgroundShare, ino: Ino, after: int) -> bool:
     """Log one step, after recalling the leaseholders whose headroom it may take (invariant L3). Returns whether it
     succeeded."""
     inode, headroom = load_known(txn, ino), leases.headroom
@@ -63,6 +62,7 @@ async def _step(txn: ReadTxn, writes: Writes, leases: LeaseTable, ino: Ino, afte
     headroom.count_change(scope, cost_bytes, 1)
     try:
         await leases.answered([(session, EVERYTHING) for session in displaced])
-        return not (await writes.call(ops.Recharge(ino))).errno
+        async with share.step(1):
+            return not (await writes.call(ops.Recharge(ino), overtakes=True)).errno
     finally:
         headroom.count_change(scope, cost_bytes, -1)

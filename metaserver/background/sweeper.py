@@ -1,5 +1,5 @@
-"""Removes detached trees, expired trash and evicted trash in the background. The leader proposes this work in small steps, so
-that requests are not delayed.
+"""Removes detached trees, expired trash and evicted trash in the background. The leader proposes this work in steps, within
+its share for background work.
 
 It starts when every session from before this leadership has reconnected or expired, because only then are all open files known.
 Files in a tree that is being removed cannot be opened, so the list of open files in a step is still correct when the step is
@@ -25,10 +25,10 @@ from keelfs.core.ops import sweep
 from keelfs.core.tree import tree_removal
 from keelfs.metaserver.background.evictions import Evictions
 from keelfs.metaserver.background.orphans import Orphans
+from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session.open_files import OpenFiles
-from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.raft.errors import ReplicationError
 
@@ -41,7 +41,6 @@ TURN_STEPS: Final = 200
 #: With more open files than this, they are not checked one by one; every removed file becomes an orphan first.
 HELD_MAX: Final = 5000
 INTERVAL_S: Final = 10.0
-_ACCOUNTS_STEP: Final = 200
 _NEVER: Final = (1 << 63) - 1
 
 
@@ -52,17 +51,16 @@ class Sweeper:
         writes: Writes,
         open_files: OpenFiles,
         orphans: Orphans,
-        pressure: Checkpointer,
+        share: BackgroundShare,
         interval_s: float = INTERVAL_S,
     ) -> None:
-        """`interval_s`: how often the trash is checked. Each step waits until the store has capacity to spare: removing
-        inodes is faster than writing the changes to disk, and clients would have to wait for that."""
+        """`interval_s`: how often the trash is checked."""
         self._may_remove = orphans.may_remove
         self._txn = txn
         self._writes = writes
         self._open_files = open_files
         self._interval_s = interval_s
-        self._pressure = pressure
+        self._share = share
         self._allowed = asyncio.Event()
         self._wake = asyncio.Event()
         self._volume = 0  # the volume that is being swept
@@ -103,14 +101,14 @@ class Sweeper:
         evictions = self._evictions
         while True:
             await evictions.wait(self._interval_s)
-            for count, (account, volume) in enumerate(evictions.take(), 1):
+            async for account, volume in paced(evictions.take()):
                 try:
-                    if await self._evict(account, volume):
-                        evictions.again(account, volume)
+                    if backlog := evictions.backlog(account, volume):
+                        async with self._share.step(backlog):
+                            if await self._evict(account, volume):
+                                evictions.again(account, volume)
                 except (CorruptState, ReplicationError) as error:
                     _log.warning("evicting from the trash is delayed", volume=volume, reason=str(error))
-                if count % _ACCOUNTS_STEP == 0:
-                    await asyncio.sleep(0)
 
     async def _evict(self, account: bytes, volume: int) -> bool:
         """Evict some entries, if the account has too many. Returns whether to look at it again."""
@@ -129,7 +127,7 @@ class Sweeper:
         self._victims = tuple([one.ino for one in certain])
         held = tuple(filter(open_files.held, self._victims))
         try:
-            result = await self._writes.call(ops.Sweep(volume, STEP, held, _NEVER, victims=self._victims))
+            result = await self._writes.call(ops.Sweep(volume, STEP, held, _NEVER, victims=self._victims), overtakes=True)
         finally:
             self._victims = ()
         if result.errno:
@@ -164,12 +162,11 @@ class Sweeper:
                 self._wake.set()
                 break
             self._volume = volume
-            await self._pressure.wait_for_capacity()
-            if not self._may_remove(volume):
-                break
-            held, since = self._held(), self._txn.index_applied + succession.versions_ahead(self._txn)
-            step = ops.Sweep(volume, STEP, held or (), since, held is None)
-            result = await self._writes.call(step)
+            async with self._share.step(sweep.backlog(self._txn, volume)):
+                if not self._may_remove(volume):
+                    break
+                held, since = self._held(), self._txn.index_applied + succession.versions_ahead(self._txn)
+                result = await self._writes.call(ops.Sweep(volume, STEP, held or (), since, held is None), overtakes=True)
             if result.errno or not result.count:
                 break  # the volume is being destroyed
             removed += result.count

@@ -30,6 +30,7 @@ from keelfs.metaserver.lifecycle.move_checks import FileUsers
 from keelfs.metaserver.lifecycle.mover import Mover
 from keelfs.metaserver.lifecycle.runner import PolicyRunner
 from keelfs.metaserver.mirror.known_mirrors import Mirrors
+from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.delete_assignments import Deletes
@@ -70,13 +71,14 @@ class BackgroundWork:
         self._stores = stores
         self._backups = backups
         self._leader = leader
-        self.orphans: Final = Orphans(store, writes, tables.open_files)
-        self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, resources.pressure)
+        self._share = share = BackgroundShare(writes, resources.pressure.wait_for_capacity)
+        self.orphans: Final = Orphans(store, writes, tables.open_files, share)
+        self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, share)
         self.deletes: Final = Deletes(self, resources.clock, delay_s=resources.config.delete_delay_s)
         self.task_snapshots: Final = TaskSnapshots(store, writes)
-        self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
+        self.clones: Final = Clones(store, writes, self.task_snapshots, share, resources.on_fatal)
         self.schedules: Final = Schedules(store, writes, leases, resources.time)
-        expirer = Expirer(resources, writes, leases, admission, tables.open_files, self.orphans)
+        expirer = Expirer(resources, writes, leases, admission, tables.open_files, self.orphans, share)
         self.mover: Final = Mover(resources, writes, FileUsers(tables.open_files, leases, self.orphans), mirrors)
         self.policies: Final = PolicyRunner(resources, expirer, self.mover)
 
@@ -86,8 +88,8 @@ class BackgroundWork:
             tasks.start("store watch", partial(self._stores.run, buckets, self._sessions, writes))
         tasks.start("reaper", self.orphans.run)
         tasks.start("sweeper", self.sweeper.run)
-        tasks.start("recharger", partial(recharger.run, store, writes, self._leases))
-        tasks.start("deleter", Deleter(store, self.deletes, writes, objects.objects).run)
+        tasks.start("recharger", partial(recharger.run, store, writes, self._leases, self._share))
+        tasks.start("deleter", Deleter(store, self.deletes, writes, self._share, objects.objects).run)
         tasks.start("snapshot schedules", self.schedules.run)
         tasks.start("policies", self.policies.run)
         tasks.start("storage classes", self.mover.run)

@@ -18,13 +18,13 @@ from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.lifecycle.report import PassReport, SkipReason
+from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.open_files import OpenFiles
 
-#: A batch ends at this much work (see `work_of`), which is two ordinary files. Requests wait while a batch is applied: with 32
-#: files their p99 grew nine times, and with 4 it more than doubled (`python -m bench.lifecycle`).
-BATCH_WORK: Final = 60
+#: A batch is one step. It ends at this much work (see `work_of`), which is about 100 ordinary files.
+BATCH_WORK: Final = 3200
 _REMOVAL_WORK: Final = 30
 
 _REASONS: Final = {
@@ -53,10 +53,10 @@ class Expirer:
     admission: Admission
     open_files: OpenFiles
     orphans: Orphans
+    share: BackgroundShare
 
     async def remove(self, policy: DirectoryPolicy, batch: Sequence[DueEntry], report: PassReport) -> None:
         """Remove these entries of one volume, and count the outcomes. Raises FsError and ReplicationError."""
-        await self.resources.pressure.wait_for_capacity()
         if not (batch := self._removable(batch, report)):
             return
         volume = batch[0].entry.inode.volume
@@ -69,8 +69,11 @@ class Expirer:
             if self.leases.claims.blocker(volume, directories):
                 report.skipped[SkipReason.OPEN] += len(batch)
                 return
-            batch = self._removable(batch, report)
-            results = await asyncio.gather(*[self.writes.call(expire.proposal(policy, one)) for one in batch])
+            async with self.share.step(report.removed):
+                batch = self._removable(batch, report)
+                results = await asyncio.gather(
+                    *[self.writes.call(expire.proposal(policy, one), overtakes=True) for one in batch]
+                )
         for one, result in zip(batch, results, strict=True):
             if result.errno:
                 _skip(FsError(result.errno, result.detail), report)

@@ -25,7 +25,6 @@ from keelfs.core.lifecycle import due, policy_index, rules
 from keelfs.core.lifecycle.due import DueEntry
 from keelfs.core.lifecycle.move_plan import MovePlan
 from keelfs.metaserver.lifecycle.expiry import BATCH_WORK, Expirer, work_of
-from keelfs.metaserver.lifecycle.loop_share import LoopShare
 from keelfs.metaserver.lifecycle.mover import Mover, require_writable
 from keelfs.metaserver.lifecycle.report import PassReport, note_damage
 from keelfs.metaserver.resources import ServerResources
@@ -54,7 +53,7 @@ class PolicyRunner:
         self._time = resources.time
         self._expirer = expirer
         self._mover = mover
-        self._share = LoopShare()
+        self._share = expirer.share
         self._jobs = SharedTasks[_Job, None]()
         self._hourly_slots, self._requested_slots = asyncio.Semaphore(JOBS_MAX), asyncio.Semaphore(JOBS_MAX)
         self._has_ended = False
@@ -160,7 +159,9 @@ class PolicyRunner:
             return
         findings = due.due(txn, top, policy, self._mover.resources.cutoffs(volume))
         batch, work = list[DueEntry](), 0
-        async for found in self._share.paced(findings if moving is None else moving.adding(findings, policy, report.moves)):
+        walk = findings if moving is None else moving.adding(findings, policy, report.moves)
+        # A pass cannot know how much is left. The best guess is as much again as it has removed.
+        async for found in self._share.paced(walk, lambda: report.removed):
             if found is None:
                 continue
             if self._text(ino) != report.policy:

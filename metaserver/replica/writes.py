@@ -6,8 +6,8 @@ Rules
  - The entries in progress have at most WORK_MAX of work together, plus their last operation (limits/work.py).
  - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
  - Entries are timestamped here (node_time.py).
- - The operations of a volume enter the log in the order of `submit`. Background operations of the service (`call` with
-   `can_wait`) go first in the next entry, without an estimate. If there is none within a moment, they get one of their own.
+ - The operations of a volume enter the log in the order of `submit`. Background operations of the service (`overtakes`) go
+   first in the next entry, without an estimate. With `can_wait`, they get an entry of their own only if none comes in a moment.
  - Results are returned by callbacks: at tens of thousands of operations a second, a task for each would cost more than the
    operation.
  - When space runs low, operations that consume it are refused with ENOSPC. Those that free space are accepted.
@@ -205,7 +205,7 @@ class Writes:
         self._switched = -1  # the number of the first entry after the last change of volume
         self._queue: deque[_Waiting] = deque()
         self._deferred: list[_Waiting] = []  # background operations
-        self._deferral = Alarm(self._queue_deferred)
+        self._deferral = Alarm(self._schedule)
         self._in_progress: dict[int, list[_Waiting]] = {}  # submitted entries, by a number of their own, oldest first
         self._numbers = itertools.count()
         self._progress_s = 0.0  # when the last entry was answered, or the oldest in progress submitted
@@ -216,6 +216,7 @@ class Writes:
         self._short_since_s = 0.0
         self.space_short: str | None = None  # why operations that consume space are refused; None if they are not
         self.may_save = True  # False: snapshots have used their part of the reserve (background/snapshot_space.py)
+        self.reserved = 0.0  # the part of the log's capacity that is kept for background operations (background_share.py)
         self._stopping = False
         self._ended = False
         replicator.on_ready = self._submit_entries
@@ -274,7 +275,9 @@ class Writes:
         work.add(item)
         return work.units
 
-    def submit(self, item: Item, request: bytes | None, done: Done, volume: int = volumes.CLUSTER) -> None:
+    def submit(
+        self, item: Item, request: bytes | None, done: Done, volume: int = volumes.CLUSTER, *, overtakes: bool = False
+    ) -> None:
         """Log and apply one operation. `done` is called once, possibly within this call (a refusal). `request` is the client's
         request from which `item.op` was decoded, None for the service's own operations. `volume` is the session's."""
         if self._stopping:
@@ -293,10 +296,10 @@ class Writes:
             return
         if type(item.op) is ops.AllocateIds and item.op.kind == ops.SLICE_IDS:
             self._restart.skip(lambda skip, answered: self.submit(skip, None, answered, volume))
-        self._queue.append(_Waiting(item, request, done, volume))
+        (self._deferred if overtakes else self._queue).append(_Waiting(item, request, done, volume))
         self._schedule()
 
-    async def call(self, op: ops.Op, *, can_wait: bool = False, by: str = "") -> Result:
+    async def call(self, op: ops.Op, *, overtakes: bool = False, can_wait: bool = False, by: str = "") -> Result:
         """Execute one of the service's own operations. With `can_wait`, it waits a moment for an entry to join. `by`: the
         identity that asked for it. Raises ReplicationError when it was not logged or its outcome is unknown."""
         try:
@@ -309,15 +312,8 @@ class Writes:
             self._deferral.set(self._limits.defer_s)
             self._deferred.append(waiting)
         else:
-            self.submit(waiting.item, None, waiting.done, volume)
+            self.submit(waiting.item, None, waiting.done, volume, overtakes=overtakes)
         return await future
-
-    def _queue_deferred(self) -> None:
-        """Move the deferred background operations to the front of the queue."""
-        if self._deferred:
-            self._queue.extendleft(reversed(self._deferred))
-            self._deferred.clear()
-            self._schedule()
 
     @property
     def full(self) -> bool:
@@ -353,7 +349,7 @@ class Writes:
     async def stop(self) -> None:
         """Accept no new operations, and return when all accepted ones have been answered."""
         self._stopping = True
-        self._queue_deferred()
+        self._schedule()
         while self.queued:
             await self._answered.wait()
 
@@ -441,8 +437,9 @@ class Writes:
             self._work[number] = Work(self._txn)
             self._work[number].add(batch[0].item)
         work = Work(self._txn, self._work.values())
-        size, work_max = 0, WORK_MAX - sum([earlier.units for earlier in self._work.values()])
-        while queue and len(taken) < limits.entry_items and work.units < work_max:
+        size, items_max = 0, len(taken) + limits.entry_items * (1 - self.reserved)
+        work_max = WORK_MAX * (1 - self.reserved) - sum([earlier.units for earlier in self._work.values()])
+        while queue and len(taken) < min(items_max, limits.entry_items) and work.units < work_max:
             size += _size(queue[0])
             if size > limits.entry_bytes and taken:
                 break
@@ -482,7 +479,7 @@ class Writes:
         except Exception as error:
             self._break(error)
             return
-        if self._queue:
+        if self._queue or self._deferred:
             self._schedule()
         self._wake_waiters()
 

@@ -17,9 +17,9 @@ refused, and the others go on.
 from __future__ import annotations
 
 import errno
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice, takewhile
 from typing import Final, NamedTuple, Protocol
 
 from keelfs.base.shares import RESERVE_MAX
@@ -84,36 +84,40 @@ class Deletes:
         self._clock = clock
         self._delay_s = delay_s
         self._points = deque([_Point(clock(), queue.log_ns())])
-        self._assignments: dict[int, _Assignment] = {}
+        self._assignments: OrderedDict[int, _Assignment] = OrderedDict()  # in the order in which they lapse
+        self._held: dict[tuple[str, int], Counter[int]] = {}  # how many of them, by owner and session
         self._turn: dict[int, int] = {}  # the last session notified
         self._barren_until_s: dict[int, float] = {}  # by volume
         self._surveyed = 0  # the last slice that the current survey has seen
         self._counting: Counter[int] = Counter()  # due slices by volume, in the current survey
         self._counted: Counter[int] = Counter()  # in the one before
-        self._starts: dict[int, int] = {}  # by volume: requests look after this slice, if the queue is long
+        self._starts: dict[int, int] = {}  # by volume: the next request looks after this slice
         self._owed: dict[int, Counter[str]] = {}  # by volume, while it has too many: the slices added less those deleted
 
     @property
     def assigned(self) -> int:
         return len(self._assignments)
 
+    def backlog(self, volume: int) -> int:
+        """How many due slices of the volume the surveys have counted."""
+        return max(self._counting[volume], self._counted[volume])
+
     def assign(self, session: int, volume: int, limit: int, name: str = "") -> list[PendingDeletion]:
         """Assign slices to this session: at most `limit` (0: the default), and none while it or the identity `name`
         has its maximum."""
         self._note()
+        self._release_lapsed()
         now_s = self._clock()
         if now_s < self._barren_until_s.get(volume, 0.0):
             return []
         owner = name, volume
-        assignees = [
-            assignment.session
-            for assignment in self._assignments.values()
-            if assignment.owner == owner and assignment.lapses_s > now_s
-        ]
-        limit = min(min(limit, TAKE_LIMIT) or TAKE_DEFAULT, ASSIGNED_MAX - assignees.count(session))
-        limit = min(limit, IDENTITY_ASSIGNED_MAX - len(assignees)) if name else limit
+        held = self._held.get(owner, Counter())
+        limit = min(min(limit, TAKE_LIMIT) or TAKE_DEFAULT, ASSIGNED_MAX - held[session])
+        limit = min(limit, IDENTITY_ASSIGNED_MAX - held.total()) if name else limit
         lapses_s = now_s + ASSIGNMENT_S
-        taken = self._due(volume, limit)
+        if limit <= 0 or not (taken := self._due(volume, limit)):
+            return []
+        self._held.setdefault(owner, held)[session] += len(taken)
         for slice_ in taken:
             self._assignments[slice_.slice] = _Assignment(session, lapses_s, owner)
         return taken
@@ -126,33 +130,49 @@ class Deletes:
         """Drop the assignments of deleted slices."""
         assert isinstance(item.op, ops.FinishDeletes)
         for slice_ in item.op.slices:
-            if (assignment := self._assignments.pop(slice_, None)) is not None and assignment.owner[1] in self._owed:
+            if slice_ in self._assignments and (assignment := self._release(slice_)).owner[1] in self._owed:
                 self._owed[assignment.owner[1]][assignment.owner[0]] -= 1
 
     def drop_session(self, session: LiveSession) -> None:
         """Release the session's assignments."""
         for slice_ in [slice_ for slice_, assignment in self._assignments.items() if assignment.session == session.id]:
-            del self._assignments[slice_]
+            self._release(slice_)
+
+    def _release_lapsed(self) -> None:
+        now_s = self._clock()
+        while self._assignments and (oldest := next(iter(self._assignments.items())))[1].lapses_s <= now_s:
+            self._release(oldest[0])
+
+    def _release(self, slice_: int) -> _Assignment:
+        session, _, owner = assignment = self._assignments.pop(slice_)
+        held = self._held[owner]
+        held[session] -= 1
+        if not held[session]:
+            del held[session]
+        if not held:
+            del self._held[owner]
+        return assignment
 
     def announce(self, sessions: Iterable[LiveSession]) -> None:
-        """Notify one connected session of each volume that has slices to delete. Call this regularly."""
+        """Notify connected sessions in turn, one for each TAKE_DEFAULT slices that are due. Call this regularly."""
         self._note()
+        self._release_lapsed()
         waiting = self._survey()
         by_volume: dict[int, list[LiveSession]] = {}
         for session in sessions if waiting else ():
             if session.stream is not None:
                 by_volume.setdefault(session.volume, []).append(session)
         for volume, due in waiting.items():
-            if not (candidates := by_volume.get(volume)):
-                continue
-            chosen = next((s for s in candidates if s.id > self._turn.get(volume, 0)), candidates[0])
-            self._turn[volume] = chosen.id
-            if chosen.stream is not None:
-                chosen.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, TAKE_LIMIT))))
+            candidates, last = by_volume.get(volume, []), self._turn.get(volume, 0)
+            in_turn = [s for s in candidates if s.id > last] + [s for s in candidates if s.id <= last]
+            for chosen in in_turn[: -(-due // TAKE_DEFAULT)]:
+                self._turn[volume] = chosen.id
+                if chosen.stream is not None:
+                    chosen.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, TAKE_LIMIT))))
 
     def refusal(self, volume: int, txn: ReadTxn, name: str = "", slices: int = 1) -> FsError | None:
         """The error for so many new slices of the identity `name`, if the volume's clients have left too many in the queue."""
-        undeleted = max(self._counting.get(volume, 0), self._counted.get(volume, 0))
+        undeleted = self.backlog(volume)
         capacity = statfs(txn, volume).settings.capacity_bytes if undeleted > UNDELETED_FREE else 0
         if not capacity or undeleted <= UNDELETED_FREE + capacity // UNIT:
             self._owed.pop(volume, None)
@@ -164,21 +184,20 @@ class Deletes:
 
     def _survey(self) -> Counter[int]:
         """Look at the next part of the queue. Returns how many of its slices may be assigned, by volume."""
-        before_ns, now_s = self._before_ns(), self._clock()
+        before_ns = self._before_ns()
         part = list(islice(self._queue.to_delete(self._surveyed), SCAN_MAX))
         free: Counter[int] = Counter()
         for one in part:
             if one.queued_ns <= before_ns:
-                if one.volume not in self._counting:
-                    self._starts[one.volume] = self._surveyed
                 self._counting[one.volume] += 1
-                if self._is_free(one, now_s):
+                if one.slice not in self._assignments:
+                    self._starts.setdefault(one.volume, self._surveyed)
                     free[one.volume] += 1
         if len(part) == SCAN_MAX:
             self._surveyed = part[-1].slice
         else:
             self._surveyed, self._counted, self._counting = 0, self._counting, Counter()
-            self._starts = {volume: self._starts[volume] for volume in self._counted}
+            self._starts = {volume: start for volume, start in self._starts.items() if volume in self._counted}
         for volume in free:
             self._barren_until_s.pop(volume, None)
         return free
@@ -188,22 +207,22 @@ class Deletes:
         before_ns, needed_ns = self._settled_ns(), self._queue.needed_ns()
         return before_ns if needed_ns is None else min(before_ns, needed_ns)
 
-    def _is_free(self, slice_: PendingDeletion, now_s: float) -> bool:
-        assignment = self._assignments.get(slice_.slice)
-        return assignment is None or assignment.lapses_s <= now_s
-
     def _due(self, volume: int, limit: int) -> list[PendingDeletion]:
-        """Slices of the volume that have waited long enough and are not assigned."""
-        now_s, before_ns = self._clock(), self._before_ns()
+        """Slices of the volume that have waited long enough and are not assigned. The search continues where the last one has
+        ended, and wraps around, so its cost does not grow with the slices that others are deleting or that must stay."""
+        before_ns, start = self._before_ns(), self._starts.pop(volume, 0)
+        wrapped = takewhile(lambda slice_: slice_.slice <= start, self._queue.to_delete(0))
         due: list[PendingDeletion] = []
         seen = 0
-        for seen, slice_ in enumerate(self._queue.to_delete(self._starts.get(volume, 0))):
-            if len(due) >= limit or seen >= SCAN_MAX + len(self._assignments):
-                break
-            if slice_.volume == volume and slice_.queued_ns <= before_ns and self._is_free(slice_, now_s):
+        for slice_ in islice(chain(self._queue.to_delete(start), wrapped), SCAN_MAX):
+            seen += 1
+            if slice_.volume == volume and slice_.queued_ns <= before_ns and slice_.slice not in self._assignments:
                 due.append(slice_)
-        if limit > 0 and not due and seen >= _LONG_SCAN:
-            self._barren_until_s[volume] = now_s + _BARREN_S
+                self._starts[volume] = slice_.slice
+                if len(due) >= limit:
+                    break
+        if not due and seen >= _LONG_SCAN:
+            self._barren_until_s[volume] = self._clock() + _BARREN_S
         else:
             self._barren_until_s.pop(volume, None)
         return due

@@ -57,6 +57,7 @@ _KEYS_S: Final = 2.0
 _FAILED_S: Final = 1.0
 _READ_THREADS: Final = 8
 _CLASS_THREADS: Final = 16
+_DELETE_THREADS: Final = 32
 _LOOKS_MAX: Final = 4
 _MEMORY_BYTES: Final = 32 << 20  # for blocks that the server reads for the mounts of one volume
 _ABSENT: Final = "probe-absent"
@@ -106,6 +107,7 @@ class _Bucket:
         self.read_threads = Workers("fetch", _READ_THREADS)
         self.class_threads = Workers("class", _CLASS_THREADS)
         self.signer = _Cached(self._signer, ThreadPoolExecutor(1, thread_name_prefix="keys"))
+        self.delete_threads = Workers("delete", _DELETE_THREADS)
         self.limits = _Cached(self._require_limits, self.threads)
         self._opened: CloudStore | None = None
         self._looking = asyncio.Semaphore(_LOOKS_MAX)
@@ -284,7 +286,7 @@ class _Volume:
             return delete_slices(self._primary.store(), self._names, self._settings.block_bytes, self._owner_id, pending)
 
         with _errors():
-            return await asyncio.get_running_loop().run_in_executor(self._primary.threads, run)
+            return await self._primary.delete_threads.run(run)
 
     @cached_property
     def _reading(self) -> DataSettings:

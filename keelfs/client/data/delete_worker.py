@@ -32,8 +32,10 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 30.0
 _POLLING: Final = 128  # with more sessions, each one polls less often
-#: Slices per batch. A batch must be finished before its assignment expires.
+#: Slices in the first batch. Batches double while they are full and quick: each must end before its assignment expires.
 BATCH_SLICES: Final = 64
+_BATCH_SLICES_MAX: Final = 1024
+_QUICK_S: Final = 5.0
 _RETRY: Final = RetryPolicy(1.0, 60.0, jitter=0.5)
 
 _log = get_logger(__name__)
@@ -64,6 +66,7 @@ class DeleteWorker:
         self._block_bytes = block_bytes
         self._clock = clock or LoopClock()
         self._backoff = Backoff(_RETRY, rng=rng)
+        self._batch_slices = BATCH_SLICES
         self._woken = asyncio.Event()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="keelfs-delete")
 
@@ -82,6 +85,7 @@ class DeleteWorker:
     async def _round(self) -> None:
         """Work off one batch. Then pause if it has failed, or wait for slices if there were none."""
         self._woken.clear()
+        began_s = self._clock.time()
         try:
             finished, failed = await self._work_off_batch()
         except FsError as error:
@@ -90,6 +94,8 @@ class DeleteWorker:
         except Exception:
             _log.exception("cannot delete the objects of deleted files yet")
             finished, failed = 0, 1
+        may_grow = finished == self._batch_slices and self._clock.time() - began_s < _QUICK_S
+        self._batch_slices = min(2 * finished, _BATCH_SLICES_MAX) if may_grow else max(finished // 2, BATCH_SLICES)
         if failed:
             await self._clock.sleep(self._backoff.next())
             return
@@ -101,7 +107,7 @@ class DeleteWorker:
 
     async def _work_off_batch(self) -> tuple[int, int]:
         """Take some slices and delete their objects. Returns how many are gone, and how many have to be retried."""
-        assigned = await self._client.read(pb.Request(take_deletes=pb.TakeDeletes(limit=BATCH_SLICES)))
+        assigned = await self._client.read(pb.Request(take_deletes=pb.TakeDeletes(limit=self._batch_slices)))
         pending = [(one.slice, one.size) for one in assigned.pending_deletions if self._is_ours(one)]
         refused = len(assigned.pending_deletions) - len(pending)
         if not pending:

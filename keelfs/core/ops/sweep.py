@@ -55,6 +55,11 @@ def has_work(txn: ReadTxn, volume: int, now_ns: int) -> bool:
     return snapshot_removal.has_work(txn, volume) or trash.has_work(txn, volume, now_ns)
 
 
+def backlog(txn: ReadTxn, volume: int) -> int:
+    """About how many inodes Sweep has left, in removed trees and deleted snapshots."""
+    return budgets.of_account(txn, keys.ledger(volume)).other.inodes + snapshot_removal.backlog(txn, volume)
+
+
 def _inodes(txn: ReadTxn, top: int) -> int:
     removal = budgets.find(txn, top)
     return 0 if removal is None else removal.weight.inodes

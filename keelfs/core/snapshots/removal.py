@@ -24,10 +24,17 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 #: The unit of work is the removal of one inode. A key costs _KEY_WORK units, and _SLICES_PER_INODE slices cost one.
 _KEY_WORK: Final = 3
 _SLICES_PER_INODE: Final = 3
+_SURVEYED: Final = 64
 
 
 def has_work(txn: ReadTxn, volume: int) -> bool:
     return next(txn.scan(keys.deleted_snapshots(volume)), None) is not None
+
+
+def backlog(txn: ReadTxn, volume: int) -> int:
+    """About how many inodes the oldest deleted snapshots still have saved."""
+    oldest = islice(txn.scan(keys.deleted_snapshots(volume)), _SURVEYED)
+    return sum([catalog.space(txn, volume, keys.number_at(key, 5)).inodes for key, _ in oldest])
 
 
 def step(txn: WriteTxn, ctx: Context, volume: int, limit: int) -> Result:

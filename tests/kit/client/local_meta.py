@@ -106,7 +106,7 @@ class LocalMeta:
     def __init__(self, settings_json: str = "{}", *, leases: bool = False) -> None:
         self.store = MemoryStore()
         state = _State(self.store)
-        pressure = SimpleNamespace(overloaded=False, wait_for_capacity=None)
+        pressure = SimpleNamespace(overloaded=False, wait_for_capacity=mock.AsyncMock())
         self.leader = _Leader(
             ServerResources(
                 ServerConfig(Path()),

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from unittest.mock import AsyncMock
 
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.entry import Result
 from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.writes import WriteLimits, Writes
 from tests.kit.state_in_memory import MemoryStore
@@ -49,6 +51,7 @@ class Bench:
         self.log = InstantLog(self.state)
         self.now_s = 1000.0
         self.writes = Writes(self.log, self.store, lambda: int(self.now_s * 1e9), limits=WriteLimits(defer_s=0))
+        self.share = BackgroundShare(self.writes, AsyncMock())
         self.seq = 0
 
     async def make_volume(self) -> int:

@@ -167,8 +167,7 @@ async def test_a_file_in_thousands_of_directories(scene, monkeypatch):
     assert subtree.may_enter(places[-1]), "as for a lookup"
     assert subtree.contains(inode)
 
-    monkeypatch.setattr(recharger, "PAUSE_S", 0)
-    task = asyncio.create_task(recharger.run(store, scene.writes, LeaseTable(store, None, scene.clock)))
+    task = asyncio.create_task(recharger.run(store, scene.writes, LeaseTable(store, None, scene.clock), scene.share))
     await until(lambda: store.get(keys.backlog(file)) is None)
     task.cancel()
     assert quotas.of_directory(store, volume.root).bytes == 4096 * len(places)

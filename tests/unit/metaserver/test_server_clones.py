@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -45,15 +46,16 @@ class CloneBench(Bench):
             self.files.append(made.inode.ino)
 
     def leader_state(self) -> Clones:
-        async def call(op):
-            result = await self.writes.call(op)
+        async def call(op, **options):
+            result = await self.writes.call(op, **options)
             if isinstance(op, ops.GrowClone):
                 await self.allowed.acquire()
             return result
 
         self.snapshots = TaskSnapshots(self.store, self.writes)
         writes = SimpleNamespace(call=call, submit=self.writes.submit, now_ns=self.writes.now_ns)
-        return Clones(self.store, writes, self.snapshots, self.fatal.append)
+        share = SimpleNamespace(step=nullcontext)  # a clone that waits for `allowed` must not hold up the others
+        return Clones(self.store, writes, self.snapshots, share, self.fatal.append)
 
     async def half_done(self, **how) -> asyncio.Future:
         """A clone that has taken one step and waits for `allowed`."""

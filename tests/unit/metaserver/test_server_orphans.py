@@ -53,7 +53,7 @@ class Parts:
     def __init__(self, bench):
         self.bench = bench
         self.holds = OpenFiles()
-        self.orphans = Orphans(bench.store, bench.writes, self.holds)
+        self.orphans = Orphans(bench.store, bench.writes, self.holds, bench.share)
         bench.state.observers.add(self.orphans)
 
     def exists(self, ino):

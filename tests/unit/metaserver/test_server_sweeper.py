@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
-from unittest.mock import AsyncMock, Mock
 
 from keelfs.core import entry as ops
 from keelfs.core import invariants, reads
@@ -12,6 +11,7 @@ from keelfs.core.errors import FsError
 from keelfs.metaserver.background import sweeper
 from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.sweeper import Sweeper
+from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.raft.errors import OutcomeUnknown
@@ -28,9 +28,9 @@ class Parts:
     def __init__(self, bench, pace=None):
         self.bench = bench
         self.holds = OpenFiles()
-        self.orphans = Orphans(bench.store, bench.writes, self.holds)
-        pressure = Mock(wait_for_capacity=pace or AsyncMock())
-        self.sweeper = Sweeper(bench.store, bench.writes, self.holds, self.orphans, pressure, interval_s=0.001)
+        self.orphans = Orphans(bench.store, bench.writes, self.holds, bench.share)
+        share = BackgroundShare(bench.writes, pace) if pace else bench.share
+        self.sweeper = Sweeper(bench.store, bench.writes, self.holds, self.orphans, share, interval_s=0.001)
         bench.state.observers = Observers(self.orphans, self.sweeper)
         self.orphans.end_grace()
         self.tasks = [asyncio.create_task(self.sweeper.run()), asyncio.create_task(self.orphans.run())]

@@ -17,6 +17,7 @@ from keelfs.client.data.delete_worker import BATCH_SLICES, DeleteWorker
 from keelfs.client.session.attachment import Attachment
 from keelfs.objects.layout import ObjectNames, Origin
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectStoreError
+from keelfs.protocol.wire import FINISHED_MAX
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.waiting import until
 
@@ -43,7 +44,7 @@ class Queue:
     def read(self, request: pb.Request, /) -> asyncio.Future[pb.Response]:
         self.takes += 1
         limit = request.take_deletes.limit
-        assert limit == BATCH_SLICES
+        assert BATCH_SLICES <= limit <= FINISHED_MAX
         given = [one for one in self.waiting.values() if one.slice not in self.assigned][:limit]
         self.assigned |= {one.slice for one in given}
         return self._answer(pb.Response(pending_deletions=given))
