@@ -13,12 +13,15 @@ import tempfile
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Final
 
 from bench.models.site import ENVIRONMENT
 from bench.programs import BenchError, answers, run, spawn, stop, wait_until
 from jepsen.errors import HarnessError
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.base.errors import ClientError
+
+ROOT: Final = Path(__file__).resolve().parents[1]
 
 
 def parser_for(name: str, description: str | None, parts: Collection[str] = ()) -> argparse.ArgumentParser:
@@ -38,6 +41,22 @@ def parser_for(name: str, description: str | None, parts: Collection[str] = ()) 
     add("--home", type=Path, default=Path(__file__).with_name("peers-state"), help="for caches, on the disk to measure")
     add("--record", action="store_true", help="write the figures into the documents")
     return parser
+
+
+def parse_comparison(parser: argparse.ArgumentParser, systems: Collection[str]) -> argparse.Namespace:
+    """Add the options that choose among `systems` and checkouts, and parse the command line."""
+    add = parser.add_argument
+    add("--systems", type=lambda text: text.split(","), default=",".join(systems), help="default: %(default)s")
+    add("--checkout", type=Path, default=ROOT, help="whose code KeelFS runs; default: this one")
+    options = parser.parse_args()
+    if unknown := set(options.systems) - set(systems):
+        parser.error(f"no such system: {', '.join(sorted(unknown))}; there are {', '.join(systems)}")
+    is_whole = {*options.parts, *options.systems} == {*parser.get_default("parts"), *systems}
+    if options.record and (not is_whole or options.checkout.resolve() != ROOT):
+        parser.error("--record replaces whole tables; run all parts on all systems, with this checkout")
+    if not (options.checkout / "keelfs").is_dir():
+        parser.error("--checkout must be a checkout of KeelFS")
+    return options
 
 
 def add_juicefs(parser: argparse.ArgumentParser) -> None:

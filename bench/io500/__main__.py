@@ -28,7 +28,6 @@ from bench.systems import JuiceFS, KeelFS3, Local, Setup, System, with_juicefs
 
 TABLE: Final = "io500"
 CHART: Final = DOCUMENT.parent / "images/io500.svg"
-_ROOT: Final = Path(__file__).resolve().parents[2]
 _SYSTEMS: Final = (KEELFS, JUICEFS, LOCAL)
 _BUFFER_MIB: Final = 300
 
@@ -38,16 +37,9 @@ def parsed() -> argparse.Namespace:
     peers.add_juicefs(parser)
     add = parser.add_argument
     add("--rounds", type=int, default=3, help="the median counts")
-    add("--systems", type=lambda text: text.split(","), default=",".join(_SYSTEMS), help="default: %(default)s")
-    add("--checkout", type=Path, default=_ROOT, help="whose code KeelFS runs; default: this one")
-    options = parser.parse_args()
-    if unknown := set(options.systems) - set(_SYSTEMS):
-        parser.error(f"no such system: {', '.join(sorted(unknown))}; there are {', '.join(_SYSTEMS)}")
-    is_whole = len({*options.parts, *options.systems}) == len(PATTERNS) + len(_SYSTEMS)
-    if options.record and (not is_whole or options.checkout.resolve() != _ROOT):
-        parser.error("--record replaces the whole table; run all patterns on all systems, with this checkout")
-    if options.rounds < 1 or not (options.checkout / "keelfs").is_dir():
-        parser.error("--rounds must be at least 1, and --checkout a checkout of KeelFS")
+    options = peers.parse_comparison(parser, _SYSTEMS)
+    if options.rounds < 1:
+        parser.error("--rounds must be at least 1")
     return options
 
 

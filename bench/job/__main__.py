@@ -37,7 +37,6 @@ class _Defaults(NamedTuple):
 
 TABLE: Final = "job"
 CHART: Final = DOCUMENT.parent / "images/job.svg"
-_ROOT: Final = Path(__file__).resolve().parents[2]
 _REAL: Final = _Defaults((2, 8, 32), 2, 3, 64 << 10)
 _SYSTEMS: Final = {KEELFS: _REAL, JUICEFS: _REAL, SIMULATED: _Defaults((16, 64, 256, 1000), 8, 1, 8 << 10)}
 _NEEDS: Final = {"commit": ("save",), "load": ("save", "commit"), "rotate": ("save",)}
@@ -54,24 +53,14 @@ def parsed() -> argparse.Namespace:
     parser = peers.parser_for("job", __doc__, PHASES)
     peers.add_juicefs(parser)
     add = parser.add_argument
-    add("--systems", type=lambda text: text.split(","), default=",".join(_SYSTEMS), help="default: %(default)s")
     add("--mounts", type=lambda text: [*map(_count, text.split(","))], help="default: 2,8,32 real, 16,64,256,1000 simulated")
     add("--ranks", type=_count, help="of each mount; default: 2 real, 8 simulated")
     add("--steps", type=_count, help="checkpoints; default: 3 real, 1 simulated")
     add("--pause", type=float, default=1.0, help="seconds before the start and before each save; default: %(default)s")
     add("--limit", type=float, default=300.0, help="seconds for one phase; default: %(default)s")
-    add("--checkout", type=Path, default=_ROOT, help="whose code KeelFS runs; default: this one")
     add("--wait", action="store_true", help="wait for SIGUSR1 before and after the phases, to attach a profiler or read logs")
     add("--chart", type=Path, help="also draw the chart into this file")
-    options = parser.parse_args()
-    if unknown := set(options.systems) - set(_SYSTEMS):
-        parser.error(f"no such system: {', '.join(sorted(unknown))}; there are {', '.join(_SYSTEMS)}")
-    is_whole = len({*options.parts, *options.systems}) == len(PHASES) + len(_SYSTEMS)
-    if options.record and (not is_whole or options.checkout.resolve() != _ROOT):
-        parser.error("--record replaces all tables; run all phases on all systems, with this checkout")
-    if not (options.checkout / "keelfs").is_dir():
-        parser.error("--checkout must be a checkout of KeelFS")
-    return options
+    return peers.parse_comparison(parser, _SYSTEMS)
 
 
 def _job(options: argparse.Namespace, system: str, mounts: int) -> Job:
@@ -93,7 +82,7 @@ def _start(stack: ExitStack, options: argparse.Namespace, setup: Setup, system: 
     home = Path(tempfile.mkdtemp(prefix="job-", dir=setup.home))
     stack.callback(shutil.rmtree, home, ignore_errors=True)
     (code := home / "code").mkdir()  # the other checkout may lack this benchmark
-    for package in (options.checkout.resolve() / "keelfs", _ROOT / "bench", _ROOT / "jepsen"):
+    for package in (options.checkout.resolve() / "keelfs", peers.ROOT / "bench", peers.ROOT / "jepsen"):
         (code / package.name).symlink_to(package)
     setup = setup._replace(home=home, checkout=code)
     if system == SIMULATED:
