@@ -71,7 +71,7 @@ class CacheInterest:
     ) -> None:
         """`watches_max`: for each stream. `is_leased`: whether a change was made under an exclusive lease, so that no other
         stream has the old state."""
-        #: Gets the subjects of each change in a volume that has streams here.
+        #: Set only at a proxy. It gets the subjects of each change in a volume that has streams here.
         self.on_change: Callable[[Collection[Subject]], None] | None = None
         self._is_leased = is_leased
         self._watches_max = watches_max
@@ -92,6 +92,10 @@ class CacheInterest:
     def watches(self) -> int:
         """How many inodes and names are watched by at least one stream."""
         return len(self._table)
+
+    @property
+    def _is_proxy(self) -> bool:
+        return self.on_change is not None
 
     def count(self, stream: Stream) -> int:
         return self._table.counts[stream.slot] if stream.bit else 0
@@ -235,14 +239,13 @@ class CacheInterest:
         """Send invalidations to the other streams, and record what the author learns from the result."""
         # The operation did not name these, so its author is told too.
         for directory, name in result.arrivals:
-            if not self._is_unseen_trash(item, directory):
-                self._invalidations(directory.volume).name_changed(self._volumes.get(directory.volume, 0), directory, name)
+            self._invalidations(directory.volume).name_changed(self._volumes.get(directory.volume, 0), directory, name)
         for survivor, parent in result.survivors:
             self._invalidations(survivor.volume).parent_changed(self._volumes.get(survivor.volume, 0), survivor, parent)
         author = self._sessions.get(item.session)
         if (inode := result.inode) is not None:
             others = self._volumes.get(inode.volume, 0) & ~(0 if author is None else author.bit)
-            is_shared = others or inode.volume in self._proxies or (author and self.on_change and not item.at_ns)
+            is_shared = others or inode.volume in self._proxies or (author and self._is_proxy and not item.at_ns)
             # A repeated seq changes nothing, and nobody has checked that its operation is that of the result.
             if is_shared and not result.again and not self._is_leased(item, result):
                 invalidate(self._invalidations(inode.volume), others, item.op, result)
@@ -256,11 +259,6 @@ class CacheInterest:
             if not item.seq:
                 invalidations.subjects.add(SERVICE)
             self._await(invalidations, item.session, item.seq or next(self._acknowledgements.own_seqs))
-
-    def _is_unseen_trash(self, item: Item, directory: Inode) -> bool:
-        """Whether a journal has added to a directory that nobody watches. `rm -r` does that for every file."""
-        is_watched = self._table.has(directory.ino) or self._table.has(directory.parent) or directory.volume in self._proxies
-        return bool(item.at_ns) and not is_watched
 
     def _invalidations(self, volume: int) -> Invalidations:
         if self._current is None:
@@ -292,7 +290,7 @@ class CacheInterest:
             if not item.at_ns and parent is not None and (result.parent2 is not None or shown.parent != parent.ino):
                 self._watch_inode(author, shown.ino, 0)  # until it has the answer, it would not know which watch covers it
             # Under a lease, the mount forgets a file that it removes, unless that is open.
-            elif not (item.at_ns and is_removed(shown)) or self.on_change or self._open_files.is_open(item.session, shown.ino):
+            elif not (item.at_ns and is_removed(shown)) or self._is_proxy or self._open_files.is_open(item.session, shown.ino):
                 self.saw(author, shown)
 
     def _await(self, invalidations: Invalidations, session: int, seq: int, exclusive: Exclusive | None = None) -> None:
