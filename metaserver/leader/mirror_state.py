@@ -47,7 +47,7 @@ class MirrorState(ElectedState):
         self.source: Final = source
         self.follower: Final = Follower(resources)
         self.reports: Final = Reports(resources, source, self.follower)
-        self._forwarded = ForwardedSessions(resources, source, self.sessions, self.follower, self.reports)
+        self._forwarded = ForwardedSessions(resources, source, self.sessions, self.tables.interest, self.follower, self.reports)
         self._serve_as(self._forwarder(self._forwarded, _NoObstacles(), self.barrier, why_read_only, self.reports.uses))
 
     @property

@@ -30,7 +30,9 @@ from keelfs.core.operations import requests_that, requests_with
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.mirror.source_holds import SourceHolds
 from keelfs.metaserver.replica.read_barrier import Reached
+from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import DETACHED, SLOW, Ending
+from keelfs.metaserver.session.forwarding import watch_answer
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.settings import with_encoding_of
@@ -72,6 +74,7 @@ class ForwardedSession:
     def __init__(
         self,
         txn: ReadTxn,
+        interest: CacheInterest,
         session: LiveSession,
         source: ClientStream | None,
         *,
@@ -87,6 +90,8 @@ class ForwardedSession:
         self._limited = limited
         self._source = source
         self._txn = txn
+        self._interest = interest
+        self._reads: dict[int, tuple[str, int]] = {}  # forwarded, by ID: the kind, and the directory whose names it shows
         self._stream: Stream | None = None
         self._held: deque[tuple[int, meta_pb2.ServerFrame]] = deque()
         self._held_bytes = 0
@@ -145,7 +150,7 @@ class ForwardedSession:
             if kind is None or (kind in HERE and (guard is None or guard.allows(request, kind))):
                 here.append(raw)
             else:
-                there.requests.append(raw)
+                there.requests.append(self._expect_read(request, kind) if kind in HERE else raw)
                 expected += 1
                 if self._source is not None and (kind in _OPENING or request.lookup.hold):
                     self._holds.opening_by_name(request.id)
@@ -164,6 +169,13 @@ class ForwardedSession:
         if len(self._holds) > HELD_MAX:
             self._end(SLOW)
         return here
+
+    def _expect_read(self, request: meta_pb2.Request, kind: str) -> bytes:
+        """Remember a read that the source will answer, for `_watch`. Returns the encoded request."""
+        self._reads[request.id] = kind, request.lookup.parent or request.readdir.ino
+        if kind == "readdir":
+            request.readdir.packed_limit = 0
+        return request.SerializeToString()
 
     def _send(self, frame: meta_pb2.ClientFrame) -> None:
         if self._source is not None:
@@ -241,6 +253,8 @@ class ForwardedSession:
         for response in frame.responses:
             if response.id < _OWN_ID:
                 stream.lane.release()
+                if response.id in self._reads:
+                    self._watch(stream, response, *self._reads.pop(response.id))
                 stream.frame.responses.append(response)
                 stream.account(response.ByteSize())
             elif response.id in self._asked:
@@ -249,6 +263,14 @@ class ForwardedSession:
             if notification.WhichOneof("what") in _PASSED_ON:
                 stream.frame.notifications.append(notification)
         stream.wake()
+
+    def _watch(self, stream: Stream, response: meta_pb2.Response, kind: str, directory: int) -> None:
+        """Watch the inodes in an answer of the source, whose invalidations do not reach the mount (invariant L11). Names may
+        have changed here since, so the mount must not cache them."""
+        for attr in filter(None, (response.attr, *(entry.attr for entry in response.entries))):
+            watch_answer(self._interest, self._txn, stream, kind, attr)
+        if directory:
+            stream.notify_watch_ended(directory, True)
 
 
 def ending_of(ended: Disconnected) -> Ending:

@@ -26,6 +26,7 @@ from keelfs.metaserver.mirror.forwarded_session import BACK, ForwardedSession, e
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.mirror.progress_reports import Reports
 from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
@@ -49,10 +50,17 @@ class ForwardedSessions:
     """
 
     def __init__(
-        self, resources: ServerResources, at: mirror.Mirror, sessions: Sessions, follower: Follower, reports: Reports
+        self,
+        resources: ServerResources,
+        at: mirror.Mirror,
+        sessions: Sessions,
+        interest: CacheInterest,
+        follower: Follower,
+        reports: Reports,
     ) -> None:
         self._txn = resources.store
         self._sessions = sessions
+        self._interest = interest
         self._source = OtherCluster(at.source, resources.config.tls)
         self._is_direct = not at.through
         self._follower = follower
@@ -73,12 +81,15 @@ class ForwardedSessions:
             kept = self._kept(attach, volume)
             if kept is None or kept.identity != identity:
                 return None
-            forwarded = ForwardedSession(self._txn, kept, None, strong=strong, ttl_s=self._sessions.ttl_s, limited=False)
+            forwarded = ForwardedSession(
+                self._txn, self._interest, kept, None, strong=strong, ttl_s=self._sessions.ttl_s, limited=False
+            )
         else:
             source, attached = found
             record = SessionRecord(attached.session, volume, Ino(attached.root), attached.secret, attach.client, 0, 0, identity)
             forwarded = ForwardedSession(
                 self._txn,
+                self._interest,
                 LiveSession(record, self._clock(), awaited=False),
                 source,
                 strong=strong,

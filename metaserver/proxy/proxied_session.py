@@ -11,14 +11,11 @@ anything else it must attach again, which it does on the same connection.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from keelfs.core import footprint
-from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX, gist
@@ -31,6 +28,7 @@ from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import DETACHED, Ending
+from keelfs.metaserver.session.forwarding import watch_answer
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
@@ -279,7 +277,7 @@ class ProxiedSession:
             size, kind = self._unanswered.pop(response.id, (0, ""))
             freed += size
             if kind in _SHOWING and response.attr:
-                self._watch(stream, kind, response.attr)
+                watch_answer(self._proxy.interest, self._proxy.txn, stream, kind, response.attr)
             stream.frame.responses.append(response)
             stream.account(response.ByteSize())
         stream.frame.notifications.extend(frame.notifications)
@@ -287,15 +285,3 @@ class ProxiedSession:
         stream.frame.renewed |= frame.renewed
         stream.wake()
         stream.lane.release(freed, len(frame.responses))
-
-    def _watch(self, stream: Stream, kind: str, attr: bytes) -> None:
-        """Watch an inode that the leader has shown the mount, and invalidate it if the state here differs already."""
-        ino, inode = int.from_bytes(attr[:8], "little"), None  # encoded attributes begin with the number
-        with contextlib.suppress(CorruptState):
-            inode = footprint.find(self._proxy.txn, ino)
-        if inode is not None and kind == "open":
-            self._proxy.interest.saw_open(stream, inode)
-        else:
-            self._proxy.interest.watch_inode(stream, ino)
-        if inode is None or wire.encode_attr(inode) != attr:
-            stream.notify_inode(ino, True)

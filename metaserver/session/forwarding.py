@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import Protocol
 
+from keelfs.core import footprint
+from keelfs.core.errors import CorruptState
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.replica.read_barrier import ReadBarrier
+from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
 
@@ -57,3 +63,17 @@ class Forwarding(Protocol):
 
     def reattached(self, session: int) -> None:
         """Called when the attach after an ending that `stays` was accepted or refused. This node may lead by now."""
+
+
+def watch_answer(interest: CacheInterest, txn: ReadTxn, stream: Stream, kind: str, attr: bytes) -> None:
+    """Watch an inode that the session's owner has shown the mount, and invalidate it if the state here differs already.
+    `kind`: of the request. `attr`: the encoded attributes in its answer."""
+    ino, inode = int.from_bytes(attr[:8], "little"), None  # encoded attributes begin with the number
+    with contextlib.suppress(CorruptState):
+        inode = footprint.find(txn, ino)
+    if inode is not None and kind == "open":
+        interest.saw_open(stream, inode)
+    else:
+        interest.watch_inode(stream, ino)
+    if inode is None or wire.encode_attr(inode) != attr:
+        stream.notify_inode(ino, True)

@@ -10,13 +10,14 @@ import pytest
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import Mode, Role
 from keelfs.core.cluster import succession
+from keelfs.core.entry import SetAttrValid
 from keelfs.metaserver.mirror import promotion
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.certificates import make_node
 from keelfs.tls.contexts import TlsFiles
 from tests.kit.servers.granted import Site, secured
 from tests.kit.servers.mirrored import copied, equal
-from tests.kit.servers.stream_peer import serving
+from tests.kit.servers.stream_peer import ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.access.token_site import LIMIT, signed
 from tests.unit.metaserver.admin_calls import Failure, line
@@ -87,3 +88,32 @@ async def test_a_revoked_token_ends_at_a_mirror(tmp_path):
         await equal(source, copy)
         with pytest.raises(Exception, match="was revoked"):
             await team.peer(token=token)
+
+
+async def test_a_read_that_the_source_answers_is_watched_at_the_mirror(tmp_path):
+    """Invariant L11. Only the source knows that a file outside the grant's subtree is still open, so it answers."""
+    async with mirrored(tmp_path) as (source, copy):
+        root = await source.admin.peer()
+        await root.change(mkdir=pb.MkDir(parent=root.root, name=b"own", mode=0o755))
+        await source.grant("bob", path=b"own")
+        await equal(source, copy)
+        bob = await copy.client("bob").peer(subdir=b"own")
+        ino = ino_of(await bob.create(b"log"))
+        assert not (await root.change(rename=pb.Rename(parent=bob.root, name=b"log", parent2=root.root, name2=b"log"))).errno
+        await equal(source, copy)
+        for size in (1, 2, 3):
+            assert not (await bob.read(getattr=pb.GetAttr(ino=ino))).errno
+            bob.notes.clear()
+            assert not (await root.change(setattr=pb.SetAttr(ino=ino, valid=SetAttrValid.SIZE, size=size))).errno
+            await bob.until(lambda: any(ino in (note.inval_inode.ino, note.watch_ended.ino) for note in bob.notes))
+
+
+async def test_a_lookup_that_the_source_answers_is_not_cached(tmp_path):
+    async with mirrored(tmp_path) as (source, copy):
+        root = await source.admin.peer()
+        await root.change(mkdir=pb.MkDir(parent=root.root, name=b"own", mode=0o755))
+        await source.grant("bob", path=b"own")
+        await equal(source, copy)
+        bob = await copy.client("bob").peer(subdir=b"own")
+        assert (await bob.lookup(b"own", root.root)).errno == errno.ENOENT
+        assert pb.Notification(watch_ended=pb.WatchEnded(ino=root.root, entries=True)) in bob.notes
