@@ -10,6 +10,9 @@ import contextlib
 import itertools
 
 from keelfs.api.async_volume import AsyncVolume
+from keelfs.base.tasks import result_of
+from keelfs.client.attr import size_of
+from keelfs.metaserver.session.watches import FIRST_CREDIT
 from tests.sim.coherence.cluster import Cluster
 from tests.sim.coherence.hosts import pause
 from tests.sim.coherence.mounts import Killed, Mount
@@ -21,6 +24,7 @@ _STEPS = 6  # in one directory
 
 async def _prepare(volume: AsyncVolume, directory: str) -> None:
     await volume.mkdir(directory)
+    await volume.write_bytes(f"{directory}/index", b"")
     for rank in range(_RANKS):
         await volume.write_bytes(f"{directory}/{rank}.0", b"")
         await volume.write_bytes(f"{directory}/log{rank}", b"")
@@ -47,6 +51,17 @@ async def _step_by_size(volume: AsyncVolume, directory: str, rank: int) -> int:
     return (await volume.stat(f"{directory}/log{rank}")).st_size
 
 
+async def _size_by_inode(volume: AsyncVolume, ino: int) -> int:
+    """Ask as the kernel does, without a lookup that would refresh the attributes."""
+    return size_of(await volume.run(lambda client: result_of(client.files.attributes.getattr(ino, None))))
+
+
+async def _end_watches(volume: AsyncVolume, directory: str) -> None:
+    """Use up the credit of the other mounts' directory watches, so that those end."""
+    for number in range(2 * FIRST_CREDIT):
+        await volume.mkdir(f"{directory}/part{number}")
+
+
 class Job:
     """Each rank renames its marker and extends its log at each step. Other programs poll both through all mounts."""
 
@@ -59,7 +74,19 @@ class Job:
                 mount = self._rng.choice(self._cluster.mounts)
                 await mount.call(_prepare, directory := f"job{number}")
                 await mount.sync()
+                await self._outlast_a_watch(mount, directory)
                 await asyncio.gather(*(self._run_rank(directory, rank) for rank in range(_RANKS)))
+
+    async def _outlast_a_watch(self, author: Mount, directory: str) -> None:
+        """Change a file after a reader's watch on its directory has ended."""
+        reader, path = self._cluster.other_mount(author, self._rng), f"{directory}/index"
+        await reader.call(AsyncVolume.listdir, directory)
+        ino = (await reader.call(AsyncVolume.stat, path)).st_ino
+        await author.call(_end_watches, directory)
+        await author.call(AsyncVolume.truncate, path, 1)
+        await author.sync()
+        if not await reader.call(_size_by_inode, ino):
+            raise Violation(f"no mount shows an old state: client {reader.number} shows {path} as empty")
 
     async def _run_rank(self, directory: str, rank: int) -> None:
         shown = {"marker": 0, "log": 0}  # the newest steps that any mount has shown
