@@ -348,7 +348,8 @@ class Attributes:
             if error.errno == errno.EOPNOTSUPP and name in ACL_NAMES:
                 # ACLs were disabled after we mounted. The kernel still asks on every check, and EOPNOTSUPP would deny access.
                 raise FsError(errno.ENODATA) from error
-            is_watched = self._attrs.fresh(ino, tick) and tick >= self._attrs.watch_ended_tick
+            is_current = self._attrs.fresh(ino, tick) and tick >= self._attrs.watch_ended_tick
+            is_watched = is_current and self._attrs.get(ino) is not None  # a forwarded error sets no watch by itself
             if error.errno == errno.ENODATA and is_watched and not name.startswith(_VIRTUAL):
                 self._cache.xattrs.note(ino, name)
             raise

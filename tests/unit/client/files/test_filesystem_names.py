@@ -185,3 +185,21 @@ async def test_a_strong_mount_asks_for_the_names_of_extended_attributes_and_for_
     assert await answer(fs.attributes.listxattr(ino, USER)) == b"user.a\0"
     meta.foreign(set_flags=pb.SetFlags(ino=ino, flags=APPEND_FL), told=False)
     assert await answer(fs.attributes.getflags(ino)) == APPEND_FL
+
+
+async def test_a_missing_xattr_is_cached_only_together_with_the_attributes(fs: FileSystem, meta: LocalMeta) -> None:
+    """Proxies and mirrors watch an inode only when a forwarded answer has its attributes."""
+
+    async def requests_for_two_calls() -> int:
+        before = meta.reads
+        for _ in range(2):
+            with pytest.raises(FsError, match="ENODATA"):
+                await fs.attributes.getxattr(ino, b"security.capability", USER)
+        return meta.reads - before
+
+    ino = await make(fs, ROOT, b"f")
+    await fs.attributes.setxattr(ino, b"user.label", b"x", 0, USER)
+    meta.events.notification.emit(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
+    assert await requests_for_two_calls() == 2
+    await fs.attributes.getattr(ino, None)
+    assert await requests_for_two_calls() == 1
