@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import itertools
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -16,12 +15,11 @@ from tests.sim.world import Violation, World
 _TURN_S = 0.00002
 _THREAD_S = 0.001
 _RESEND_S = 0.2
-_numbers = itertools.count(1)
 
 
 def stable_hash(one: object) -> int:
     """In place of the address, so that sets have the same order in every run."""
-    return _hashed.setdefault(id(one), (next(_numbers), one))[0]
+    return _hashed.setdefault(id(one), (len(_hashed), one))[0]
 
 
 _hashed: dict[int, tuple[int, object]] = {}  # keeps the object, or another one could get its id
