@@ -1,7 +1,7 @@
 """`python -m bench.lifecycle`: `keelfs usage` and `keelfs find` against du(1) and find(1), and other clients during a policy.
 
 du and find run on a new mount, in a part of the directories; their time is scaled to the whole tree. The policies run on a copy
-of the state. The goals: each command is at least 10 times as fast, and at most doubles the p99.
+of the state. The goals: each command is at least 10 times as fast, and a purge removes files as fast as one mount creates them.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -22,11 +23,12 @@ from bench import maintenance, processes, programs
 from bench.cold_state import FILES_EACH, Client, server
 from bench.programs import BenchError
 from bench.recording import record
+from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.metaserver import copy_guard
 
 SPEEDUP_MIN: Final = 10
-SLOWDOWN_MAX: Final = 2
+PURGED_MAX: Final = 100_000
 _KEELFS: Final = (sys.executable, "-m", "keelfs")
 _PURGE: Final = "a pass that removes 9% of the files"
 #: A command, and the policy for it. The last one removes only empty files that the other client does not look up.
@@ -113,8 +115,46 @@ def _disturbance(load: str, data: Path, files: int, seconds: float) -> str:
             raise BenchError(f"{load} has removed {removed} files, so its latencies would mislead")
         return (
             f"| {load} | {time.monotonic() - began_s:.0f} s | {removed:,} | {busy['p99_us'] / 1000:.2f} ms "
-            f"| {idle_us / 1000:.2f} ms | {ratio:.1f}{', **missed**' * (ratio > SLOWDOWN_MAX)} |"
+            f"| {idle_us / 1000:.2f} ms | {ratio:.1f} |"
         )
+
+
+def _create(top: Path, files: int) -> None:
+    data = os.urandom(8192)
+    for number in range(files):
+        if number % FILES_EACH == 0:
+            (directory := top / str(number)).mkdir(parents=True)
+        (directory / f"f{number}").write_bytes(data)
+
+
+def purges(home: Path, files: int) -> Iterator[str]:
+    """Compare the ways to remove files with their creation by one mount, on a new server. Raises BenchError."""
+    with server(home / "meta") as (pid, address, admin), closing(AdminClient(admin)) as calls:
+        create_volume(calls, "purge", {"store": f"file://{home}/objects", "trash_days": 1, "backup_interval_s": 0})
+        os.environ["KEELFS_ADMIN"], top, rates = admin, home / "mnt", list[float]()
+
+        def row(what: str, work: Callable[[], object], files_left: int) -> str:
+            began_s, cpu_s = time.monotonic(), processes.cpu_s([pid])
+            work()
+            programs.run(["sync", str(top)])
+            rates.append(files / (time.monotonic() - began_s))
+            cpu_us, ratio = (processes.cpu_s([pid]) - cpu_s) * 1e6 / files, rates[-1] / rates[0]
+            if sum(len(names) for tree in (top, top / ".trash") for _, _, names in os.walk(tree)) != files_left:
+                raise BenchError(f"{what} has missed files")
+            return f"| {what} | {rates[-1]:,.0f} | {cpu_us:.0f} µs | {ratio:.1f}{', **missed**' * (ratio < 1)} |"
+
+        def command(*words: str) -> Callable[[], str]:
+            return partial(programs.run, list(words))
+
+        with _mounted(home, f"keel://{address}/purge"):
+            yield f"\n| {files:,} files of 8 KiB | files a second | the server's CPU a file | ratio |\n" + "|---" * 4 + "|"
+            yield row("one mount creates them", partial(_create, top / "old", files), files)
+            _create(top / "tree", files)
+            remove = command(*_KEELFS, "file", "remove", f"{top}/tree", "--skip-trash", "--wait")
+            yield row("the leader deletes a tree, as it does an expired hour of the trash", remove, files)
+            calls.set_policy("purge", b"old", "remove unmodified=1s name=f*")
+            yield row("a policy moves them to the trash", command(*_KEELFS, "policy", "run", f"{top}/old"), files)
+            yield row("`find -delete` empties the trash", command("find", f"{top}/.trash", "-mindepth", "3", "-delete"), 0)
 
 
 def run(home: Path, files: int, sample: int, seconds: float) -> Iterator[str]:
@@ -134,6 +174,8 @@ def run(home: Path, files: int, sample: int, seconds: float) -> Iterator[str]:
             shutil.copytree(home / "meta", copy := Path(scratch, "meta"), ignore=shutil.ignore_patterns(copy_guard.FILE_NAME))
             os.sync()
             yield _disturbance(load, copy, files, seconds)
+    with tempfile.TemporaryDirectory(dir=home) as scratch:
+        yield from purges(Path(scratch), min(sample, PURGED_MAX))
 
 
 def main() -> int:

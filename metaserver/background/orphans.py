@@ -163,9 +163,7 @@ class Orphans:
             self._ready.update(dict.fromkeys(batch))
             return False
         for ino in batch:
-            if result.count < len(batch) and self._orphan_of(
-                ino
-            ):  # larger than one step; a partly removed inode must not be opened
+            if result.count < len(batch) and self._orphan_of(ino):  # a partly removed inode must not be opened
                 self._ready[ino] = None
             else:
                 self._orphans.discard(ino)

@@ -18,11 +18,11 @@ class MirrorWrites(Writes):
         super().__init__(resources.replicator, resources.store, resources.time.steady_ns)
         self._refusal = Result(errno.EROFS, why_not)
 
-    def submit(self, item: Item, request: bytes | None, done: Done, volume: int = CLUSTER) -> None:
+    def submit(self, item: Item, request: bytes | None, done: Done, volume: int = CLUSTER, *, overtakes: bool = False) -> None:
         if type(item.op) is ops.EndMirror:
             super().submit(item, request, done, volume)
         else:
             done(self._refusal)
 
-    async def call(self, op: ops.Op, *, can_wait: bool = False, by: str = "") -> Result:
+    async def call(self, op: ops.Op, *, overtakes: bool = False, can_wait: bool = False, by: str = "") -> Result:
         return await super().call(op, by=by) if type(op) is ops.EndMirror else self._refusal

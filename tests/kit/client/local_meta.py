@@ -54,7 +54,7 @@ class _Writes(Writes):
 
     joins = False
 
-    def submit(self, item, request, done, volume=0):
+    def submit(self, item, request, done, volume=0, *, overtakes=False):
         done(self.apply(item)[0])
 
     def apply(self, *items: ops.Item) -> list[ops.Result]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import tracemalloc
 from types import SimpleNamespace
@@ -13,9 +14,12 @@ from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import StateSettings
 from keelfs.core.reads import PendingDeletion
+from keelfs.metaserver.data.deleter import Deleter
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.session.delete_assignments import ASSIGNMENT_S, SCAN_MAX, UNDELETED_FREE, Deletes
 from tests.kit.servers.bare_stream import bare_stream
+from tests.kit.waiting import until
+from tests.unit.metaserver.instant_log import Bench
 
 
 class Queue:
@@ -191,3 +195,30 @@ def test_an_identity_cannot_take_the_whole_queue(monkeypatch):
     assert [len(deletes.assign(session, 1, 3, "greedy")) for session in (1, 2, 3)] == [3, 1, 0]
     assert numbers(deletes.assign(4, 2, 3, "greedy")) == [10]
     assert numbers(deletes.assign(5, 1, 9, "other")) == [5, 6, 7, 8]
+
+
+@pytest.mark.parametrize("count", [2 * SCAN_MAX, 8 * SCAN_MAX])
+def test_a_long_queue_is_read_once_however_many_slices_are_assigned_or_must_stay(count):
+    queue, read = Queue(*[pending_deletion(number, at_s=number % 2 * 1e6) for number in range(1, count + 1)]), []
+    queue.to_delete = lambda after: (read.append(at) or queue.slices[at] for at in range(after, count))
+    deletes = queue.deletes(delay_s=0)
+    assert {len(deletes.assign(session, 1, 64)) for session in range(count // 128)} == {64}
+    assert len(read) == count
+
+
+def test_more_sessions_are_told_of_a_larger_backlog():
+    sessions = [SimpleNamespace(id=number, volume=1, stream=bare_stream()) for number in range(1, 9)]
+    Queue(*map(pending_deletion, range(1, 1000))).deletes(delay_s=0).announce(sessions)
+    assert [session.id for session in sessions if session.stream.frame.notifications] == [1, 2, 3, 4]
+
+
+async def test_the_leader_deletes_a_backlog_in_parallel_batches(monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.data.deleter.INTERVAL_S", 0.001)
+    volume = SimpleNamespace(id=1, is_live=True, settings_json='{"data_access": "presigned"}')
+    monkeypatch.setattr(Deleter, "_waiting", lambda _: [volume])
+    deletes, bench = Queue(*map(pending_deletion, range(1, 1025))).deletes(delay_s=0), Bench()
+    deletes.announce(())
+    stuck = SimpleNamespace(delete=lambda _: asyncio.Event().wait())
+    task = asyncio.create_task(Deleter(bench.store, deletes, bench.writes, bench.share, lambda _: stuck).run())
+    await until(lambda: deletes.assigned == 1024)
+    task.cancel()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -12,6 +13,7 @@ from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import ClonePiece
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.background_share import BACKLOG_FULL, BackgroundShare
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
 from tests.kit.state_in_memory import MemoryStore
@@ -469,3 +471,14 @@ async def test_a_background_op_fails_when_the_node_leads_no_longer():
     writes.end(NotLeader(None))
     with pytest.raises(NotLeader):
         await asyncio.wait_for(background, DEADLINE_S)
+
+
+@pytest.mark.parametrize("waiting", [200, 2000])
+async def test_a_step_with_a_backlog_does_not_wait_for_the_changes_of_all_mounts(waiting):
+    writes = make(log := SlowLog(), Clock(5))
+    for number in range(1, waiting):
+        submit(writes, number)
+    async with BackgroundShare(writes, AsyncMock()).step(BACKLOG_FULL):
+        writes.submit(Item(0, 0, 0, OP), None, lambda _: None, overtakes=True)
+        await turn()
+    assert seqs(log.proposed[0][1]) == list(range(104))  # clients get a tenth of the entry

@@ -237,3 +237,11 @@ async def test_a_note_that_cannot_be_read_keeps_everything(bench: Bench) -> None
     bench.tasks.start(bench.worker.run())
     await until(lambda: not bench.queue.waiting)
     assert bench.store.calls == []
+
+
+async def test_batches_grow_with_the_backlog(bench: Bench) -> None:
+    for number in range(1, 3009):
+        bench.queue.add(number, 1)
+    bench.tasks.start(bench.worker.run())
+    await until(lambda: not bench.queue.waiting)
+    assert list(map(len, bench.store.calls)) == [64, 128, 256, 512, 1024, 1024]

@@ -240,3 +240,15 @@ async def test_a_policy_moves_with_its_volume(tmp_path):
         await nodes.admin(lambda client: client.run_policies("vol", b""))
         (info,) = await nodes.admin(lambda client: client.policies("vol", b""))
         assert info.last_pass.removed == 1
+
+
+@pytest.mark.parametrize("files", [40, pytest.param(400, marks=pytest.mark.full)])
+async def test_a_purge_logs_one_entry_for_many_files(tmp_path, monkeypatch, files):
+    async with serving(tmp_path) as harness:
+        await checkpoints(harness, count=files + 1)
+        store, keys_written = harness.server.store, []
+        monkeypatch.setattr(store, "on_written", lambda trace: keys_written.append(len(trace) // 2))
+        assert await run(harness, b"d") == (files, {})
+        print("COUNTS", keys_written)
+        assert len(keys_written) <= 4 + files // 50
+        assert sum(keys_written) <= 20 * files + 50
