@@ -36,7 +36,7 @@ def parser_for(name: str, description: str | None, parts: Collection[str] = ()) 
     add = parser.add_argument
     if parts:
         add("parts", nargs="*", type=part, default=list(parts), metavar="PART", help=f"of {', '.join(parts)}; default: all")
-    add("--scale", type=float, default=1.0, help="of the sizes or numbers of files")
+    add("--scale", type=float, default=1.0, help="factor for the sizes or numbers of files; default: 1")
     add("--minio", default="", help="its program; default: the one in PATH, or one that micromamba installs")
     add("--home", type=Path, default=Path(__file__).with_name("peers-state"), help="for caches, on the disk to measure")
     add("--record", action="store_true", help="write the figures into the documents")

@@ -111,8 +111,8 @@ def _measure(options: argparse.Namespace, setup: Setup, system: str, job: Job) -
     with ExitStack() as stack:
         running = _start(stack, options, setup, system, job)
         require("prepare", 0)
-        pids = f"leader {running.leader_pid()}, servers {running.system.server_pids}, mounts {running.mount_pids}"
-        print(f"{system} runs in {running.system.home}: {pids}", file=sys.stderr)
+        pids = f"leader {running.leader_pid() or '-'}, servers {running.system.server_pids}, mounts {running.mount_pids}"
+        print(f"{system} runs in {running.system.home}. Process IDs: {pids}", file=sys.stderr)
         if options.wait:
             _await_signal()
         for phase, step in schedule:

@@ -50,7 +50,12 @@ async def described(
             reply.settings_json = volume.settings_json
     reply.paths.extend(await _paths(txn, inode.ino, scope))
     reply.open_by = leader_state.tables.open_files.count_of_inode(inode.ino)
-    if (held := leader_state.leases.leaseholder(inode)) is not None:
+    directory = inode.ino if inode.is_dir else inode.parent
+    if blocker := leader_state.sessions.get(leader_state.leases.claims.blocker(inode.volume, [directory])):
+        leaseholder = f"{blocker.client} (session {blocker.id})" if scope is None else "a mount"
+        reply.leased_to = f"{leaseholder}, which does not answer"
+        reply.leased_directory = next(iter(await _paths(txn, directory, scope)), b"")
+    elif (held := leader_state.leases.leaseholder(inode)) is not None:
         reply.leased_to = held.client if scope is None else "a mount"
         reply.leased_directory = next(iter(await _paths(txn, held.directory, scope)), b"")
     else:

@@ -337,7 +337,7 @@ class Sessions:
         """Resume a session. Raises AttachRefused."""
         live = self._live.get(number)
         if live is None or live.closing or live.fenced or live.volume != volume or live.identity not in (identity, ""):
-            detail = f"session {number} is not open on this volume: it has expired, was closed, or never was"
+            detail = f"session {number} is not open on this volume: it has expired, was evicted or closed, or never existed"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-session", detail))
         if not hmac.compare_digest(live.secret, secret):
             detail = f"the secret is not that of session {number}"

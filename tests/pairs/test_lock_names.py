@@ -62,7 +62,9 @@ def test_an_eviction_frees_the_lock(home: Path) -> None:
         lock = take_unsent_lock(stage, home / "gate")
         stage.cluster.kill_mount("one")
         taking = programs.submit(lock.mkdir)
-        stage.cluster.keelfs("client", "evict", stage.cluster.url, blocking_session(stage))
+        session = blocking_session(stage)
+        assert f"(session {session}), which does not answer" in stage.cluster.keelfs("file", "info", lock.parent).stdout
+        stage.cluster.keelfs("client", "evict", stage.cluster.url, session)
         taking.result()
 
 

@@ -165,12 +165,14 @@ def _header(reading: Reading, volume: str) -> list[Text]:
 
 
 def _notes(reading: Reading, width: int) -> list[Text]:
-    """The lines that say what is wrong, followed by the advice."""
+    """The lines that say what is wrong. Advice follows the hints that it is for."""
     problems = [*(judge(reading.view).problems if reading.view is not None else ()), *filter(None, [reading.error])]
     problems += reading.missing
     hints = reading.overview.hints
-    notes = [(f"! {one}", "red") for one in problems] + [(f"! {one.text}", "yellow") for one in hints]
-    notes += [(f"> {advice}", "dim") for advice in dict.fromkeys(one.advice for one in hints)]
+    notes = [(f"! {problem}", "red") for problem in problems]
+    for advice in dict.fromkeys(hint.advice for hint in hints):
+        notes += [(f"! {hint.text}", "yellow") for hint in hints if hint.advice == advice]
+        notes.append((f"> {advice}", "dim"))
     wrapped = ((line, style) for note, style in notes for line in textwrap.wrap(plain(note), width, subsequent_indent="  "))
     return [Text(line, style) for line, style in wrapped]
 
