@@ -23,8 +23,8 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.open_files import OpenFiles
 
-#: A batch is one step. It ends at this much work (see `work_of`), which is about 100 ordinary files.
-BATCH_WORK: Final = 3200
+#: A batch is one step. It ends at this much work (see `work_of`), which is about 64 ordinary files.
+BATCH_WORK: Final = 2048
 _REMOVAL_WORK: Final = 30
 
 _REASONS: Final = {

@@ -99,7 +99,6 @@ async def test_emptying_the_trash_needs_no_request_or_entry_for_each_file(both, 
     await empty(both.one, await both.one.ino(PLACE))
     await until(lambda: not both.at_server(PLACE))
     await until(lambda: not next(reads.orphans(store), 0))
-    print("COUNTS", sent, len(keys_written), sum(keys_written) / files)
     assert sent["unlink"] + sent["rmdir"] <= 8
     assert sent["acquire_lease"] <= directories + 16
     assert len(keys_written) <= 32 + files // 4  # log entries
@@ -138,7 +137,7 @@ async def test_the_leader_knows_of_open_files_and_keeps_them(both):
     ino = await one.ino(path)
     handle = await open_removed(one, ino)
     assert both.harness.server.leader_state.tables.open_files.held(ino)
-    assert (await one.meta.read(pb.Request(read_slices={"ino": ino, "chunks": 1}))).chunks
+    assert (await one.meta.read(pb.Request(read_slices={"ino": ino, "chunks": 1}))).extents
     await one.unlink(path)
     await one.sync()
     assert await read(one.fs, ino, handle, 0, 9) == b"data"

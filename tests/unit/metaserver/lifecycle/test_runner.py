@@ -249,6 +249,5 @@ async def test_a_purge_logs_one_entry_for_many_files(tmp_path, monkeypatch, file
         store, keys_written = harness.server.store, []
         monkeypatch.setattr(store, "on_written", lambda trace: keys_written.append(len(trace) // 2))
         assert await run(harness, b"d") == (files, {})
-        print("COUNTS", keys_written)
         assert len(keys_written) <= 4 + files // 50
         assert sum(keys_written) <= 20 * files + 50
