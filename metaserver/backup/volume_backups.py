@@ -15,21 +15,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import heapq
 import json
 import math
 from collections.abc import AsyncIterator, Iterator
 from functools import lru_cache
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 from keelfs.base.events import wait_at_most
 from keelfs.base.paced import paced
+from keelfs.core import codec, keys, numbers, quarantine, reads
 from keelfs.core import entry as ops
-from keelfs.core import keys, numbers, quarantine, reads
 from keelfs.core.cluster import backups, catalog, moves
+from keelfs.core.context import load_known
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.model import Volume
+from keelfs.core.inode.inode_flags import NODUMP
+from keelfs.core.model import DIRECTORY_TYPE, Volume
 from keelfs.core.snapshots import catalog as snapshots
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.space import budgets, quotas
@@ -54,6 +57,8 @@ ROUND_S: Final = 60.0
 WAIT_S: Final = 10.0
 #: Greater than all slice numbers.
 EVERYTHING: Final = (1 << 64) - 1
+#: Directory entries that are read to find what a backup leaves out. One directory may take a quarter.
+_SEARCHED_MAX: Final = 2000
 
 
 class BackupPlan(NamedTuple):
@@ -141,7 +146,9 @@ class VolumeBackups:
             volume = reads.volume(self._txn, number)
             listed = self._listed.get(plan_of(volume).uuid) if self._is_read(self._archiver.timeline) else None
             if listed is not None:
-                return max([one.next_slice for one in listed.earlier if not _snapshot(self._txn, volume, one.name)], default=0)
+                return max(
+                    [one.next_slice for one in listed.earlier if not snapshot_of(self._txn, volume, one.name)], default=0
+                )
         except (FsError, CorruptState):
             pass
         return EVERYTHING
@@ -156,7 +163,7 @@ class VolumeBackups:
     def newest(self, volume: Volume) -> Snapshot | None:
         """The snapshot of the volume's last listed backup. Raises CorruptState."""
         if (listed := self._listed.get(plan_of(volume).uuid)) is not None:
-            return next(filter(None, (_snapshot(self._txn, volume, one.name) for one in reversed(listed.earlier))), None)
+            return next(filter(None, (snapshot_of(self._txn, volume, one.name) for one in reversed(listed.earlier))), None)
         return next(self._snapshots(volume), None)
 
     async def back_up(self, volume: Volume) -> admin_pb2.Backup:
@@ -363,13 +370,13 @@ class VolumeBackups:
         others = [*self._listed[about.uuid].earlier, *[one.entry for one in self._unlisted.get(volume.id, ())]]
         number, base = max([one.number for one in others], default=0) + 1, timeline.base
         entry = Earlier(about.uuid, retention.time_in_name(now_s), number, base.group, base.timeline, 0, 0)
-        while _snapshot(self._txn, volume, entry.name):  # a former archive's, of the same second
+        while snapshot_of(self._txn, volume, entry.name):  # a former archive's, of the same second
             entry = entry._replace(number=entry.number + 1)
         create = ops.CreateSnapshot(volume.root, _snapshot_name(entry.name), ops.ROOT, b"/", Scope.BACKUP)
         require_success(await self._writes.call(create))
         entry = entry._replace(at=self._snapshot_index, next_slice=numbers.counter(self._txn, keys.NEXT_SLICE))
-        used = quotas.of_directory(self._txn, volume.root)
-        about.name, about.created_s, about.files, about.bytes = entry.name, now_s, used.files, used.bytes
+        about.name, about.created_s = entry.name, now_s
+        about.files, about.bytes = _backed_up(self._txn, volume.root)
         self._unlisted.setdefault(volume.id, []).append(made := _Unlisted(timeline.archive.id, entry, about))
         self._archiver.unlisted.add(entry)
         return made
@@ -401,7 +408,7 @@ class VolumeBackups:
         await self._drop_snapshots(volume, wanted, settings.since_s if settings.archive == timeline.archive.id else math.inf)
 
     def _kept(self, volume: Volume, backup: Earlier) -> Kept:
-        one = _snapshot(self._txn, volume, backup.name)
+        one = snapshot_of(self._txn, volume, backup.name)
         return Kept(backup.number, backup.time, None if one is None else (self._writes.now_ns - one.steady_ns) / 1e9)
 
     async def _drop_snapshots(self, volume: Volume, wanted: set[str], since_s: float) -> None:
@@ -414,7 +421,7 @@ class VolumeBackups:
                 require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT)))
 
     async def _delete_snapshot(self, volume: Volume, backup: str) -> None:
-        if (one := _snapshot(self._txn, volume, backup)) is not None:
+        if (one := snapshot_of(self._txn, volume, backup)) is not None:
             require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT)))
 
 
@@ -422,9 +429,31 @@ def _snapshot_name(backup: str) -> bytes:
     return b"backup-" + backup.encode()
 
 
-def _snapshot(txn: ReadTxn, volume: Volume, backup: str) -> Snapshot | None:
+def snapshot_of(txn: ReadTxn, volume: Volume, backup: str) -> Snapshot | None:
+    """Find the snapshot that keeps the data of the earlier backup with this name."""
     one = snapshots.by_name(txn, volume.id, volume.root, _snapshot_name(backup)[:256])
     return one if one is not None and one.scope is Scope.BACKUP else None
+
+
+def _backed_up(txn: ReadTxn, root: int) -> tuple[int, int]:
+    """Count the files and bytes that a new backup keeps. No index lists the directories that it leaves out, so this searches
+    the largest ones first. The search is bounded, and what it misses counts as kept."""
+    whole = quotas.of_directory(txn, root)
+    files, size, entries_left = whole.files, whole.bytes, _SEARCHED_MAX
+    pending = [(0, root, whole)]
+    with contextlib.suppress(CorruptState):  # a count must not fail the backup
+        while pending:
+            _, ino, account = heapq.heappop(pending)
+            if load_known(txn, ino).flags & NODUMP:
+                files, size = files - account.files, size - account.bytes
+            elif account.dirs and entries_left:
+                for _, value in islice(txn.scan(keys.listings(ino)), min(entries_left, _SEARCHED_MAX // 4)):
+                    entries_left -= 1
+                    child, kind, _ = codec.decode_listing(value)
+                    # The trash's account has no parent, and is no part of the root's.
+                    if kind == DIRECTORY_TYPE and (below := quotas.of_directory(txn, child)).parent:
+                        heapq.heappush(pending, (-below.bytes, child, below))
+    return max(files, 0), max(size, 0)
 
 
 def _has_changed(txn: ReadTxn, since: Snapshot) -> bool:

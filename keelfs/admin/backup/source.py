@@ -33,10 +33,11 @@ class OpenedArchive:
 
 
 class Backup(NamedTuple):
-    """A volume's latest state, or an earlier backup."""
+    """A volume's latest state, or an earlier backup. `is_damaged`: its description is, so `about` is incomplete."""
 
     entry: Latest | Earlier
     about: admin_pb2.Backup
+    is_damaged: bool = False
 
     @property
     def name(self) -> str:
@@ -172,8 +173,6 @@ def _read_again(archive: Archive, uuid: str) -> list[Backup]:
     damaged = {one: _from_name(one, name) for one in entries if one not in intact}
     for one in damaged.values():
         advice = f"you can still restore it with --volume {name}"
-        if one.about.ends_timeline:
-            advice += ", but files that are excluded from backups may then appear without their data"
         say(f"warning: the description of backup {one.name} of volume {name} is damaged; {advice}")
     return [intact.get(one) or damaged[one] for one in entries]
 
@@ -182,8 +181,8 @@ def _from_name(entry: Latest | Earlier, volume: str) -> Backup:
     about = admin_pb2.Backup(volume=volume, uuid=entry.uuid, group=entry.group)
     if isinstance(entry, Earlier):
         about.name, about.created_s = entry.name, int(datetime.fromisoformat(entry.time).timestamp())
-        about.ends_timeline = True  # unknown. With this value, a restore does not rely on the backup's snapshot
-    return Backup(entry, about)
+        about.ends_timeline = True  # unknown. With this value, it shows no counts, and a restore searches for its store
+    return Backup(entry, about, is_damaged=True)
 
 
 def _described(archive: Archive, entries: Iterable[Latest | Earlier]) -> list[Backup]:

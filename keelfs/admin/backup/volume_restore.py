@@ -29,6 +29,7 @@ from keelfs.core.model import Volume
 from keelfs.core.snapshots.catalog import LEFT_OUT, Scope, marks
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup.archive import Earlier, Latest
+from keelfs.metaserver.backup.volume_backups import snapshot_of
 from keelfs.metaserver.replica import tree_dump
 from keelfs.objects import ownership, sharing
 from keelfs.objects.object_store import ObjectStoreError
@@ -39,10 +40,11 @@ from keelfs.protos.dump_frames import Frame
 
 
 class RestoredVolume(NamedTuple):
-    """A restored volume. `wall_ns` is the time of day of its state."""
+    """A restored volume. `wall_ns` is the time of day of its state. `is_filtered`: it lacks what earlier backups leave out."""
 
     loaded: Loaded
     wall_ns: int
+    is_filtered: bool
 
 
 def restore(
@@ -62,7 +64,10 @@ def restore(
             replay.advance()  # a live volume goes on deleting data until the copy has marked it as shared
         state = replay.store
         volume = _with_uuid(state, backup.about.uuid)
-        txn = _Kept(state) if earlier is not None and not backup.about.ends_timeline else state
+        is_filtered = earlier is not None and not backup.about.ends_timeline
+        if earlier is not None and backup.is_damaged:
+            is_filtered = snapshot_of(state, volume, earlier.name) is not None
+        txn = KeptByBackup(state) if is_filtered else state
         dump = hashlib.sha256(state.digest + backup.about.uuid.encode()).hexdigest()[:32]  # so that a repetition continues
         try:
             root = load_known(state, volume.root)
@@ -78,7 +83,7 @@ def restore(
                     yield Frame(dump_frames.END, walk.end.SerializeToString())
 
                 store = _store_with_data(source, backup, state, volume, client)
-                return RestoredVolume(volume_load.load(client, frames(), name, store, adopt=False), replay.wall_ns)
+                return RestoredVolume(volume_load.load(client, frames(), name, store, adopt=False), replay.wall_ns, is_filtered)
         except (CorruptState, FsError) as error:
             why = f"the volume was damaged when this backup was made ({error})"
             raise ClientError(f"{why}; destroy volume {name} if it exists, and choose an earlier one with --backup") from error
@@ -130,12 +135,14 @@ def _with_uuid(txn: ReadTxn, uuid: str) -> Volume:
     raise ClientError("the volume did not exist in its present Raft group at that time; choose an earlier backup with --backup")
 
 
-class _Kept:
+class KeptByBackup:
     """A ReadTxn without what an earlier backup's snapshot leaves out, and whose data it therefore does not keep."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
-        self.get = txn.get
+
+    def get(self, key: bytes, /) -> bytes | None:
+        return None if key[:1] == keys.TRASH else self._txn.get(key)
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         pairs = self._txn.scan(prefix, after)

@@ -303,6 +303,8 @@ def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: i
         done = volume_restore.restore(source, found, until_ns, client, name, byte_progress)
     when, what = time_text(done.wall_ns)[:19], f"{done.loaded.nodes} files and directories"
     say(f"volume {name} is a copy of {found.about.volume} as of {when} UTC: {what}, no snapshots")
+    if done.is_filtered:
+        say("an earlier backup has no trash, and no directories that were marked with `chattr +d`")
     tell_detached(done.loaded.detached)
     say(f"mount it with: {command('mount', url)} MOUNTPOINT")
 

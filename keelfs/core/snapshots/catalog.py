@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState
-from keelfs.core.inode.inode_flags import NODUMP, TRASH, TRASHED
+from keelfs.core.inode.inode_flags import NODUMP, TRASH
 from keelfs.core.model import Inode, Usage
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -42,7 +42,7 @@ class Scope(IntEnum):
 
 
 #: A snapshot leaves out the inodes that have this among their `marks`, and everything below them.
-LEFT_OUT: Final = {Scope.USER: TRASH, Scope.BACKUP: NODUMP, Scope.TASK: 0}
+LEFT_OUT: Final = {Scope.USER: TRASH, Scope.BACKUP: TRASH | NODUMP, Scope.TASK: 0}
 
 
 class Snapshot(NamedTuple):
@@ -100,8 +100,8 @@ class Head(NamedTuple):
 
 def marks(inode: Inode) -> int:
     """The flags that count for LEFT_OUT. A file keeps an inherited NODUMP when it is moved out of its directory, perhaps as the
-    final model. So on a file the flag counts only in the trash."""
-    return inode.flags if inode.is_dir or inode.flags & TRASHED else inode.flags & ~NODUMP
+    final model. So the flag counts only on directories."""
+    return inode.flags if inode.is_dir else inode.flags & ~NODUMP
 
 
 def creator_of(identity: str) -> int:

@@ -260,6 +260,8 @@ def _of_child(
     """The snapshots that contain a directory: those of its parent, its own, and those in its history."""
     newest = () if head is None else catalog.decode_head(head).newest
     own = [Span(ino, scope, 0, last) for scope, last in enumerate(newest) if last]
+    above += tuple([span for span in own if span.scope == Scope.BACKUP])  # a backup can leave out even its own directory
+    own = [span for span in own if span.scope != Scope.BACKUP]
     return tuple(dict.fromkeys([*_inherited(above, version, flags), *own, *(history.decode(past).spans if past else ())]))
 
 

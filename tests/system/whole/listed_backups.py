@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget, bases_for
 from keelfs.admin.backup.source import in_store
+from keelfs.admin.backup.volume_restore import KeptByBackup
 from keelfs.admin.fsck.slice_table import SliceTable, slices_in_objects
 from keelfs.base.forked import silent
 from keelfs.core import reads
@@ -30,6 +31,7 @@ from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import FOLDER, Archive, ArchiveDamaged, Base, Earlier, chain
+from keelfs.metaserver.backup.volume_backups import snapshot_of
 from keelfs.metaserver.replica.tree_dump import TreeWalk
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -119,7 +121,8 @@ class ListedBackups:
             replay.install(bases := bases_for(self.archive, target)[:1])
             replay.advance()
             [volume] = [one for one in reads.volumes(replay.store) if one.is_live and _settings(one).uuid == backup.uuid]
-            return {*self._metadata(bases[0], backup.at), *_objects_of_tree(replay.store, volume)}
+            kept = KeptByBackup(replay.store) if snapshot_of(replay.store, volume, backup.name) else replay.store
+            return {*self._metadata(bases[0], backup.at), *_objects_of_tree(kept, volume)}
 
     def _metadata(self, base: Base, index: int) -> Iterator[str]:
         """The objects of a base, and of its log up to an index."""

@@ -225,7 +225,9 @@ class Run:
             del self.copies[op.number]
         elif isinstance(op, e.CreateSnapshot):
             exists = self.world.txn.get(keys.tree(op.ino)) is not None  # the same entry may have removed it
-            self.copies[result.first] = copy_of(self.world.txn, op.ino, LEFT_OUT[Scope(op.scope)]) if exists else {}
+            left_out = LEFT_OUT[Scope(op.scope)]
+            is_kept = exists and not reads.getattr(self.world.txn, op.ino).flags & left_out
+            self.copies[result.first] = copy_of(self.world.txn, op.ino, left_out) if is_kept else {}
 
     def compare(self) -> None:
         shown = WithSnapshots(self.world.txn)

@@ -1,7 +1,10 @@
-"""A backup's snapshot has the trash of its moment, which may differ from the volume's."""
+"""What a backup's snapshot leaves out."""
 
 from __future__ import annotations
 
+import pytest
+
+from keelfs.admin.backup.volume_restore import KeptByBackup
 from keelfs.core import entry as e
 from keelfs.core import reads
 from keelfs.core.entry import ROOT
@@ -9,7 +12,9 @@ from keelfs.core.inode.inode_flags import NODUMP
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.metaserver.replica.tree_dump import TreeWalk
-from tests.kit.core.core_world import World
+from tests.kit.budget import Budget
+from tests.kit.core.core_world import SECOND, World
+from tests.unit.core.snapshot_run import Run, walk
 
 TRASH_ON = '{"trash_days": 1}'
 
@@ -39,4 +44,26 @@ def test_a_file_from_a_directory_that_is_left_out_is_backed_up_where_it_was_move
     view = SnapshotView(world.txn, backed_up(world))
     world.do(e.Unlink(world.root, b"model", ROOT))
     assert [one.name for one in reads.readdir(view, world.root, 0, 9).entries] == [b"model", b"d"]
-    assert reads.readdir(view, removed.parent, 0, 9).entries == []
+    assert removed.ino not in [inode.ino for _, inode in walk(view, reads.getattr(view, world.root))]
+
+
+@pytest.mark.full
+@pytest.mark.budget(full_s=15)
+def test_a_restore_shows_exactly_what_the_snapshot_keeps_in_random_histories(budget: Budget) -> None:
+    for seed in budget.seeds():
+        run = Run(seed | 1)  # with a trash
+        world = run.world
+        for turn in range(15):
+            for _ in range(15):
+                run.step()
+            run.apply(e.RemoveTree(*run.entry(), False, ROOT), e.SetFlags(world.root, NODUMP * (turn % 5 == 3), ROOT))
+            (made,) = run.apply(e.CreateSnapshot(world.root, b"backup%d" % turn, ROOT, scope=catalog.Scope.BACKUP))
+            batches = TreeWalk(KeptByBackup(world.txn), reads.getattr(world.txn, world.root)).batches()
+            restored = [node.name for batch in batches for node in batch.nodes if node.name]
+            assert restored == [path.rpartition(b"/")[2] for path in run.copies[made.first] if path]
+            assert b".trash" not in restored
+        world.waited_ns += 2 * 86_400 * SECOND
+        run.sweep()
+        run.compare()
+        run.require_nothing_else_kept()
+        run.require_repair_keeps_all()
