@@ -820,6 +820,7 @@ class StatusReply(_message.Message):
     INDEX_COMMITTED_FIELD_NUMBER: _builtins.int
     LOG_FIRST_FIELD_NUMBER: _builtins.int
     SOFT_EXCEEDED_FIELD_NUMBER: _builtins.int
+    OVERHEADS_FIELD_NUMBER: _builtins.int
     QUARANTINES_FIELD_NUMBER: _builtins.int
     STALLS_FIELD_NUMBER: _builtins.int
     POLICIES_FAILING_FIELD_NUMBER: _builtins.int
@@ -900,6 +901,10 @@ class StatusReply(_message.Message):
         """accounts above a soft limit, at the leader; looked for a few times a minute"""
 
     @_builtins.property
+    def overheads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Overhead]:
+        """at the leader, the largest first"""
+
+    @_builtins.property
     def quarantines(self) -> _containers.RepeatedCompositeFieldContainer[Global___Quarantine]: ...
     @_builtins.property
     def stalls(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecentStall]:
@@ -971,6 +976,7 @@ class StatusReply(_message.Message):
         index_committed: _builtins.int = ...,
         log_first: _builtins.int = ...,
         soft_exceeded: _abc.Iterable[Global___Quota] | None = ...,
+        overheads: _abc.Iterable[Global___Overhead] | None = ...,
         quarantines: _abc.Iterable[Global___Quarantine] | None = ...,
         stalls: _abc.Iterable[Global___RecentStall] | None = ...,
         policies_failing: _abc.Iterable[_builtins.str] | None = ...,
@@ -1001,7 +1007,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "policies_failing", b"policies_failing", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_pending_deletion", b"slices_pending_deletion", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "overheads", b"overheads", "policies_failing", b"policies_failing", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_pending_deletion", b"slices_pending_deletion", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2821,6 +2827,47 @@ class Backup(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Backup: _TypeAlias = Backup  # noqa: Y015
+
+@_typing.final
+class Overhead(_message.Message):
+    """An estimate for a volume that stores several times its live data."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    LIVE_BYTES_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_BYTES_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    DIRECTORY_BYTES_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    live_bytes: _builtins.int
+    trash_bytes: _builtins.int
+    snapshot_bytes: _builtins.int
+    """with the earlier backups"""
+    directory: _builtins.int
+    path: _builtins.bytes
+    directory_bytes: _builtins.int
+    """where much of the old data was; 0 = unknown"""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        live_bytes: _builtins.int = ...,
+        trash_bytes: _builtins.int = ...,
+        snapshot_bytes: _builtins.int = ...,
+        directory: _builtins.int = ...,
+        path: _builtins.bytes = ...,
+        directory_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "directory_bytes", b"directory_bytes", "live_bytes", b"live_bytes", "path", b"path", "snapshot_bytes", b"snapshot_bytes", "trash_bytes", b"trash_bytes", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Overhead: _TypeAlias = Overhead  # noqa: Y015
 
 @_typing.final
 class DeleteBackupReply(_message.Message):

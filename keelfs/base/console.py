@@ -21,8 +21,6 @@ import traceback
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-import typer
-
 from keelfs.base.printable import plain
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
@@ -73,6 +71,8 @@ def show(message: str) -> None:
 
 def confirm(question: str) -> None:
     """Ask the user; exit the command unless the answer is yes."""
+    import typer  # a server uses this module only to format sizes
+
     typer.confirm(plain(question, keep="\n"), abort=True, err=True)
 
 

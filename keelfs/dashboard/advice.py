@@ -11,7 +11,9 @@ from keelfs.admin.node.group_activity import MOVE
 from keelfs.protos import changelog_pb2
 
 #: The causes of hints that only give advice: nothing fails, and nothing will.
-HARMLESS: Final = frozenset({"contended-directory", "recall-slow", "mount-cpu-bound", "other-version", "statistics-off", MOVE})
+HARMLESS: Final = frozenset(
+    {"contended-directory", "recall-slow", "mount-cpu-bound", "much-old-data", "other-version", "statistics-off", MOVE}
+)
 
 
 class HealthSummary(NamedTuple):

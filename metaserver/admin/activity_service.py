@@ -122,11 +122,13 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
                 users = busiest(users, _USERS_MAX)
         reply.users.extend(pb.UserLoad(**one._asdict()) for one in busiest(users, LISTED_MAX))
         sessions = leader_state.sessions
+        overheads = [one for one in leader_state.overhead_survey.overheads if request.volume in ("", one.volume)]
         every = [
             *hints.about_leader(hints.Leader(load, len(sessions), sessions.sessions_max, activity.is_on)),
             *await self._limit_hints(leader_state, volume, shows_names=shows_names),
             *hints.about_mounts(found, self._volume_name),
             *hints.about_hot(reply.hot),
+            *[hints.about_overhead(one, shows_names=shows_names) for one in overheads[: hints.NAMED_MAX]],
         ]
         reply.hints.extend(sorted(every, key=lambda one: hints.CAUSES.index(one.cause))[:LISTED_MAX])
         if referrals.has_groups(self._resources):

@@ -83,6 +83,8 @@ def _may_be_promoted(grant: Grant, _: object) -> None:
 def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
     for quota in reply.soft_exceeded:
         quota.path = b""
+    for overhead in reply.overheads:
+        overhead.path = b""
     for recent in reply.stalls:
         recent.stall.place = recent.stall.place.partition(b"/")[0]
     for file in reply.set_aside:

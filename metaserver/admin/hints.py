@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from keelfs.base.console import size_text
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.metaserver.activity.claims import KubernetesMark
@@ -17,6 +18,7 @@ from keelfs.metaserver.lease.table import SLOW_RECALL_S
 from keelfs.metaserver.serving.leader_activity import ProcessLoad
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos.activity_pb2 import Directory, Hint
+from keelfs.protos.admin_pb2 import Overhead
 
 _T = TypeVar("_T")
 
@@ -214,7 +216,7 @@ CAUSES: Final = (
     "mount-blocks",
     *("store-errors", "io-errors", "volume-nearly-full", "log-disk-slow", "leader-cpu-bound", "store-slow", "metadata-slow"),
     *("request-stuck", "mount-silent", "quota-nearly-full", "contended-directory", "recall-slow", "mount-cpu-bound"),
-    *("cache-disk-out", "cache-disk-full", "sessions-nearly-full", "other-version", "statistics-off"),
+    *("cache-disk-out", "cache-disk-full", "sessions-nearly-full", "much-old-data", "other-version", "statistics-off"),
 )
 
 
@@ -281,6 +283,19 @@ def about_hot(hot: Sequence[Directory]) -> list[Hint]:
 def about_capacity(volume: str, ratio: float) -> Hint:
     advice = "Delete files, or raise its capacity with `keelfs volume set`."
     return Hint(cause="volume-nearly-full", text=f"The volume {volume} is {ratio:.0%} full.", advice=advice, volume=volume)
+
+
+def about_overhead(overhead: Overhead, *, shows_names: bool) -> Hint:
+    """The hint about a volume that stores several times its live data."""
+    path = overhead.path if shows_names else b""
+    text = (
+        f"The volume {overhead.volume} has {size_text(overhead.live_bytes)} of live data, but also stores about "
+        f"{size_text(overhead.trash_bytes)} in the trash and {size_text(overhead.snapshot_bytes)} for snapshots and backups"
+    )
+    if overhead.directory:
+        text += f"; about {size_text(overhead.directory_bytes)} came from the {_directory(overhead.directory, path)}"
+    advice = "See `keelfs usage --bucket`; to keep less of a directory, use `chattr +d` and `keelfs quota set --trash-bytes`."
+    return Hint(cause="much-old-data", text=f"{text}.", advice=advice, volume=overhead.volume, path=path)
 
 
 def about_quota(volume: str, fullest: Fullest, path: bytes, mark: KubernetesMark) -> Hint:

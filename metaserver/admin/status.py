@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 #: The most queue entries counted for a status; a longer queue is reported as at least this.
 _COUNT_MAX: Final = 100_000
 _PAGE: Final = 1000
+_OVERHEADS_MAX: Final = 20
 
 
 def rss_bytes() -> int:
@@ -189,6 +190,7 @@ async def _add_leader(
         if failing := leader_state.failing_policies(volume.id):
             ino, why = min(failing.items())
             told.policies_failing.append(f"{len(failing)} in volume {volume.name}, such as that of inode {ino}: {why}")
+    told.overheads.extend(() if brief else leader_state.overhead_survey.overheads[:_OVERHEADS_MAX])
     told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
     for quota in told.soft_exceeded:
         quota.since_ns = resources.time.shown_ns(quota.since_ns)

@@ -21,6 +21,7 @@ from keelfs.base.log import get_logger
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.background import space
 from keelfs.metaserver.background.limit_survey import LimitSurvey
+from keelfs.metaserver.background.overhead import OverheadSurvey
 from keelfs.metaserver.background.schedules import Overdue
 from keelfs.metaserver.groups.catalog import Catalog
 from keelfs.metaserver.groups.copy import CatalogCopy
@@ -56,6 +57,7 @@ class ElectedState(ServingState, abc.ABC):
         self.leases: Final = self.tables.leases
         self.activity: Final = LeaderActivity(resources)
         self.limit_survey: Final = LimitSurvey(store, resources.time, self.tables.reservations)
+        self.overhead_survey: Final = OverheadSurvey(store)
         self.catalog: Final[Catalog] = Original(resources, self) if config.group == FIRST else CatalogCopy(resources, self)
         self.copying: Final = Copying(store, resources.replicator, config, resources.time.steady_ns())
         self.barrier: Final = Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
@@ -97,6 +99,7 @@ class ElectedState(ServingState, abc.ABC):
         resources, tasks = self._resources, self._tasks
         super().begin()
         tasks.start("limit survey", self.limit_survey.run)
+        tasks.start("overhead survey", self.overhead_survey.run)
         tasks.start("activity", self.activity.run)
         tasks.every(MEMBERS_INTERVAL_S, "members", self.announce_members)
         tasks.every(min(resources.config.wait_max_s / 8, 1.0), "stalls", self._give_up_stalled)

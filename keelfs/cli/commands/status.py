@@ -100,6 +100,21 @@ def _show_damage(reply: admin_pb2.StatusReply) -> None:
     emit_table("", ("damaged and read-only", "since", "what failed"), rows)
 
 
+def _show_overheads(overheads: Sequence[admin_pb2.Overhead]) -> None:
+    """Print the volumes that store several times their live data."""
+    rows = []
+    for overhead in overheads:
+        place = overhead.path.decode("utf-8", "backslashreplace") or f"inode {overhead.directory}"
+        sizes = map(size_text, (overhead.live_bytes, overhead.trash_bytes, overhead.snapshot_bytes))
+        rows.append(
+            (overhead.volume, *sizes, f"{place} ({size_text(overhead.directory_bytes)})" if overhead.directory else "?")
+        )
+    if rows:
+        emit_table("", ("stores several times its live data", "live", "trash", "snapshots and backups", "largely from"), rows)
+        show("these are estimates; `keelfs usage --bucket` counts exactly")
+        show("to keep less of a directory, use `chattr +d DIR` and `keelfs quota set DIR --trash-bytes SIZE`")
+
+
 def status(
     server: ServerArgument = "",
     check: Annotated[
@@ -306,6 +321,7 @@ def _late_mirrors(reply: admin_pb2.StatusReply) -> list[tuple[str, str]]:
 def _show_lists(reply: admin_pb2.StatusReply) -> None:
     _show_damage(reply)
     _show_certificates(reply)
+    _show_overheads(reply.overheads)
     if reply.soft_exceeded:
         emit_table(
             "",

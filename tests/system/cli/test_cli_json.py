@@ -76,6 +76,7 @@ STATUS = {
     "index_committed": int,
     "log_first": int,
     "soft_exceeded": list,
+    "overheads": list,
     "mirrors_lapsed": list,
     "refusals": dict,
     "inodes_shared": int,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from keelfs.core.access.grant import Mode, Role
 from keelfs.metaserver.admin import call_rules, gate
 from keelfs.protos import meta_pb2
-from keelfs.protos.admin_pb2 import Quota, StatusReply
+from keelfs.protos.admin_pb2 import Overhead, Quota, StatusReply
 from tests.kit.servers.granted import secured
 from tests.kit.waiting import until
 from tests.unit.metaserver.admin_calls import METHODS, SERVICES, Failure, is_denied, line, outcome_of
@@ -158,12 +159,16 @@ async def test_a_role_makes_its_calls_and_the_others_change_nothing(site, who):
 
 async def test_an_operator_sees_no_file_names_and_changes_only_the_schedule(site, monkeypatch):
     monkeypatch.setattr(site.server.leader_state.limit_survey, "exceeded", lambda: [Quota(volume="vol", path=b"/d")])
+    survey = SimpleNamespace(overheads=[Overhead(volume="vol", directory=5, path=b"/secret")])
+    monkeypatch.setattr(site.server.leader_state, "overhead_survey", survey)
     site.server.leader_state.activity.set_aside.append(("host", "d/secret", "/mnt/d/secret.set-aside-0"))
     async with line(site.client("operator")) as call, line(site.admin) as admin:
         assert (await admin.ok("Admin.Status")).set_aside[0].path == "d/secret"
         (hidden,) = (await call.ok("Admin.Status")).set_aside
         assert hidden.client == "host"
         assert "secret" not in str(hidden)
+        for method in ("Admin.Status", "Activity.Overview"):
+            assert ['"/secret"' in str(await admin.ok(method)), "secret" in str(await call.ok(method))] == [True, False]
         assert (await admin.ok("Admin.Status")).soft_exceeded[0].path == b"/d"
         assert not (await call.ok("Admin.Status")).soft_exceeded[0].path
         assert is_denied(await call("Admin.ListGrants", name="mount"))
