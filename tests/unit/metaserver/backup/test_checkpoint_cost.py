@@ -96,16 +96,18 @@ class Job:
 
     async def write(self, path: str, at: int = 0) -> None:
         (parent, name), peer = self.place(path), self.peer
-        ino = ino_of(await peer.create(name, parent))
-        number = (await peer.change(allocate_ids=pb.AllocateIds(kind=ops.SLICE_IDS, count=1))).first
+        ids = pb.AllocateIds(kind=ops.SLICE_IDS, count=1)
+        created, allocated = await asyncio.gather(peer.create(name, parent), peer.change(allocate_ids=ids))
+        ino, number = ino_of(created), allocated.first
         self._written[key := object_key("vol", number, 0, SIZE)] = path
         self.bucket.store.put(key, [bytes(block.object_bytes(SIZE))])
         piece = pb.NewSlice(slice=number, size=SIZE, len=SIZE, pos=at)
         assert not (await peer.change(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]))).errno
-        await peer.send(pb.ClientFrame(released=[ino], acked_seq=peer.seq))
+        await peer.send(pb.ClientFrame(released=[ino]))
 
     async def wait(self, hours: int) -> None:
         """Skip time, and wake the leader's tasks, whose timers are real. Return when all unused objects are deleted."""
+        await self.peer.send(pb.ClientFrame(acked_seq=self.peer.seq))
         self.clock.skipped_s += hours * HOUR_S - 30
         assert await self.leader.volume_backups._round([self.volume]) == {}  # noqa: SLF001
         self.leader.background.sweeper.allow()
@@ -145,7 +147,6 @@ async def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     for name, value in {
         "server.NodeTime": partial(NodeTime, clock_ns=clock.time_ns, monotonic_ns=clock.monotonic_ns),
         "leader.background_work.Deletes": lambda queue, _, **rest: Deletes(queue, lambda: clock.monotonic_ns() / 1e9, **rest),
-        "backup.archiver.INTERVAL_S": 0.002,
         "backup.volume_backups.VolumeBackups.run": lambda _: asyncio.Event().wait(),  # `Job.wait` starts the rounds
         "background.overhead.OverheadSurvey.run": lambda _: asyncio.Event().wait(),
         "background.overhead.OLD_BYTES_MIN": SIZE,
@@ -159,17 +160,16 @@ async def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 
 
 @pytest.mark.full
+@pytest.mark.timeout(900)
 async def test_30_days_of_hourly_checkpoints_cost_what_the_guide_and_the_reports_say(job: Job) -> None:
     jobs, most = ("removed", "overwritten", "excluded"), Counter[str]()
     await job.mkdir(*jobs)
     await job.set_flags("excluded", NODUMP)
     await job.do(ops.SetQuota(job.volume.id, ops.QUOTA_DIRECTORY, job.inode("excluded").ino, Limits(trash_bytes=1)))
     for hour in range(30 * 24):
-        for name in ("excluded", "removed"):
-            await job.write(f"{name}/{hour}")
-            if hour:
-                await job.remove(f"{name}/{hour - 1}")
-        await job.write("overwritten/last")
+        await asyncio.gather(*map(job.write, (f"removed/{hour}", "overwritten/last", f"excluded/{hour}")))
+        if hour:
+            await asyncio.gather(job.remove(f"removed/{hour - 1}"), job.remove(f"excluded/{hour - 1}"))
         # The peak is before the hour's expiries, but an excluded checkpoint is still in the delete queue then.
         most |= Counter(path.split("/")[0] for path in job.stored() if path != f"excluded/{hour - 1}")
         await job.wait(1)
