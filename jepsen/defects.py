@@ -281,10 +281,10 @@ def acknowledges_too_early() -> None:
 
     write = KernelNotifier._write
 
-    def write_late(notifier: Any, message: bytes) -> bool:
+    def write_late(*arguments: Any) -> bool:
         """Harmless by itself. Without it, the kernel nearly always wins the race against the other mount."""
         time.sleep(0.02)
-        return write(notifier, message)
+        return write(*arguments)
 
     def take(acknowledger: Any, frame: Any) -> None:
         acknowledger._pending[frame.notice] = True

@@ -501,6 +501,7 @@ async def test_xattrs(fs: FileSystem, meta: LocalMeta) -> None:
     with pytest.raises(FsError, match="ENODATA"):
         fs.attributes.getxattr(ino, b"user.any", USER)
     meta.foreign(setxattr=pb.SetXattr(ino=ino, name=b"user.other", value=b"1"))
+    await answer(fs.attributes.getattr(ino, None))
     for _ in range(3):
         with pytest.raises(FsError):
             await answer(fs.attributes.getxattr(ino, b"security.selinux", USER))
