@@ -31,6 +31,7 @@ class Result(NamedTuple):
     damaged   the operation was refused or cut short because of damage, which may be on this node only; not stored either
     again     the operation was applied before, and this is its stored result
     former_parent  link: the directory of the name that was the inode's only one; not stored
+    deleted   sweep: the inodes that no longer exist; not stored
     """
 
     errno: int = 0
@@ -49,3 +50,4 @@ class Result(NamedTuple):
     damaged: bool = False
     again: bool = False
     former_parent: int = 0
+    deleted: tuple[int, ...] = ()

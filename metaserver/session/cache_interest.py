@@ -232,7 +232,7 @@ class CacheInterest:
     @property
     def handlers(self) -> Handlers:
         changing = {kind: partial(self._on_applied, invalidate) for kind, invalidate in INVALIDATIONS.items()}
-        swept = dict.fromkeys((ops.Sweep, ops.SetVolume), partial(self._on_applied, nothing))
+        swept: Handlers = {ops.Sweep: self._on_swept, ops.SetVolume: partial(self._on_applied, nothing)}
         return {**changing, **swept, ops.Reap: self._on_reaped, ops.DeleteSnapshot: self._on_snapshot_deleted}
 
     def _on_applied(self, invalidate: Invalidate, item: Item, result: Result) -> None:
@@ -332,15 +332,24 @@ class CacheInterest:
             invalidations.notified.update([proxy for proxy, watches in invalidations.proxies.items() if watches.covers(whole)])
         self._on_applied(nothing, item, result)
 
+    def _on_swept(self, item: Item, result: Result) -> None:
+        self._on_applied(nothing, item, result)  # first: the watches on deleted directories may cover surviving files
+        self._drop_deleted(result.deleted)
+
     def _on_reaped(self, item: Item, _: Result) -> None:
-        """Drop the watches on reaped inodes."""
         assert isinstance(item.op, ops.Reap)
-        for ino in filter(self._table.has, item.op.inodes):
+        self._drop_deleted(item.op.inodes)
+
+    def _drop_deleted(self, inodes: Collection[int]) -> None:
+        """Drop the watches on deleted inodes, which no change would ever end."""
+        for ino in filter(self._table.has, inodes):
             self._table.end_all_watches(self._taken, ino)
+        for ino in inodes:
+            self._last_changes.pop(ino, None)
         for proxies in self._proxies.values():
             for watches in proxies.values():
                 if watches.inodes is not None:
-                    watches.inodes.difference_update(item.op.inodes)
+                    watches.inodes.difference_update(inodes)
 
     def make_exclusive(
         self, session: int, directory: Inode, files: list[Inode], worth: int, then: Callable[[bool], None]

@@ -4,7 +4,7 @@ the trash, and the trash itself if it was switched off and is empty.
 Or it evicts the entries of the trash that the leader names.
 
 Result: count = what this step removed, or how many of the victims it has dealt with; 0 = there is nothing to do now. first =
-slices put into the delete queue. survivors.
+slices put into the delete queue. survivors, deleted.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
     if op.victims:
         evicted = [trash.evict(txn, ctx, work, op.volume, ino) for ino in op.victims if work.left > 0]
         arrivals = tuple([one for entries in evicted for one in entries])
-        return Result(first=work.slices, count=len(evicted), arrivals=arrivals, survivors=tuple(work.survivors.values()))
+        return _result(work)._replace(count=len(evicted), arrivals=arrivals)
     if (result := snapshot_removal.step(txn, ctx, op.volume, op.limit)).count:
         return result
     gone = trash.expire(txn, ctx, op.volume, op.limit)
@@ -47,7 +47,11 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
             break
         work.remove_tree(load_known(txn, ino), trail)
     ctx.accounting.removals.reweigh_trees()  # later operations of this entry must not count the freed space twice
-    return Result(first=work.slices, count=work.removed, survivors=tuple(work.survivors.values()))
+    return _result(work)
+
+
+def _result(work: tree_removal.TreeRemoval) -> Result:
+    return Result(first=work.slices, count=work.removed, survivors=tuple(work.survivors.values()), deleted=tuple(work.deleted))
 
 
 def has_work(txn: ReadTxn, volume: int, now_ns: int) -> bool:

@@ -121,6 +121,7 @@ class TreeRemoval:
         self.removed = 0  # names and inodes
         self.slices = 0  # that went to the delete queue
         self.survivors: dict[int, tuple[Inode, int]] = {}  # that have other names or are open
+        self.deleted: list[int] = []
         self._locked = next(iter(txn.scan(keys.LOCKS)), None) is not None  # checked once, not for each of thousands of files
 
     def remove_tree(self, top: Inode, trail: dict[int, int]) -> None:
@@ -161,6 +162,7 @@ class TreeRemoval:
         left, slices, work = inode_removal.shrink(self._txn, self._ctx, inode, CHUNKS_MAX, locked=self._locked)
         if left is None:
             self._ctx.accounting.remove_inode(inode)
+            self.deleted.append(inode.ino)
         else:
             directory.store(self._txn, left)
         self._count(slices, work)
@@ -233,6 +235,7 @@ class TreeRemoval:
             if left is None:
                 self._count(slices, work)
                 self.survivors.pop(inode.ino, None)  # it was added for its other name, removed in this step
+                self.deleted.append(inode.ino)
                 return True
             inode = left
         had_backlog = inode.nlink == 2 and txn.get(keys.backlog(inode.ino)) is not None

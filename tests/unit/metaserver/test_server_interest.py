@@ -316,6 +316,20 @@ async def test_a_lone_stream_is_told_nothing_and_leaves_nothing():
     assert world.interest.watches == 0
 
 
+async def test_a_sweep_ends_the_watches_on_what_it_deletes():
+    bench = Bench()
+    await bench.make_volume()
+    world = World(bench, 10)
+    reader = Reader(world, await bench.open_session())
+    directory = (await bench.change(reader.session, world.op("mkdir", 0, b"d", 0, b""))).inode
+    file = (await bench.change(reader.session, ops.Create(directory.ino, b"f", 0o644, 0, False, ops.ROOT))).inode
+    world.interest.watch_inode(reader.stream, file.ino)
+    await bench.change(reader.session, world.op("rmr", 0, b"d", 0, b""))
+    assert world.interest.watches == 3
+    await bench.writes.call(ops.Sweep(bench.volume.id, 10, (), 1 << 62))
+    assert world.interest.watches == 1
+
+
 async def test_watches_of_a_stream_that_ended_do_not_pass_to_the_next():
     bench = Bench()
     await bench.make_volume()
