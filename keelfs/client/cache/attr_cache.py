@@ -132,6 +132,8 @@ class AttrCache:
         self._retire(last)
         self._attrs.drop(last.ino)
         self.pinned.pop(last.ino, None)
+        if last.ino in self._children:
+            self._prune(last.ino)
 
     def _retire(self, attr: Attr | None) -> None:
         if attr is not None and type_of(attr) == DIRECTORY_TYPE:

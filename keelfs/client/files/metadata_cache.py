@@ -14,7 +14,7 @@ from keelfs.base import eager
 from keelfs.base.bounded import Recent
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.attr import Attr, data_version_of, is_named, parse, size_of, type_of, version_of
+from keelfs.client.attr import Attr, data_version_of, is_named, nlink_of, parse, size_of, type_of, version_of
 from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import HUGE, DirCache
@@ -161,12 +161,15 @@ class MetadataCache:
         ino = attr.ino
         self.opens.drop(ino)
         file = self.files.get(ino)
-        if is_named(attr) or file is not None:
+        if nlink_of(attr) or file is not None:
             self.learn(raw, tick)
         else:
+            if is_named(attr):  # it can be found in the trash, so an older answer must not be cached
+                self.attrs.drop(ino)
             self.attrs.forget(attr)
             self.xattrs.drop(ino)
             self.pages.drop(ino)
+            self.targets.drop(ino)
         if file is not None:
             file.unlinked = not is_named(attr)
         return ino

@@ -30,6 +30,18 @@ async def test_create_in_a_directory_of_ours_is_one_change_and_nothing_else(fs: 
     assert not meta.holds
 
 
+async def test_what_goes_to_the_trash_leaves_the_caches() -> None:
+    fs = mount(LocalMeta('{"trash_days": 1}'))
+    directory = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
+    link = (await fs.names.symlink(directory, b"link", b"target", USER)).ino
+    await answer(fs.names.readlink(link))
+    await fs.names.unlink(directory, b"link", USER)
+    await fs.names.rmdir(ROOT, b"d", USER)
+    assert set(fs.cache.attrs.inodes()) <= {ROOT}
+    assert not fs.cache.targets
+    assert not fs.cache.attrs.drop_children(directory)
+
+
 async def test_unlink_rename_and_rmdir_cost_one_change_each(fs: FileSystem, meta: LocalMeta) -> None:
     top = (await fs.names.mkdir(ROOT, b"d", 0o755, 0, USER)).ino
     sub = (await fs.names.mkdir(top, b"sub", 0o755, 0, USER)).ino
