@@ -36,6 +36,7 @@ from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.lease.headroom import adjust
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import decoding
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
@@ -175,7 +176,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
             message = f"{caller.name} has {CALLS_PER_NAME_MAX} calls under way at this node, which is the limit; try again"
             raise AdminError(errno.EAGAIN, "too-many-calls", message)
         self._running[caller.name] += 1
-        ending.callback(self._running.subtract, [caller.name])
+        ending.callback(adjust, self._running, caller.name, -1)
 
     async def _authorize(self, method: str, caller: RemoteCaller, request: object) -> tuple[Grant, ...]:
         """The grants under which a call runs. Raises Denied, or AdminError if this node cannot tell."""

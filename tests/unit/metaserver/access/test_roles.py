@@ -214,6 +214,12 @@ async def test_one_name_cannot_take_all_streams(site):
         await until(has_capacity)
 
 
+async def test_a_name_without_calls_is_forgotten(site):
+    async with line(site.client("mount")) as call:
+        await call.ok("Changelog.Stat")
+    await until(lambda: not site.server.ports._gate._running)  # noqa: SLF001
+
+
 async def test_a_node_catches_up_before_it_denies_and_gives_its_status_without_a_majority(site, monkeypatch):
     async def catch_up():
         await site.grant("late", Role.OPERATOR)
