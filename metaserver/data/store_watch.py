@@ -33,7 +33,8 @@ from keelfs.metaserver.settings import store_lost
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
 
-INTERVAL_S: Final = 5.0
+#: docs/internals/objects.md promises 15 s. Each check is a request that an idle volume pays for.
+INTERVAL_S: Final = 10.0
 _ID_MAX: Final = 64
 
 _log = get_logger(__name__)
