@@ -1,0 +1,92 @@
+"""`python -m bench.churn`: whether mounts and servers level off while jobs come and go. It needs root and setfacl.
+
+Caches are small, so that they are full early. It exits with 1 if anything still grows in the last third of the run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import tempfile
+import time
+from collections import Counter, defaultdict
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from bench.churn import census
+from bench.churn.counted import census_of
+from bench.churn.site import Site, run_job
+from bench.processes import children_cpu_s, cpu_s, memory_bytes
+from bench.programs import run
+
+_ROWS: Final = 12
+_JOBS_PER_VISIT: Final = 30
+_DIRECTORIES: Final = ("n1/state", "n1", "n2", "mirror", "objects", "at-leader.cache")
+#: How far the last third may exceed the earlier peak. Disk space rises and falls with each backup and each segment of a log.
+_MEMORY_FACTOR, _DISK_FACTOR, _SLACK_MIB = 1.02, 1.15, 1.0
+
+
+def _used_cpu_s(site: Site) -> float:
+    return cpu_s([program.pid for program in site.programs.values()]) + children_cpu_s() + time.process_time()
+
+
+def _sizes_mib(site: Site) -> dict[str, float]:
+    """Measure each process's own memory, and the directories, whose names end with a slash."""
+    memory = {name: memory_bytes(program.pid)[1] / 2**20 for name, program in site.programs.items()}
+    return memory | {f"{name}/": int(run(["du", "-sk", str(site.home / name)], 1).split()[0]) / 1024 for name in _DIRECTORIES}
+
+
+def measure(site: Site, seconds: float, cores: float) -> list[str]:
+    """Run the churn and print its tables. Returns what has not leveled off."""
+    began_s, began_cpu_s, jobs = time.monotonic(), _used_cpu_s(site), 0
+    rows: list[dict[str, float]] = []
+    censuses: defaultdict[str, list[Counter[str]]] = defaultdict(list)
+    columns = list(_sizes_mib(site))
+    print("MiB of memory, and of disk space/\nseconds    jobs", *[f"{name:>7}" for name in columns])
+    for row in range(1, _ROWS + 1):
+        while (elapsed_s := time.monotonic() - began_s) < seconds * row / _ROWS:
+            if _used_cpu_s(site) - began_cpu_s > cores * elapsed_s:
+                time.sleep(0.2)
+                continue
+            run_job(site.mounts, jobs)
+            if jobs % _JOBS_PER_VISIT == 0:
+                site.visit(jobs, jobs // _JOBS_PER_VISIT)
+            jobs += 1
+        rows.append(sizes := _sizes_mib(site))
+        print(f"{elapsed_s:7.0f} {jobs:7}", *[f"{sizes[name]:{max(len(name), 7)}.1f}" for name in columns], flush=True)
+        if row % (_ROWS // 3) == 0:
+            for name, program in site.programs.items():
+                censuses[name].append(census_of(program))
+    print(f"\n{(_used_cpu_s(site) - began_cpu_s) / (time.monotonic() - began_s):.2f} cores. After each third:")
+    faults = _still_growing(rows)
+    for name, thirds in censuses.items():
+        shown = (census.MALLOC, census.BLOCKS, census.GARBAGE, *census.RESOURCES)
+        print(f"{name}:", "; ".join(f"{what} {[counts[what] for counts in thirds]}" for what in shown))
+        least = max(jobs // 3 // _JOBS_PER_VISIT, 10)  # a leak of one entry for each visit
+        faults += [f"{name}: {what} {counts}" for what, counts in census.leaks(thirds, least).items()]
+    return faults
+
+
+def _still_growing(rows: list[dict[str, float]]) -> list[str]:
+    faults = []
+    for name in rows[0]:
+        peak, last = max(row[name] for row in rows[: -_ROWS // 3]), min(row[name] for row in rows[-2:])
+        if last > peak * (_DISK_FACTOR if name.endswith("/") else _MEMORY_FACTOR) + _SLACK_MIB:
+            faults.append(f"{name}: from {peak:.1f} to {last:.1f} MiB")
+    return faults
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.churn", description=__doc__)
+    parser.add_argument("--seconds", type=float, default=3600, help="a short run ends before the caches are full")
+    parser.add_argument("--cores", type=float, default=0.25, help="the CPU time that all processes may use together")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="keelfs-churn-", dir="/var/tmp") as home, ExitStack() as stack:
+        faults = measure(Site(stack, Path(home)), options.seconds, options.cores)
+    print("\nStill growing:" if faults else "\nEverything has leveled off.", *faults, sep="\n  ")
+    return int(bool(faults))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

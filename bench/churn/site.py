@@ -1,0 +1,129 @@
+"""Real servers and mounts, and the jobs that come and go on them."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Final
+
+from bench.churn import counted
+from bench.programs import BenchError, run
+from jepsen.founding import found_cluster, make_certificates
+from jepsen.programs import Program
+from keelfs.admin.node import local_plan
+from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin_client import AdminClient
+
+LIVE_JOBS: Final = 6
+_FILE_BYTES: Final = (200, 3000, 20_000) * 2
+_SERVER: Final = ("--delete-delay=1s", "--changelog-size=2MiB", "--log-segment", 1 << 20, "--log-retain", 1 << 20)
+_MOUNT: Final = ("--buffer-size", "16MiB", "--cache-size", "8MiB")
+
+
+def run_job(mounts: Sequence[Path], number: int) -> None:
+    """Write a directory on one mount, read it on another, and remove the oldest one."""
+    writer, reader = (mounts[turn % len(mounts)] / "jobs" for turn in (number, number + 1))
+    remover = mounts[number // len(mounts) % len(mounts)] / "jobs"
+    contents = [os.urandom(size) for size in _FILE_BYTES + (1_200_000,) * (number % 5 == 0)]
+    (draft := writer / f"draft-{number}").mkdir()
+    for name, data in enumerate(contents):
+        (draft / str(name)).write_bytes(data)
+    (draft / "symlink").symlink_to("0")
+    (draft / "link").hardlink_to(draft / "1")
+    os.setxattr(draft / "0", f"user.job-{number}", b"value")
+    run(["setfacl", "-m", f"u:{10_000 + number}:r", str(draft / "2")])  # also a new process
+    with open(draft / "scratch", "wb") as scratch:
+        os.unlink(scratch.name)
+        scratch.write(contents[2])
+    draft.rename(writer / str(number))
+    _catch_up(writer, reader)
+    job = reader / str(number)
+    if [(job / str(name)).read_bytes() for name in range(len(contents))] != contents:
+        raise BenchError(f"{job} has other contents than were written")
+    (reader / f"missing-{number}").exists()
+    with open(job / "symlink", "r+b") as locked, open(writer / "log", "a" if number % LIVE_JOBS else "w") as log:
+        fcntl.lockf(locked, fcntl.LOCK_EX, 1, number)
+        fcntl.flock(log, fcntl.LOCK_EX)
+        print(number, file=log)
+    if number >= LIVE_JOBS:
+        shutil.rmtree(remover / str(number - LIVE_JOBS))
+
+
+def _catch_up(*directories: Path) -> None:
+    """Make a durable change on each mount in turn. A mount at a mirror then shows all changes before its own."""
+    for directory in directories:
+        os.utime(directory)
+        run(["sync", str(directory)])
+
+
+class Site:
+    """Three nodes and a mirror, with a mount at the leader, at a proxy and at the mirror. They end when `stack` closes."""
+
+    def __init__(self, stack: ExitStack, home: Path) -> None:
+        self.home = home
+        self.programs: dict[str, Program] = {}
+        self._stack = stack
+        self._plan = plan = local_plan.make_cluster(home, 3)
+        self._env = {**os.environ, **plan.client_env, "XDG_CONFIG_HOME": str(home), "XDG_STATE_HOME": str(home)}
+        self._metrics: dict[str, str] = {}
+        self._url = f"keel://{plan.authority}/v"
+        make_certificates(plan.certs, plan.nodes)
+        nodes = {node.name: self._add(node.name, "server", "--data", plan.data(node), *_SERVER) for node in plan.nodes}
+        found_cluster(plan, nodes, lambda addresses: closing(AdminClient(addresses, tls=plan.client_tls)), 0)
+        self._keelfs("format", self._url, "--store", f"file://{home}/objects")
+        self._keelfs("volume", "set", self._url, "--backup-interval", "30s", "--backups", 2)
+        mirror, data = f"127.0.0.1:{free_ports(1, 3)[0]}", ("--data", home / "mirror")
+        self._keelfs(
+            "mirror", "create", "--source", plan.authority, *data, "--name=n1", "--listen", mirror, "--certs", plan.certs
+        )
+        self._add("mirror", "server", *data, *_SERVER).start()
+        self.mounts = [
+            self._mount("at-leader", self._url, "leader"),
+            self._mount("at-proxy", self._url, plan.nodes[1].listen),
+            self._mount("at-mirror", f"keel://{mirror}/v", "leader"),
+        ]
+        (jobs := self.mounts[0] / "jobs").mkdir()
+        self._keelfs("quota", "set", jobs, "--bytes", "100GiB", "--trash-inodes", 100)
+
+    def visit(self, job: int, turn: int) -> None:
+        """Give a job a quota and a snapshot, read that on old mounts and on a new one, and collect everybody's metrics."""
+        directory = self.mounts[0] / f"jobs/{job}"
+        self._keelfs("quota", "set", directory, "--bytes", "1GiB")
+        self._keelfs("snapshot", "create", directory, f"s{job}")
+        _catch_up(directory.parent, self.mounts[2] / "jobs")
+        with ExitStack() as stack:
+            visitor = self._mount("visitor", self._url, self._plan.nodes[turn % 3].listen, stack=stack)
+            for mount in (*self.mounts, visitor):
+                (mount / f"jobs/{job}/.snapshots/s{job}/2").read_bytes()
+            (visitor / f"jobs/{job}/visited").write_bytes(bytes(20_000))
+        del self.programs["visitor"], self._metrics["visitor"]
+        self._keelfs("snapshot", "delete", directory, f"s{job}")
+        for address in self._metrics.values():
+            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/metrics").read()
+
+    def _add(self, name: str, *arguments: object, stack: ExitStack | None = None) -> Program:
+        self._metrics[name] = f"127.0.0.1:{free_ports(1, 1)[0]}"
+        words = (*arguments, "--metrics", self._metrics[name])
+        self.programs[name] = program = Program(
+            words, self.home / f"{name}.log", module=("-m", counted.__name__), env=self._env
+        )
+        (stack or self._stack).callback(program.stop)
+        return program
+
+    def _mount(self, name: str, url: str, node: str, stack: ExitStack | None = None) -> Path:
+        (path := self.home / name).mkdir(exist_ok=True)
+        words = ("mount", url, path, "--cache-dir", f"{path}.cache", "--prefer-node", node, *_MOUNT)
+        self._add(name, *words, stack=stack).start()
+        return path
+
+    def _keelfs(self, *arguments: object) -> None:
+        command = [sys.executable, "-m", "keelfs", *map(str, arguments)]
+        if (done := subprocess.run(command, env=self._env, capture_output=True, text=True, check=False)).returncode:
+            raise BenchError(f"{' '.join(command[2:])} failed: {done.stderr}")

@@ -1,0 +1,36 @@
+"""With constant live data, nothing grows without a limit in a server or a mount. `python -m bench.churn` runs for longer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bench.churn.census import leaks
+from bench.churn.counted import census_of
+from bench.churn.site import LIVE_JOBS, run_job
+from tests.kit.real.cluster import Cluster
+
+JOBS = 2 * LIVE_JOBS
+
+
+@pytest.mark.full
+def test_the_census_finds_only_the_planted_leak(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.server.patch = cluster.mount_patch = "tests.system.cluster.planted_leak"
+        cluster.start("--trash-days", 1)
+        mounts = [cluster.mount(name) for name in "ab"]
+        (mounts[0] / "jobs").mkdir()
+        cluster.keelfs("quota", "set", mounts[0] / "jobs", "--bytes", "1GiB", "--trash-inodes", 10)
+        censuses = {program: [] for program in (cluster.server, *cluster.mounts.values())}
+        expected = [set(), {"entries MetadataCache.planted"}, {"entries MetadataCache.planted"}]
+        # A leak grows in every round. A queue may do so a few times by chance.
+        for first in range(0, 10 * JOBS, JOBS):
+            for number in range(first, first + JOBS):
+                run_job(mounts, number)
+            for program, taken in censuses.items():
+                taken.append(census_of(program))
+            grown = [leaks(taken, JOBS // 4) for taken in censuses.values()]
+            if list(map(set, grown)) == expected:
+                return
+        pytest.fail(f"expected only the planted leak, but these grew: {grown}")
