@@ -55,16 +55,16 @@ def measure(site: Site, seconds: float, cores: float) -> list[str]:
             jobs += 1
         rows.append(sizes := _sizes_mib(site))
         print(f"{elapsed_s:7.0f} {jobs:7}", *[f"{sizes[name]:{max(len(name), 7)}.1f}" for name in columns], flush=True)
-        if row % (_ROWS // 3) == 0:
+        if row % 2 == 0:  # often enough that no queue grows each time by chance
             for name, program in site.programs.items():
                 censuses[name].append(census_of(program))
-    print(f"\n{(_used_cpu_s(site) - began_cpu_s) / (time.monotonic() - began_s):.2f} cores. After each third:")
+    print(f"\n{(_used_cpu_s(site) - began_cpu_s) / (time.monotonic() - began_s):.2f} cores. The censuses:")
     faults = _still_growing(rows)
-    for name, thirds in censuses.items():
+    for name, taken in censuses.items():
         shown = (census.MALLOC, census.BLOCKS, census.GARBAGE, *census.RESOURCES)
-        print(f"{name}:", "; ".join(f"{what} {[counts[what] for counts in thirds]}" for what in shown))
-        least = max(jobs // 3 // _JOBS_PER_VISIT, 10)  # a leak of one entry for each visit
-        faults += [f"{name}: {what} {counts}" for what, counts in census.leaks(thirds, least).items()]
+        print(f"{name}:", "; ".join(f"{what} {[counts[what] for counts in taken]}" for what in shown))
+        least = max(jobs // len(taken) // _JOBS_PER_VISIT - 1, 3)  # a leak of one entry for each visit
+        faults += [f"{name}: {what} {counts}" for what, counts in census.leaks(taken, least).items()]
     return faults
 
 
@@ -80,7 +80,7 @@ def _still_growing(rows: list[dict[str, float]]) -> list[str]:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.churn", description=__doc__)
     parser.add_argument("--seconds", type=float, default=3600, help="a short run ends before the caches are full")
-    parser.add_argument("--cores", type=float, default=0.25, help="the CPU time that all processes may use together")
+    parser.add_argument("--cores", type=float, default=0.24, help="the CPU time that all processes may use together")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="keelfs-churn-", dir="/var/tmp") as home, ExitStack() as stack:
         faults = measure(Site(stack, Path(home)), options.seconds, options.cores)

@@ -63,11 +63,13 @@ def _shrink_mount() -> None:
 
 
 def _shrink_server() -> None:
+    from keelfs.metaserver.backup import retention
     from keelfs.metaserver.changelog import path_history
     from keelfs.raft.log.tail import Tail
 
     _cap(Tail, 256 << 10)
     patch(path_history, FACTS_MAX=_ENTRIES_MAX)
+    patch(retention, LOG_BYTES_MIN=1 << 20)
 
 
 if __name__ == "__main__":
