@@ -31,10 +31,10 @@ WALK_S: Final = 0.002
 
 
 class BackgroundShare:
-    """Schedules the steps of one leadership. `wait_for_store`: returns when the disk has taken enough of the changes, which
-    background work can make faster than the disk saves them."""
+    """Schedules the steps of one leadership. `wait_for_store`: Checkpointer.wait_for_capacity, because background work can
+    make changes faster than the disk saves them."""
 
-    def __init__(self, writes: Writes, wait_for_store: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, writes: Writes, wait_for_store: Callable[[float], Awaitable[None]]) -> None:
         self._writes = writes
         self._wait_for_store = wait_for_store
         self._turn = asyncio.Lock()
@@ -60,7 +60,7 @@ class BackgroundShare:
         self._writes.reserved = self.share
         try:
             async with self._turn:
-                await self._wait_for_store()
+                await self._wait_for_store(self.share)
                 # The credit lets a single removal free its space at once.
                 if (rest_s := self._rested_s - asyncio.get_running_loop().time()) > STEP_MAX_S:
                     await asyncio.sleep(rest_s - STEP_MAX_S)

@@ -33,7 +33,7 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 
-#: The share of the memory limits that background work may use. More would make checkpoints long, which slows the event loop.
+#: The share of the memory limits for background work by default. More makes checkpoints long, which slows the event loop.
 _SPARE: Final = 0.25
 
 
@@ -141,9 +141,10 @@ class Checkpointer:
             self._moved.clear()
             await self._moved.wait()
 
-    async def wait_for_capacity(self) -> None:
-        """Wait until background work that frees space cannot delay operations, or until the disk is full."""
-        while self._above(_SPARE) and self._failed is None and self._full is None:
+    async def wait_for_capacity(self, share: float = _SPARE) -> None:
+        """Delay background work until the next checkpoint, if the changes in memory exceed this share of the hard limits and
+        the disk is not full. No longer, because clients alone can keep them above it."""
+        if self._above(share) and self._failed is None and self._full is None:
             self._due.set()
             self._moved.clear()
             await self._moved.wait()

@@ -161,7 +161,7 @@ async def test_the_source_removes_keys_no_faster_than_its_disk_takes_that(
     """Otherwise the deletions of a large volume fill the memory, and the group delays its other volumes."""
     waiting, written = set[object](), asyncio.Event()
 
-    async def slow_disk(_: Checkpointer) -> None:
+    async def slow_disk(*_: object) -> None:
         waiting.add(asyncio.current_task())
         await written.wait()
 

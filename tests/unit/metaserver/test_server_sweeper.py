@@ -29,7 +29,7 @@ class Parts:
         self.bench = bench
         self.holds = OpenFiles()
         self.orphans = Orphans(bench.store, bench.writes, self.holds, bench.share)
-        share = BackgroundShare(bench.writes, pace) if pace else bench.share
+        share = BackgroundShare(bench.writes, lambda _: pace()) if pace else bench.share
         self.sweeper = Sweeper(bench.store, bench.writes, self.holds, self.orphans, share, interval_s=0.001)
         bench.state.observers = Observers(self.orphans, self.sweeper)
         self.orphans.end_grace()

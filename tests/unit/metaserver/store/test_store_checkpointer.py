@@ -344,3 +344,16 @@ async def test_background_work_leaves_slots_for_requests_with_waiting_callers(ri
     async with asyncio.timeout(DEADLINE_S):
         await waiting
     await checkpointer.close()
+
+
+async def test_busy_clients_do_not_stop_background_work(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    checkpointer = rig.checkpointer(hard_keys=40)
+    monkeypatch.setattr(type(rig.store), "dirty_keys", 30)  # as if clients refilled it during each checkpoint
+    checkpointer.start()
+    rig.apply()
+    async with asyncio.timeout(DEADLINE_S):
+        await checkpointer.wait_for_capacity(0.9)
+        assert not rig.durable
+        await checkpointer.wait_for_capacity(0.2)
+    assert rig.durable == [1]
+    await checkpointer.close()
