@@ -1959,13 +1959,18 @@ Global___Link: _TypeAlias = Link  # noqa: Y015
 
 @_typing.final
 class Unlink(_message.Message):
+    """-> attr (as left), parent_attr"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    IN_TRASH_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
+    in_trash: _builtins.bool
+    """made under a lease in the trash: EIO if the directory has been restored"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -1974,10 +1979,11 @@ class Unlink(_message.Message):
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
+        in_trash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "in_trash", b"in_trash", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1994,11 +2000,14 @@ class RmDir(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     MARK_FIELD_NUMBER: _builtins.int
     MARK_VALUE_FIELD_NUMBER: _builtins.int
+    IN_TRASH_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     mark: _builtins.bytes
     mark_value: _builtins.bytes
     """if set: ENODATA unless the directory has this "user." attribute with this value"""
+    in_trash: _builtins.bool
+    """as in Unlink"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2009,10 +2018,11 @@ class RmDir(_message.Message):
         cred: Global___Cred | None = ...,
         mark: _builtins.bytes = ...,
         mark_value: _builtins.bytes = ...,
+        in_trash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "mark", b"mark", "mark_value", b"mark_value", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "in_trash", b"in_trash", "mark", b"mark", "mark_value", b"mark_value", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -192,6 +192,7 @@ class Unlink(Op):
     parent: Ino
     name: bytes
     cred: Cred
+    in_trash: bool = False
 
 
 @operation("rmdir", "ops.remove.rmdir", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.STEP, DiskUse.SAVES,
@@ -204,6 +205,7 @@ class RmDir(Op):
     cred: Cred
     mark: bytes = b""  # an extended attribute that the directory must have
     mark_value: bytes = b""
+    in_trash: bool = False
 
 
 @operation("rename", "ops.rename.apply",

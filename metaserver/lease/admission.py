@@ -223,7 +223,10 @@ class Admission:
             return []
         reached = footprint.parents(kind, message)
         with contextlib.suppress(CorruptState):  # applying the request will report the corruption
-            reached += [one.ino for one in footprint.entries(self._txn, kind, message)]
+            for entry in footprint.entries(self._txn, kind, message):
+                reached.append(entry.ino)
+                if kind == "rename":
+                    reached += self._table.restored_with(entry.ino, message.parent)
             for inode in self._inodes(kind, message):
                 reached += self._table.covering(inode)
         return self._table.in_the_way(session, reached)

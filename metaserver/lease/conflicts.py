@@ -5,7 +5,7 @@ A change conflicts only if it replaces what another mount has changed:
     contents, size, times of a file     another mount has written the file, or it was removed. Appends merge
     mode, owner, flags, an attribute    the value is no longer `Request.before`
     a name that is moved or removed     it leads to an inode that is not in `Request.found`, or a rename's names were swapped
-    a file that loses its name          as for its contents
+    a file that loses its name          as for its contents; in the trash, it has changed in any way
     a file or a tree that moves         the same for each file, unless a claim has kept others out
 
 The core also refuses a plain user's change of an inode that has another owner by now (`OwnerCheck`).
@@ -84,6 +84,8 @@ def _of_name(txn: ReadTxn, session: int, request: meta_pb2.Request, kind: str, i
     found = request.found[:2]
     if inode.ino not in found:
         return "another mount has given the name to another file"
+    if request.unlink.in_trash and inode.version > request.seen:
+        return "another mount has changed the file, or has restored it and removed it again"
     only_moves = kind == "rename" and (inode.ino == found[0] or request.rename.flags & RENAME_EXCHANGE)
     return REWRITTEN if not only_moves and is_rewritten(txn, session, inode.ino, request.seen) else ""
 

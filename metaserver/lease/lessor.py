@@ -5,7 +5,8 @@ mounts drop the directory from their caches, logs the claim, and only then tells
 directory in between, the lease is dropped and the request refused.
 
 A lease in the trash allows only removals, so it needs no headroom. It gets no claim either, because no program locks by a name
-there. The service adds and evicts entries without a recall; the invalidation of such an entry ends the lease.
+there. The service adds and evicts entries without a recall; the invalidation of such an entry ends the lease. A restore
+recalls the leases in its tree, and the core refuses removals that arrive after it (Unlink.in_trash).
 """
 
 from __future__ import annotations
@@ -278,8 +279,8 @@ class Lessor:
             self._removed.append(result.other.ino)
         if result.inode is not None and result.inode.is_dir and item.op.parent != item.op.parent2 and not item.at_ns:
             with contextlib.suppress(CorruptState):  # an observer must not fail
-                if reads.is_removed(self.txn, result.inode._replace(parent=item.op.parent)):  # its leases have no claims
-                    self.table.wait(self.table.everything(result.inode.volume, (result.inode.ino,)))
+                # Admission has recalled all except the author's own leases, and those granted since.
+                self.table.wait(self.table.in_the_way(0, self.table.restored_with(result.inode.ino, item.op.parent)))
 
     def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
         """End the leases of the directories that an entry has removed, and recall leaseholders that have run out of headroom.

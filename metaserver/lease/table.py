@@ -22,7 +22,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
-from keelfs.core import footprint
+from keelfs.core import footprint, reads
 from keelfs.core.entry import Item, Result
 from keelfs.core.inode import ancestors
 from keelfs.core.lock import claims
@@ -104,6 +104,7 @@ class LeaseTable:
         self._clock = clock
         self._leases: dict[int, Lease] = {}  # by directory
         self._held: dict[int, set[int]] = {}  # directories by session
+        self._in_trash: set[int] = set()  # the directories of the leases that are `in_trash`
         self._recalls: dict[Wanted, _Recall] = {}
         self._awaited: dict[int, dict[int, None]] = {}  # volume -> earlier sessions that its grace period waits for
         self._awaited_in: dict[int, int] = {}  # the volume of each of these sessions
@@ -159,6 +160,13 @@ class LeaseTable:
     def covering(self, inode: Inode) -> list[int]:
         """The leased directories that may cover an inode."""
         return [ino for ino in leasable_through(self._txn, inode) if ino in self._leases]
+
+    def restored_with(self, directory: int, source: int) -> list[int]:
+        """The leased directories that a directory may take out of the trash when it leaves `source`. Raises CorruptState."""
+        inode = footprint.find(self._txn, directory) if self._in_trash else None
+        if inode is None or not inode.is_dir or not reads.is_removed(self._txn, inode._replace(parent=source)):
+            return []
+        return list(filter(Region(self._txn, (directory,)).contains, self._in_trash))
 
     def covers(self, item: Item, result: Result) -> bool:
         """Whether a leaseholder made this change under a lease that it still has. Then no other mount has cached the old
@@ -245,6 +253,8 @@ class LeaseTable:
     def add(self, ino: int, lease: Lease) -> None:
         assert ino not in self._leases, "L1"
         self._leases[ino] = lease
+        if lease.in_trash:
+            self._in_trash.add(ino)
         self.claims.keep(lease.session, ino)
         self._held.setdefault(lease.session, set()).add(ino)
         self.headroom.count_lease(lease.session, lease.scope, 1)
@@ -255,6 +265,7 @@ class LeaseTable:
         for ino in ended:
             self.headroom.count_lease(session, self._leases.pop(ino).scope, -1)
             self._held[session].remove(ino)
+            self._in_trash.discard(ino)
             self.claims.release(session, ino)
         if ended and not self._held[session]:
             del self._held[session]

@@ -367,6 +367,8 @@ class Router:
         """Record in the request which inodes its names led to, and forget those that have no name any more."""
         fields = footprint.FIELDS[kind]
         request.found.extend(named[len(fields.parents) + len(fields.inodes) :])
+        if named[0] in self.state.in_trash:
+            getattr(request, kind).in_trash = True
         for inode in (result.inode, result.other):
             if inode is not None and not inode.nlink:
                 self.held.removed(inode.ino)

@@ -45,6 +45,8 @@ def _find(run: OpenRun, op: Unlink | RmDir | RemoveTree, dots: tuple[int, int]) 
     place = run.enter(op.parent, op.cred)
     require_name(op.name, dots)
     entry = directory.find_existing(run.txn, op.parent, op.name)
+    if not isinstance(op, RemoveTree) and op.in_trash and not run.is_removed(place):
+        raise FsError(errno.EIO, f"directory {op.parent} has been restored from the trash")
     inode = run.load(entry.ino)
     run.require_removal(place, inode)
     return place, entry, inode

@@ -43,6 +43,7 @@ class OpenDirectory:
     may_write: bool = False
     takes_names: bool = False
     templates: dict[object, Template] = field(default_factory=dict)
+    is_removed: bool | None = None  # OpenRun.is_removed
     has_trash: bool | None = None  # trash.takes
     budgets: tuple[bytes, ...] | None = None  # Removals.limited_above
 
@@ -104,6 +105,12 @@ class OpenRun:
             self.store(self._changed.popitem()[1].inode)
 
     # --- checks ---
+
+    def is_removed(self, place: OpenDirectory) -> bool:
+        """Whether a directory is in the trash, or in a tree that is being deleted."""
+        if place.is_removed is None:
+            place.is_removed = directory.is_removed(self.txn, place.inode.volume, self.ctx.accounting.above(place.inode.ino))
+        return place.is_removed
 
     def require_free(self, place: OpenDirectory, name: bytes, dots: tuple[int, int]) -> None:
         """Check that a name can be created, as directory.require_free does."""

@@ -85,7 +85,7 @@ def takes(run: OpenRun, source: OpenDirectory) -> bool:
     if source.has_trash is None:
         accounting, volume = run.ctx.accounting, source.inode.volume
         is_on = bool(accounting.settings(volume).trash_days) and run.txn.get(keys.trash(volume)) is not None
-        source.has_trash = is_on and not directory.is_removed(run.txn, volume, accounting.above(source.inode.ino))
+        source.has_trash = is_on and not run.is_removed(source)
     return source.has_trash
 
 

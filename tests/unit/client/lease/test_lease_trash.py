@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -11,7 +12,7 @@ import pytest
 
 from keelfs.base.errors import FsError
 from keelfs.core import entry as ops
-from keelfs.core import reads
+from keelfs.core import footprint, reads
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.protos import meta_pb2 as pb
@@ -21,11 +22,15 @@ from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, scene
 
 
-@pytest.fixture
-async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+@pytest.fixture(autouse=True)
+def _independent_of_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.core.tree.trash.hour_name", lambda _: b"2026-01-01-00")
     monkeypatch.setattr("keelfs.client.lease.held_directories.IDLE_S", 3600)
     monkeypatch.setattr("keelfs.metaserver.lease.lessor.SHARE", 1e9)
+
+
+@pytest.fixture
+async def both(tmp_path: Path) -> AsyncIterator[Scene]:
     async with scene(tmp_path, trash_days=1) as made:
         yield made
 
@@ -158,3 +163,93 @@ async def test_a_restored_tree_keeps_no_lease_without_a_claim(both):
     await take(both.one, f"{top}/0")
     await both.two.rename(top, "back")
     await until(lambda: not both.one.meta.router.state.in_trash)
+
+
+async def test_a_restore_of_a_tree_waits_for_the_removals_in_it(both):
+    await fill_trash(both, 1, whole=True)
+    (top,) = await listed(both.one)
+    first, *others = await take(both.one, f"{top}/0")
+    place, leases = await both.one.place(first), both.harness.server.leader_state.tables.leases
+    source, recalled = await both.two.place(top), leases.recalled
+    async with both.away():
+        await both.one.fs.names.unlink(*place, USER)
+        restore = asyncio.ensure_future(both.two.fs.names.rename(*source, both.two.fs.root, b"back", 0, USER))
+        await until(lambda: leases.recalled > recalled)
+        assert both.at_server("") == []
+    await restore
+    assert len(both.at_server("back/0")) == len(others)
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+@pytest.mark.parametrize("restored", ["file", "tree", "file that is removed again"])
+async def test_a_late_removal_spares_what_was_restored(tmp_path, restored, fails_over):
+    async with scene(tmp_path, trash_days=1, sets_aside=True) as both:
+        await fill_trash(both, 1, whole=restored == "tree")
+        top = (await listed(both.one))[0]
+        paths = await take(both.one, f"{top}/0" if restored == "tree" else PLACE)
+        ino, places = await both.one.ino(paths[0]), [await both.one.place(path) for path in paths[:2]]
+        await both.one.sync()
+        async with both.away():
+            for place in places:
+                await both.one.fs.names.unlink(*place, USER)
+            await both.expire()
+            if restored == "file that is removed again":  # from the same place, so that it gets the same name
+                (directory,) = [path for path in paths if path.endswith(f"-{int(places[0][1].split(b'-')[0])}-0")]
+                await both.two.rename(directory, "back")
+                await both.two.rename(paths[0], path := f"back/{paths[0].rpartition('-')[2]}")
+                await both.two.unlink(path)
+            else:
+                await both.two.rename(top if restored == "tree" else paths[0], "back")
+            await both.two.sync()
+            before = reads.getattr(both.harness.server.store, ino)
+            if fails_over:
+                both.harness.fail_over()
+        await answer(both.one.meta.router.drained())
+        assert reads.getattr(both.harness.server.store, ino) == before
+        if restored == "tree":
+            assert both.one.meta.router.journal.losses.replays
+            assert await both.one.ino(f"back/0/{places[0][1].decode()}") == ino
+        else:
+            assert places[1][1] not in both.at_server(PLACE)
+
+
+@pytest.mark.parametrize("event", ["eviction", "expiry", "failover"])
+async def test_unsent_removals_and_the_writes_after_them_survive(tmp_path, monkeypatch, event):
+    async with scene(tmp_path, trash_days=1, sets_aside=True) as both:
+        await fill_trash(both, 1)
+        one, store, volume = both.one, both.harness.server.store, both.one.meta.attachment.volume_id
+        await one.mkdir("live")
+        paths = (await take(one))[:3]
+        inodes, places = [await one.ino(path) for path in paths], [await one.place(path) for path in paths]
+        await one.write("live/new", b"old")
+        await one.sync()
+        async with both.away():
+            for place in places:
+                await one.fs.names.unlink(*place, USER)
+            await one.write("live/new", b"new")
+            if event == "failover":
+                both.harness.fail_over()
+            else:
+                monkeypatch.setattr("keelfs.core.tree.trash._DAY_S", -86400 if event == "expiry" else 86400)
+                for _ in range(2):
+                    await writes(both).call(ops.Sweep(volume, 99, (), 1 << 62, victims=(inodes[1],) * (event == "eviction")))
+        await one.sync()
+        assert await both.two.read("live/new") == b"new"
+        await until(lambda: not footprint.find_all(store, inodes))
+
+
+async def test_the_leaseholder_sees_what_it_removes_without_a_lease(both):
+    await fill_trash(both, 1)
+    await both.two.write("newcomer")
+    before = await take(both.one)
+    await both.one.unlink("newcomer")
+    assert not await both.one.holds("")
+    assert len(await listed(both.one)) == len(before) + 1
+
+
+async def test_the_lease_does_not_let_another_user_remove_entries(both):
+    await fill_trash(both, 1)
+    parent, name = await both.one.place((await take(both.one))[0])
+    stranger = pb.Cred(uid=USER.uid + 1, enforce=True)
+    with pytest.raises(FsError, match="EACCES"):
+        await both.one.meta.change(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=stranger)))
