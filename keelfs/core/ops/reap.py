@@ -19,6 +19,8 @@ from keelfs.core.txn import WriteTxn
 
 #: From this many inodes on, looking for any lock at all costs less than looking for the locks of each.
 _MANY: Final = 16
+#: extents.work of a small file. Snapshots add little to that, so their slowdown counts only for the rest.
+_ONE_SLICE_WORK: Final = 4
 
 
 def apply(txn: WriteTxn, ctx: Context, op: Reap) -> Result:
@@ -36,7 +38,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Reap) -> Result:
         inode = codec.decode_inode(ino, value)
         slowdown = slowdown or preserving.slowdown(txn, inode.volume)
         left, _, more = inode_removal.shrink(txn, ctx, inode, max(op.chunk_limit // slowdown, 1), locked=locked)
-        work += more * slowdown + slowdown - 1  # saving an inode is work, even if it has no slices
+        work += max(more, slowdown - 1) + max(more - _ONE_SLICE_WORK, 0) * (slowdown - 1)
         if left is None:
             ctx.accounting.remove_inode(inode)
             removed += 1

@@ -24,10 +24,9 @@ from keelfs.core.data import extents, slices
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import acl_store, ancestors
 from keelfs.core.model import Inode, Usage
-from keelfs.core.snapshots import catalog, history
+from keelfs.core.snapshots import catalog, history, removal
 from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope, marks
 from keelfs.core.snapshots.history import History, SavedVersion, Span
-from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import merge
 
@@ -93,7 +92,10 @@ class Preserver:
         self._containing: dict[int, tuple[Span, ...]] = {0: ()}  # by directory; no operation can change this
         # No snapshot that needs anything saved has a higher number.
         self._newest = catalog.head(txn, volume, ANYWHERE).newest[0] if volume else self._last
-        self._charges: dict[tuple[int, int], Usage] = {}
+        self._charges: dict[tuple[int, int], list[Usage]] = {}
+        # These two hold for one operation, because the next may delete a snapshot.
+        self._newest_up_to: dict[tuple[int, int, int, int], int] = {}  # by volume, directory, scope and last number
+        self._is_removing: dict[int, bool] = {}  # removal.has_work, by volume
         self._notes = 0
 
     def get(self, key: bytes, /) -> bytes | None:
@@ -115,7 +117,7 @@ class Preserver:
     def _remember(self, key: bytes) -> None:
         replaced = self._before.replaced.setdefault(key[1:9], {})
         if key not in replaced:
-            replaced[key] = self.get(key)
+            replaced[key] = self._txn.get(key)
 
     def discard(self) -> None:
         """Save nothing for the last operation, so that its changes show in the snapshots too. A repair needs that."""
@@ -125,13 +127,15 @@ class Preserver:
     def save(self) -> Iterator[None]:
         """Save what snapshots need of the values that were replaced since the last call. Take all steps."""
         histories = self._histories
+        self._newest_up_to.clear()
+        self._is_removing.clear()
         for number, replaced in self._before.replaced.items():
             ino = int.from_bytes(number)
             for key, old in replaced.items():
                 if key[0] not in history.KINDS:
                     if key[:1] == keys.HISTORY:
                         histories.pop(ino, None)
-                elif (new := self.get(key)) != old:
+                elif histories.get(ino, True) is not None and (new := self._txn.get(key)) != old:  # None: in no snapshot
                     if ino not in histories:
                         histories[ino] = yield from self._updated(ino)
                     if (found := histories[ino]) is not None and _needs_saving(found, key, old, new):
@@ -139,8 +143,8 @@ class Preserver:
                         yield
         self._before.replaced.clear()
         while self._charges:
-            (volume, snapshot), more = self._charges.popitem()
-            catalog.charge(self._txn, volume, snapshot, more)
+            (volume, snapshot), weights = self._charges.popitem()
+            catalog.charge(self._txn, volume, snapshot, Usage(*map(sum, zip(*weights, strict=True))))
             yield
 
     # --- which snapshots contain an inode -----------------------------------------------------------------------------
@@ -154,25 +158,33 @@ class Preserver:
         first = max(catalog.first_number(codec.inode_version(value)), old.newest + 1 if old else 0)
         if first > self._newest:
             return old
-        inode = _decode_inode(ino, value)
+        inode = codec.decode_inode(ino, value)
         volume = inode.volume
+        spans: tuple[Span, ...] | None
         if inode.is_dir:
             spans = _EVERY if self._notes > _NOTES_MAX else (yield from self._of_directory(ino))
-        else:
-            spans = _inherited((yield from self._of_parents(inode)), inode.version, marks(inode))
+        elif not inode.parent or (spans := self._containing.get(inode.parent)) is None:
+            spans = yield from self._of_parents(inode)
         yield
-        if not (recent := _clipped(spans, first, self._last)):
+        recent = spans and _clipped(spans, first, self._last, 0 if inode.is_dir else marks(inode))
+        if not (added := {span: number for span in recent if (number := self._newest_in(volume, span))}):
             return old
-        if not (added := {span: number for span in recent if (number := history.newest_in(txn, volume, span))}):
-            return old
-        kept = [span for span in (old.spans if old else ()) if history.newest_in(txn, volume, span)]
-        new = History(volume, max(added.values()), inode.next_cookie, history.joined(txn, volume, [*kept, *added]))
+        kept = [span for span in (old.spans if old else ()) if self._newest_in(volume, span)]
+        spans = history.joined(txn, volume, [*kept, *added]) if kept or len(added) > 1 else tuple(added)
+        new = History(volume, max(added.values()), inode.next_cookie, spans)
         history.store(txn, ino, old, new)
-        self._save(keys.inode(ino), codec.encode_inode(self._with_own_acls(inode)), new)
+        self._save(keys.inode(ino), self._with_own_acls(inode) if inode.acl or inode.default_acl else value, new)
         for number in sorted({*added.values()} - {new.newest}):  # so that a diff finds the inode among its own snapshots
             history.note_change(txn, volume, keys.inode(ino), number)
             self._notes += inode.is_dir
         return new
+
+    def _newest_in(self, volume: int, span: Span) -> int:
+        """Like history.newest_in, with one search for all files of a run."""
+        key = volume, span.directory, span.scope, span.last
+        if (newest := self._newest_up_to.get(key)) is None:
+            newest = self._newest_up_to[key] = next(catalog.numbers(self._txn, *key), 0)
+        return newest if newest >= span.first else 0
 
     def _of_parents(self, inode: Inode) -> Generator[None, None, tuple[Span, ...]]:
         parents = list(islice(ancestors.parents_of(self._before, inode), _PARENTS_MAX + 1))
@@ -209,15 +221,23 @@ class Preserver:
     # --- saving -------------------------------------------------------------------------------------------------------
 
     def _save_once(self, key: bytes, old: bytes | None, of: History) -> None:
-        if history.find_version(self._txn, key, of.newest) is None:
+        if not self._is_saved(key, of):
             self._save(key, old, of)
             if old is not None and key[:1] == keys.CHUNK:
                 self._own_slices(old)
 
+    def _is_saved(self, key: bytes, of: History) -> bool:
+        """Whether the newest snapshot of a history reads a saved version of the key. Only a deleted snapshot can have one under
+        a higher number, which takes a search."""
+        if self._txn.get(keys.version(key, of.newest)) is not None:
+            return True
+        if of.volume not in self._is_removing:
+            self._is_removing[of.volume] = removal.has_work(self._txn, of.volume)
+        return self._is_removing[of.volume] and history.find_version(self._txn, key, of.newest) is not None
+
     def _save(self, key: bytes, value: bytes | None, of: History) -> None:
         history.save(self._txn, key, of.newest, SavedVersion(of.volume, value))
-        charged = self._charges.get((of.volume, of.newest), budgets.NOTHING)
-        self._charges[of.volume, of.newest] = budgets.plus(charged, history.weight(key, value))
+        self._charges.setdefault((of.volume, of.newest), []).append(history.weight(key, value))
 
     def _own_slices(self, chunk: bytes) -> None:
         """Make a saved chunk an owner of its slices, and put back the inline data and digests that the operation deleted."""
@@ -228,29 +248,23 @@ class Preserver:
             if (digests := before.get(key)) is not None and self.get(key) is None:
                 self._txn.put(key, digests)
 
-    def _with_own_acls(self, inode: Inode) -> Inode:
-        """The inode with its own references to its ACLs. An ACL that the operation deleted comes back under a new number."""
-        if not (inode.acl or inode.default_acl):
-            return inode
+    def _with_own_acls(self, inode: Inode) -> bytes:
+        """Encode the inode with its own references to its ACLs. One that the operation deleted returns under a new number."""
         access, default = [
             number and acl_store.use(self._txn, inode.volume, acl_store.kept(self._before, number).value)
             for number in (inode.acl, inode.default_acl)
         ]
-        return inode._replace(acl=access, default_acl=default)
+        return codec.encode_inode(inode._replace(acl=access, default_acl=default))
 
 
-def _clipped(spans: tuple[Span, ...], first: int, last: int = keys.U64_MAX) -> list[Span]:
+def _clipped(spans: tuple[Span, ...], first: int, last: int, flags: int) -> list[Span]:
+    """Those of the snapshots with numbers from `first` to `last` that do not leave out an inode with these flags."""
     return [
         Span(directory, scope, max(low, first), min(high, last))
         for directory, scope, low, high in spans
         if first <= high and low <= last and first <= last
+        if not flags or directory == ANYWHERE or not flags & LEFT_OUT[Scope(scope)]
     ]
-
-
-def _inherited(spans: tuple[Span, ...], version: int, flags: int) -> tuple[Span, ...]:
-    """Those snapshots of an inode's directories that contain the inode as it is now, with this version and these flags."""
-    clipped = _clipped(spans, catalog.first_number(version))
-    return tuple([one for one in clipped if one.directory == ANYWHERE or not flags & LEFT_OUT[Scope(one.scope)]])
 
 
 @lru_cache(1024)  # most log entries pass the same directories as the one before
@@ -262,7 +276,8 @@ def _of_child(
     own = [Span(ino, scope, 0, last) for scope, last in enumerate(newest) if last]
     above += tuple([span for span in own if span.scope == Scope.BACKUP])  # a backup can leave out even its own directory
     own = [span for span in own if span.scope != Scope.BACKUP]
-    return tuple(dict.fromkeys([*_inherited(above, version, flags), *own, *(history.decode(past).spans if past else ())]))
+    inherited = _clipped(above, catalog.first_number(version), keys.U64_MAX, flags)
+    return tuple(dict.fromkeys([*inherited, *own, *(history.decode(past).spans if past else ())]))
 
 
 def _needs_saving(of: History, key: bytes, old: bytes | None, new: bytes | None) -> bool:

@@ -46,6 +46,9 @@ class Stage(IntEnum):
     ORPHAN = 2
 
 
+_STAGES: Final = tuple(Stage)
+
+
 class Removal(NamedTuple):
     """A removal record. `turn` (its place in the queues) and `cookie` (its entry's) are set if KEPT. `accounts`: their keys."""
 
@@ -98,7 +101,7 @@ def encode_removal(one: Removal) -> bytes:
 
 
 def decode_removal(value: bytes) -> Removal:
-    if len(value) < _REMOVAL.size or value[0] != codec.VERSION or value[1] >= len(Stage):
+    if len(value) < _REMOVAL.size or value[0] != codec.VERSION or value[1] >= len(_STAGES):
         raise CorruptState("not a removal")
     _, stage, volume, turn, cookie, size, inodes = _REMOVAL.unpack_from(value)
     accounts, rest = [], value[_REMOVAL.size :]
@@ -108,7 +111,7 @@ def decode_removal(value: bytes) -> Removal:
             raise CorruptState("not the accounts of a removal")
         accounts.append(rest[:length])
         rest = rest[length:]
-    return Removal(Stage(stage), volume, turn, cookie, Usage(size, inodes), tuple(accounts))
+    return Removal(_STAGES[stage], volume, turn, cookie, Usage(size, inodes), tuple(accounts))
 
 
 def encode_budget(one: Budget) -> bytes:
@@ -196,9 +199,7 @@ def add(txn: WriteTxn, ino: int, one: Removal) -> None:
     payers = one.accounts if one.stage is Stage.KEPT else one.payers
     if one.stage is Stage.KEPT:
         ledger = keys.ledger(one.volume)
-        volume, kept, other, turns, _ = of_account(txn, ledger, one.volume)
-        one = Removal(Stage.KEPT, volume, turns + 1, *one[3:])
-        txn.put(keys.budget(ledger), encode_budget(Budget(volume, plus(kept, one.weight), other, one.turn)))
+        one = Removal(Stage.KEPT, one.volume, _count_in_volume(txn, one, ledger, 1), *one[3:])
         for account in (ledger, *payers):
             txn.put(keys.queued(account, one.turn), codec.encode_counter(ino))
     txn.put(keys.removal(ino), encode_removal(one))
@@ -208,11 +209,15 @@ def add(txn: WriteTxn, ino: int, one: Removal) -> None:
 def drop(txn: WriteTxn, ino: int) -> Removal | None:
     """Delete the record of an inode's removal, if it has one, and return it."""
     one = find(txn, ino)
-    if one is not None:
-        txn.delete(keys.removal(ino))
-        _count(txn, one, one.payers, one.weight, -1)
-        for account in one.payers if one.stage is Stage.KEPT else ():
+    if one is None:
+        return None
+    payers = one.accounts if one.stage is Stage.KEPT else one.payers
+    if one.stage is Stage.KEPT:
+        _count_in_volume(txn, one, ledger := keys.ledger(one.volume), -1)
+        for account in (ledger, *payers):
             txn.delete(keys.queued(account, one.turn))
+    txn.delete(keys.removal(ino))
+    _count(txn, one, payers, one.weight, -1)
     return one
 
 
@@ -226,6 +231,20 @@ def charge(txn: WriteTxn, volume: int, accounts: Iterable[bytes], weight: Usage,
     """Count what a snapshot keeps. It counts as an orphan does."""
     for account in accounts:
         _store(txn, account, of_account(txn, account, volume).plus_saved(weight, sign))
+
+
+def _count_in_volume(txn: WriteTxn, kept: Removal, ledger: bytes, sign: int) -> int:
+    """Count an entry that enters (1) or leaves (-1) a volume's trash, and return the last turn. Every removal does this, so it
+    builds no Budget."""
+    value = txn.get(key := keys.budget(ledger)) or encode_budget(Budget(kept.volume))
+    if len(value) != _BUDGET.size or value[0] != codec.VERSION:
+        raise CorruptState("not a volume's budget")
+    _, volume, size, inodes, *other, turns = _BUDGET.unpack(value)
+    size, inodes, turns = size + sign * kept.weight.bytes, inodes + sign * kept.weight.inodes, turns + (sign > 0)
+    if size < 0 or inodes < 0:
+        raise CorruptState(f"the trash would have {size} bytes and {inodes} inodes")
+    txn.put(key, _BUDGET.pack(codec.VERSION, volume, size, inodes, *other, turns))
+    return int(turns)
 
 
 def _count(txn: WriteTxn, one: Removal, accounts: Iterable[bytes], weight: Usage, sign: int) -> None:

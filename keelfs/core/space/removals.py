@@ -77,23 +77,24 @@ class Removals:
     def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...]) -> Inode:
         """Charge an inode that has entered the trash to its budgets instead of its owners. Returns the changed inode."""
         budgets.add(self._txn, inode.ino, Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts))
-        add(self._accounts.of(inode)[1:], cost_of(inode), -1)
-        fields: list[int] = [*inode]
-        fields[AT.flags] |= TRASHED
-        return inode_from(fields)
+        return self._set_trashed(inode, True)
 
     def release(self, inode: Inode) -> Inode:
         """Stop accounting for an inode as an entry of the trash, or as an orphan. Returns the changed inode."""
         budgets.drop(self._txn, inode.ino)
-        if not inode.flags & TRASHED:
-            return inode
-        add(self._accounts.of(inode)[1:], cost_of(inode), 1)
-        return inode._replace(flags=inode.flags & ~TRASHED)
+        return self._set_trashed(inode, False) if inode.flags & TRASHED else inode
+
+    def _set_trashed(self, inode: Inode, is_trashed: bool) -> Inode:
+        """Change the flag TRASHED, and take the inode from its owners' accounts or give it back."""
+        add(self._accounts.of(inode)[1:], cost_of(inode), -1 if is_trashed else 1)
+        fields: list[int] = [*inode]
+        fields[AT.flags] = inode.flags | TRASHED if is_trashed else inode.flags & ~TRASHED
+        return inode_from(fields)
 
     def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
         """Account for a new orphan, or the top of a detached tree, that was in `parent`. Returns the changed inode."""
-        if inode.flags & TRASHED and (removal := budgets.find(self._txn, inode.ino)) is not None:
-            accounts, inode = _directories(removal), self.release(inode)
+        if inode.flags & TRASHED and (removal := budgets.drop(self._txn, inode.ino)) is not None:
+            accounts, inode = _directories(removal), self._set_trashed(inode, False)
         else:
             accounts = self.limited_above(inode.volume, parent)
         if accounts or stage is Stage.LEAVING:
