@@ -221,6 +221,28 @@ def trash(place: Place) -> Check:
     return check
 
 
+def emptied_trash(place: Place) -> Check:
+    """Remove enough files from the trash for the mount to lease their directory there."""
+    labels = []
+    for number in range(16):
+        (path := place.here / f"emptied{number}").write_bytes(b"x" * 5000)
+        labels.append(f"-{path.stat().st_ino}-{path.name}")
+        path.unlink()
+
+    def entries(place: Place) -> list[Path]:
+        return [entry for entry in (place.stage.root / ".trash").glob("*/0/*") if entry.name.endswith(tuple(labels))]
+
+    kept = entries(place)
+    assert len(kept) == len(labels)
+    for entry in kept:
+        entry.unlink()
+
+    def check(place: Place) -> None:
+        assert not entries(place)
+
+    return check
+
+
 def restore(place: Place) -> Check:
     """`rm -r` of the whole place, and back. What is immutable stays, and its directory with it."""
     before = seen(place.here)
@@ -767,6 +789,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     large_attributes,
     hard_links,
     trash,
+    emptied_trash,
     access_list,
     default_list,
     inode_flags,
