@@ -34,8 +34,8 @@ FILE_SIZE_MAX: Final = 2**57
 DURABILITIES: Final = ("async", "dirsync", "sync")  # the mount options that a volume can impose
 BLOCK_BYTES: Final = 4 << 20  # unless the volume's settings give another size
 INLINE_MAX: Final = 64 << 10
-#: Inline slices lie within this many times `inline_bytes` from the start of a file, so that a file which is rewritten in small
-#: pieces cannot move into the metadata as a whole.
+#: Beyond this many times `inline_bytes` from the start of a file, clients commit inline slices only at its end, and a chunk has
+#: less room for them. So a file that is written in small pieces cannot move into the metadata as a whole.
 INLINE_REACH: Final = 16
 #: `SessionRecord.dormant` while the session's locks or results are being deleted in steps.
 CLOSING: Final = 2**32 - 1

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 CHUNK_BYTES: Final = 64 << 20
-#: Inline slices end within this many times `inline_bytes` from the start of a file; others are refused.
+#: Inline slices end within this many times `inline_bytes` from the start of a file, unless they were written at its end.
 INLINE_REACH: Final = 16
 
 

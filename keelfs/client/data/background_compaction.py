@@ -2,32 +2,41 @@
 
 Rules
  - Recording a commit costs only a few additions. A chunk is checked only after enough has been written to it: at once if it is
-   a lot, otherwise when the file is closed.
+   a lot, otherwise when the writes pause, or the file is closed.
+ - Small appends are not counted. The append that takes the file past a round size causes the check. So a log is checked equally
+   often, and by one mount at a time, however many mounts write it.
  - Chunks are compacted one at a time, at a limited rate, and not while the write buffer is full. Programs never wait for it.
  - Nothing depends on it. Errors are logged, and the chunk is left as it is until more is written or `keelfs compact` is run.
 """
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from keelfs.base.bounded import BoundedMap
-from keelfs.base.clock import Clock
+from keelfs.base.clock import Alarm, Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.attr import Attr
 from keelfs.client.blocks.fair_shares import COMPACTION, USER
-from keelfs.client.data.compaction import BY_ITSELF
+from keelfs.client.data.compaction import BY_ITSELF, SMALL_BYTES
 from keelfs.client.data.compactor import Compactor, Gain
-from keelfs.objects.slices import SliceToCommit
+from keelfs.objects.slices import CHUNK_BYTES, SliceToCommit
 
-#: Thresholds for a check while a file is being written, and after it is closed: extents written to a chunk, and bytes replaced.
+#: Thresholds for a check while a file is being written, and afterwards: small extents written to a chunk, and bytes replaced.
 EXTENTS_NOW: Final = 1024
-EXTENTS_CLOSED: Final = 128
+EXTENTS_PAUSED: Final = 16
 BYTES_NOW: Final = 64 << 20
 BYTES_CLOSED: Final = 4 << 20
+PAUSE_S: Final = 0.25
+#: A log is checked after about this many appends that are objects. Inline ones cost readers no request, so more may gather.
+_APPENDS: Final = 8
+_INLINE_APPENDS: Final = 256
+_INLINE_BYTES: Final = 64 << 10
 
 FILES_MAX: Final = 4096
 CHUNKS_MAX: Final = 4096
@@ -54,51 +63,88 @@ class CompactedFiles(Protocol):
 
 
 class BackgroundCompaction:
-    def __init__(self, path: CompactedFiles, clock: Clock) -> None:
+    def __init__(self, path: CompactedFiles, clock: Clock, inline_bytes: int) -> None:
+        self._inline_bytes = inline_bytes
         self._path = path
         self._clock = clock
         self._files: BoundedMap[int, _Written] = BoundedMap(FILES_MAX)  # in the order of first writing
+        self._writing: dict[int, bool] = {}  # by inode: whether it was written since the last alarm
+        self._alarm = Alarm(self._check_paused, clock)
+        self._forbidden: BoundedMap[int, None] = BoundedMap(FILES_MAX)  # inodes; each attempt would copy more in vain
         self._due: dict[tuple[int, int], None] = {}
         self._compactor: Compactor | None = None
         self._tasks = BackgroundTasks()
         self.gain = Gain()
 
-    def written(self, ino: int, slices: Sequence[SliceToCommit], replaced_bytes: int) -> None:
-        """Count committed slices and the bytes that they replaced, and consider a compaction if there are many."""
-        if not replaced_bytes and slices[0].data:
+    def written(self, attr: Attr, slices: Sequence[SliceToCommit], replaced_bytes: int, moved: bool) -> None:
+        """Count committed slices and the bytes that they replaced, and consider a compaction if there are many. `moved`: they
+        were appended at another position than they say."""
+        first, last = slices[0], slices[-1]
+        start = first.chunk * CHUNK_BYTES + first.pos
+        if first.data and not (start or replaced_bytes or moved):
             return  # a small file: the most frequent case, with nothing to gain
+        ino, size, length = attr.ino, attr.fields.size, sum([new.length for new in slices])
+        is_inline = all(0 < len(new.data) <= self._inline_bytes for new in slices)
+        if not replaced_bytes and length < SMALL_BYTES and (moved or start + length == size):
+            self._appended(ino, size, length, is_inline)
+            return
+        if is_inline and size <= _INLINE_BYTES:
+            return
         file = self._files.get(ino)
         if file is None:
             self._files.put(ino, file := _Written())
         file.replaced_bytes += replaced_bytes
         extents = file.extents
         for one in slices:
-            extents[one.chunk] = extents.get(one.chunk, 0) + 1
-        if extents[slices[-1].chunk] >= EXTENTS_NOW or file.replaced_bytes >= BYTES_NOW:
+            extents[one.chunk] = extents.get(one.chunk, 0) + (one.length < SMALL_BYTES)
+        self._writing[ino] = True
+        if not self._alarm.is_set:
+            self._alarm.set(PAUSE_S)
+        if extents[last.chunk] >= EXTENTS_NOW or file.replaced_bytes >= BYTES_NOW:
             self._look(ino, file, EXTENTS_NOW, BYTES_NOW)
 
     def closed(self, ino: int) -> None:
         """Consider compacting a file that is no longer open on this mount."""
         file = self._files.get(ino)
         if file is not None:
-            self._look(ino, file, EXTENTS_CLOSED, BYTES_CLOSED)
+            self._look(ino, file, EXTENTS_NOW, BYTES_CLOSED)
 
     async def close(self) -> None:
         """Stop. The compaction under way may or may not take effect; both are correct."""
+        self._alarm.close()
         await self._tasks.close()
+
+    def _appended(self, ino: int, size: int, length: int, is_inline: bool) -> None:
+        """Queue a chunk if the file's last `length` bytes have reached a multiple of a power of two that suits their length."""
+        interval = max(_APPENDS * length, min(_INLINE_APPENDS * length, _INLINE_BYTES) if is_inline else 0)
+        if size % (1 << (interval - 1).bit_length()) < length:
+            self._queue(ino, (size - length) // CHUNK_BYTES)
+
+    def _check_paused(self) -> None:
+        writing, self._writing = self._writing, {}
+        for ino, was_written in writing.items():
+            if was_written:
+                self._writing[ino] = False
+            elif (file := self._files.get(ino)) is not None:
+                self._look(ino, file, EXTENTS_PAUSED, BYTES_NOW)
+        if self._writing:
+            self._alarm.set(PAUSE_S)
 
     def _look(self, ino: int, file: _Written, extents: int, replaced_bytes: int) -> None:
         """Queue chunks that may be worth compacting, and reset their counters."""
         everything = file.replaced_bytes >= replaced_bytes
         for chunk in [chunk for chunk, count in file.extents.items() if everything or count >= extents]:
             del file.extents[chunk]
-            if len(self._due) < CHUNKS_MAX:
-                self._due[ino, chunk] = None
+            self._queue(ino, chunk)
         if everything:
             file.replaced_bytes = 0
         if not file.extents:
             del self._files[ino]
-        if self._due and not self._tasks.is_busy:
+
+    def _queue(self, ino: int, chunk: int) -> None:
+        if len(self._due) < CHUNKS_MAX and ino not in self._forbidden:
+            self._due[ino, chunk] = None
+        if not self._tasks.is_busy:
             self._tasks.start(self._work(), name="compaction")
 
     async def _work(self) -> None:
@@ -113,6 +159,8 @@ class BackgroundCompaction:
                 gain = await self._compactor.compact(ino, chunk, BY_ITSELF)
             except FsError as error:
                 _log.info("a chunk was not compacted", ino=ino, chunk=chunk, why=str(error))
+                if error.errno == errno.EPERM:
+                    self._forbidden.put(ino, None)
                 continue
             except Exception:
                 _log.exception("compaction has failed", ino=ino, chunk=chunk)

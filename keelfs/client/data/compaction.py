@@ -29,11 +29,15 @@ EXTENTS_MAX: Final = 4096
 _CROWDED_EXTENTS: Final = 6000
 _CROWDED_SLICES: Final = 1000
 #: `relief` leaves longer extents where they are. A chunk has too few of them to be crowded.
-_SMALL_BYTES: Final = 128 << 10
+SMALL_BYTES: Final = 128 << 10
 _RECORD: Final = struct.Struct(">IIQII")
 _INLINE: Final = 1 << 31
 #: Inline extents cost readers little: this many count as one extent.
 _INLINE_PER_EXTENT: Final = 16
+#: `merge` needs this many slices, each smaller than _MERGED_BYTES. Inline data counts as one for each _INLINE_SLICE_BYTES.
+_MERGED_MIN: Final = 4
+_MERGED_BYTES: Final = 1 << 20
+_INLINE_SLICE_BYTES: Final = 8 << 10
 
 
 class Worth(NamedTuple):
@@ -48,7 +52,7 @@ class Worth(NamedTuple):
 
 #: Thresholds for compaction on request, and for a mount's background compaction.
 ASKED: Final = Worth(1, 1 << 26, 1, 0.0)
-BY_ITSELF: Final = Worth(128, 32 << 10, 4 << 20, 0.5)
+BY_ITSELF: Final = Worth(512, 32 << 10, 4 << 20, 0.5)
 
 
 class Range(NamedTuple):
@@ -96,13 +100,37 @@ def plan(
     return None
 
 
+def merge(extents: Sequence[SliceExtent], extents_max: int, fixed: Container[int] = ()) -> CompactionPlan | None:
+    """Plan to merge the smallest slices of a chunk's last `extents_max` extents. None: they are too few.
+
+    A slice takes part only if the smaller ones together have half its size. So each copy takes a byte to a slice that is at
+    least 1.5 times as large, and both the copies of a byte and the small slices that remain are logarithmic in number."""
+    part, elsewhere = extents[-extents_max:], {extent.slice for extent in extents[:-extents_max]} | {ZEROS}
+    live: Counter[int] = Counter()
+    for extent in part:
+        if extent.slice not in elsewhere and extent.slice not in fixed:
+            live[extent.slice] += extent.length
+    smaller_bytes = largest = 0
+    for size in sorted(live.values()):
+        if size <= 2 * smaller_bytes and size < _MERGED_BYTES:
+            largest = size
+        smaller_bytes += size
+    moved = [extent for extent in part if 0 < live[extent.slice] <= largest]
+    stored = {extent.slice for extent in moved if not extent.inline}
+    inline = [extent.length for extent in moved if extent.inline]
+    if len(stored) + len(inline) // _INLINE_PER_EXTENT + sum(inline) // _INLINE_SLICE_BYTES < _MERGED_MIN:
+        return None
+    seen = [extent for extent in part if moved[0].pos <= extent.pos <= moved[-1].pos]
+    return CompactionPlan(_ranges(moved, 0), seen, len(stored), 0)
+
+
 def relief(extents: Sequence[SliceExtent], extents_max: int, fixed: Container[int] = ()) -> CompactionPlan | None:
     """Plan to make room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves
     too many extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be
     done. `fixed`: slices that must not be copied."""
 
     def may_copy(one: SliceExtent) -> bool:
-        return one.length < _SMALL_BYTES and one.slice not in fixed
+        return one.length < SMALL_BYTES and one.slice not in fixed
 
     is_long = len(extents) > _CROWDED_EXTENTS
     if not is_long and len({one.slice for one in extents}) <= _CROWDED_SLICES:

@@ -70,10 +70,15 @@ class Compactor:
         while True:
             known = await self._service.read_with_owners(ino, chunk)
             plan = compaction.plan(known.extents, self._block_bytes, worth, extents_max, known.owners, known.classes)
+            is_last = plan is None  # a busy log would always have more to merge
+            if is_last and worth is compaction.BY_ITSELF:
+                plan = compaction.merge(known.extents, extents_max, known.classes)
             if plan is None:
                 return gain
             try:
                 gain = gain.plus(await self._execute(ino, chunk, plan, known))
+                if is_last:
+                    return gain
                 tries = 0
             except (Refusal, ObjectMissing) as error:
                 changed = isinstance(error, ObjectMissing) or error.errno == errno.EAGAIN

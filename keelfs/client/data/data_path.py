@@ -81,7 +81,7 @@ class StoreDataPath:
             store, settings, self._clock, self._missed, cache=cache, group=group, urls=urls, workers=threads, shares=shares
         )
         self.compacts = True  # in the background
-        self._compaction = BackgroundCompaction(self, self._clock)
+        self._compaction = BackgroundCompaction(self, self._clock, settings.inline_bytes)
         self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._relieve, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
@@ -171,7 +171,7 @@ class StoreDataPath:
 
     def _committed(self, attr: Attr, slices: Sequence[SliceToCommit], replaced_bytes: int, moved: bool) -> None:
         if self.compacts:
-            self._compaction.written(attr.ino, slices, replaced_bytes)
+            self._compaction.written(attr, slices, replaced_bytes, moved)
         if self.on_commit is not None:
             self.on_commit(attr, moved)
 

@@ -48,6 +48,7 @@ class DirtyFile:
         self.ready: list[tuple[Carrier, int]] = []
         self.end = 0  # offset in the file after the last dirty byte
         self.tail: int | None = None  # offset of the first appended byte; None: nothing was appended
+        self.committed_end = 0  # the size of the file when the last flush began
 
     def __bool__(self) -> bool:
         return bool(self._open or self._closed)
@@ -221,7 +222,12 @@ class DirtyFile:
         self.ready.append((pack, 0))
 
     def _may_be_inline(self, extent: DirtyExtent) -> bool:
-        return not extent.chunk and extent.length <= self._inline_bytes and extent.end <= INLINE_REACH * self._inline_bytes
+        """Whether the extent is small, and is near the start of the file or continues it, like a line of a log."""
+        if extent.length > self._inline_bytes:
+            return False
+        base = extent.chunk * CHUNK_BYTES
+        continues = extent.appended or base + extent.pos == self.committed_end
+        return continues or base + extent.end <= INLINE_REACH * self._inline_bytes
 
     def _freeze(self, extent: DirtyExtent, upto: int) -> None:
         first = -(-extent.frozen // self._block_bytes)

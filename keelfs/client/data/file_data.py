@@ -221,7 +221,10 @@ class StoredFile:
         small = self._small
         if small is not None and not small.data:
             return None
-        return (small and self._commit_small(small)) or await self._writer.flush()
+        if small is not None and (attr := self._commit_small(small)) is not None:
+            return attr
+        self._writer.dirty.committed_end = self._committed.size
+        return await self._writer.flush()
 
     def _commit_small(self, small: SmallWrites) -> Attr | None:
         """Commit small writes locally; None if the commit would have to wait, or is refused."""
@@ -309,8 +312,9 @@ class StoredFile:
         self._committed.drop(self._committed.version)
 
     def _committed_now(self, attr: Attr, slices: Sequence[SliceToCommit], moved: bool) -> None:
+        is_append = moved or slices[0].chunk * CHUNK_BYTES + slices[0].pos == self._committed.size
         replaced = sum([one.length for one in slices]) - self._committed.apply_commit(attr)
-        self._hooks.committed(attr, slices, max(replaced, 0), moved)
+        self._hooks.committed(attr, slices, 0 if is_append else max(replaced, 0), moved)  # `replaced` is rounded
 
 
 def _kinds(committed: CommittedData, dirty: DirtyFile, chunk: int, pos: int, end: int) -> Iterator[tuple[int, bool]]:

@@ -368,7 +368,7 @@ class Writer:
     async def _remedy(self, number: int, batch: Sequence[DirtyExtent], *, append: bool) -> bool:
         """Remove the cause of a commit's refusal. False: there is no remedy."""
         if number == errno.EOPNOTSUPP and any(extent.is_inline for extent in batch):
-            # The data cannot be inline after all: the lease has ended, or the file is longer than this mount knew.
+            # The data cannot be inline after all: the lease has ended, or the chunk has too much inline data.
             self.dirty.put_in_objects(batch)
             self._submit()
             await self._durable(batch)

@@ -6,9 +6,10 @@ of a chunk, because small writes share an object. Slice 0 makes a hole; a hole a
 writes, since a client has them open. Immutable files do not (EPERM), even through descriptors opened before.
 
 With `append`, the first slice begins at the end of the file. The client places it at the end it knows; if others have changed
-the size since, all slices move by the difference. A slice that then crosses the end of a chunk is in both chunks. Inline slices
-may thereby lie beyond the part of the file meant for them, up to INLINE_CHUNK_MAX bytes per chunk (EOPNOTSUPP: write them to
-objects).
+the size since, all slices move by the difference. A slice that then crosses the end of a chunk is in both chunks.
+
+Inline slices that have moved, or lie beyond INLINE_REACH, may fill a chunk up to INLINE_CHUNK_MAX inline bytes (EOPNOTSUPP:
+write them to objects).
 
 A pack is a slice that holds the data of several files. The first commit of a pack is an ordinary one. The others set `joins`,
 and their chunk becomes a further owner. EINVAL unless the pack has an owner, and the bytes follow all that were committed.
@@ -94,7 +95,9 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     before = _chunks(txn, inode, slices)
     laid = _lay(before, inode.size, slices)
     if laid.inline and inode.allocated:  # a first commit is within both limits
-        _require_inline_capacity(laid, SPILL_CHUNK_MAX if op.spills or slices is op.slices else INLINE_CHUNK_MAX)
+        end = max([new.chunk * CHUNK_BYTES + new.pos + new.length for new in slices if new.data])
+        is_near = slices is op.slices and end <= INLINE_REACH * settings.inline_bytes
+        _require_inline_capacity(laid, SPILL_CHUNK_MAX if op.spills or is_near else INLINE_CHUNK_MAX)
     gained = _further_owners(before, slices) if joined or slices is not op.slices else ()
     mtime_ns = op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0  # the clock may have been corrected since the write
     decided = contents.prepare(txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=mtime_ns)
@@ -188,20 +191,20 @@ def _require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[SliceUse],
 def _require_inline_limits(
     txn: ReadTxn, slices: Sequence[NewSlice], volume: int, settings: StateSettings, spills: bool
 ) -> None:
-    """Raise EINVAL for inline slices that are too large or too far into the file."""
-    each, left, reach = settings.inline_bytes, INLINE_MAX, INLINE_REACH * settings.inline_bytes
+    """Raise EINVAL for inline slices that are too large, and for spills too far into the file."""
+    each, left = settings.inline_bytes, INLINE_MAX
     if spills:
         if not each and not encoding.accepts_spills(txn, volume):
             raise FsError(errno.EINVAL, "the volume keeps no data in the metadata: its inline_bytes is 0")
-        each = left = reach = SPILL_MAX
+        each = left = SPILL_MAX
     for new in slices:
         if not new.data:
             continue
         left -= len(new.data)
         if len(new.data) != new.size or new.size > each or left < 0 or new.joins:
             raise FsError(errno.EINVAL, f"slice {new.slice}: {len(new.data)} inline bytes of {new.size} are not allowed")
-        if new.chunk or new.pos + new.length > reach:
-            raise FsError(errno.EINVAL, f"slice {new.slice}: inline bytes are for the start of a file only")
+        if spills and (new.chunk or new.pos + new.length > SPILL_MAX):
+            raise FsError(errno.EINVAL, f"slice {new.slice}: spills are for the start of a file only")
 
 
 def _moved_to_end(slices: tuple[NewSlice, ...], size: int) -> tuple[NewSlice, ...]:

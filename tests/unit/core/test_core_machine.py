@@ -16,7 +16,7 @@ from keelfs.core import entry as e
 from keelfs.core import machine, reads
 from keelfs.core.entry import Cred, Entry, Item, Result
 from keelfs.core.errors import FsError
-from keelfs.core.model import CHUNK_BYTES, INLINE_REACH, Extent
+from keelfs.core.model import CHUNK_BYTES, Extent
 from keelfs.metaserver.replica import tree_dump
 from tests.kit import acl_text
 from tests.kit.budget import Budget
@@ -183,8 +183,7 @@ class CoreBesideModel(RuleBasedStateMachine):
         if what != "hole":
             slice_id = self.next_slice
             self.next_slice += 1
-        near = at + length <= INLINE_REACH * 4096
-        new = e.NewSlice(chunk, pos, slice_id, length, 0, length, b"i" * length if what == "inline" and near else b"")
+        new = e.NewSlice(chunk, pos, slice_id, length, 0, length, b"i" * length if what == "inline" else b"")
         op = e.CommitSlices(node.ino, (new,), 0, False)
         self.both(op, lambda now: self.tree.write(node, at, length, slice_id, now))
 
@@ -196,8 +195,7 @@ class CoreBesideModel(RuleBasedStateMachine):
         length = min(length, CHUNK_BYTES - pos)
         slice_id = self.next_slice
         self.next_slice += 1
-        near = believed + length <= INLINE_REACH * 4096
-        new = e.NewSlice(chunk, pos, slice_id, length, 0, length, b"i" * length if inline and near else b"")
+        new = e.NewSlice(chunk, pos, slice_id, length, 0, length, b"i" * length if inline else b"")
         op = e.CommitSlices(node.ino, (new,), 0, False, append=True)
         self.both(op, lambda now: self.tree.write(node, node.size, length, slice_id, now))
 

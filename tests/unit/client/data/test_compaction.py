@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data import compaction
-from keelfs.client.data.background_compaction import EXTENTS_CLOSED
+from keelfs.client.data.background_compaction import EXTENTS_PAUSED, PAUSE_S
 from keelfs.client.data.compaction import ASKED, BY_ITSELF, Range, plan
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.core.model import CHUNK_SLICES_MAX, EXTENTS_MAX, Extent
@@ -59,7 +59,7 @@ def test_large_extents_of_living_slices_stay() -> None:
 
 def test_a_mount_does_by_itself_only_what_pays() -> None:
     few = row(*((10 * n, 10, n + 1, 10) for n in range(20)))
-    many = row(*((10 * n, 10, n + 1, 10) for n in range(200)))
+    many = row(*((10 * n, 10, n + 1, 10) for n in range(300)))
     assert plan(few, BLOCK, ASKED) is not None
     assert plan(few, BLOCK, BY_ITSELF) is None
     assert plan(many, BLOCK, BY_ITSELF) is not None
@@ -173,18 +173,19 @@ async def test_a_copy_whose_commit_had_no_clear_answer_stays() -> None:
 
 
 @pytest.mark.full
-async def test_a_file_written_in_many_extents_is_compacted_after_close() -> None:
+async def test_a_file_written_in_many_extents_is_compacted_in_a_pause() -> None:
     """By the mount itself, at a bounded rate, and a reader with the old map goes on."""
     world = World()
-    ranges = [(n * 2000, 1400) for n in range(EXTENTS_CLOSED)] + [(n * 2000 + 1400, 600) for n in range(EXTENTS_CLOSED)]
+    ranges = [(n * 2000, 1400) for n in range(EXTENTS_PAUSED)] + [(n * 2000 + 1400, 600) for n in range(EXTENTS_PAUSED)]
     reader = StoreDataPath(world.store, world.service, SETTINGS, clock=world.clock, threads=world.threads)
-    await world.write(*ranges[:EXTENTS_CLOSED])
+    await world.write(*ranges[:EXTENTS_PAUSED])
     before = bytes(world.content)
     file = reader.file(world.service.attr())
     first = file.read(0, 10)
     assert not isinstance(first, list | tuple)
     await pump(first, world.threads)
-    await world.write(*ranges[EXTENTS_CLOSED:])
+    await world.write(*ranges[EXTENTS_PAUSED:])
+    world.clock.advance(2 * PAUSE_S)
 
     async def compacted() -> None:
         while len(world.service.extents()) > 1:  # noqa: ASYNC110  # the world of a test has no event for it
