@@ -446,8 +446,7 @@ def _sound(pairs: Iterator[tuple[bytes, bytes]], decode: Callable[[bytes, bytes]
 
 def lock_in_the_way(txn: ReadTxn, ino: int, kind: int, wanted: Lock) -> Lock | None:
     """The lowest lock that blocks `wanted`, as for fcntl(F_GETLK). None if it would be granted."""
-    blockers = lock_table.load(txn, ino, kind).blockers(wanted)
-    return blockers[0] if blockers else None
+    return next(lock_table.load(txn, ino, kind).blockers(wanted), None)
 
 
 def waits_for_lock(txn: ReadTxn, session: int, seq: int) -> bool:

@@ -1,57 +1,57 @@
 """Stores file locks: one set per inode and kind, an index by session, one by waiting request, and each session's count.
 
-Every change goes through `store`, which keeps them consistent (I25) and grants waiting requests that are no longer
-blocked. Thanks to the index, ending a session costs only as much as the locks it held, not a scan of all locks.
+Every change goes through `store`, which keeps them consistent (I25). Thanks to the index, ending a session costs only as much
+as the locks it held, not a scan of all locks.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, Granted
-from keelfs.core.lock.locks import Lock, LockOwner, LockSet, closes_a_circle, decode, encode
+from keelfs.core.lock.locks import Lock, LockOwner, LockSet, StoredLocks, Waiter, closes_a_circle
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-NO_LOCKS = LockSet()
 #: The work of one step, in locks. An inode's set is as much as _SET_WORK locks besides its own.
 STEP_WORK: Final = 2048
 _SET_WORK: Final = 8
 #: The search for a deadlock ends after it has read this many locks and waiting requests.
 _SEARCH_MAX: Final = 8192
+#: If a session locks no more files than this, a look at them may show that the search is needless.
+_FILES_FEW: Final = 8
 
 
-def load(txn: ReadTxn, ino: int, kind: int) -> LockSet:
-    value = txn.get(keys.locks(ino, kind))
-    return NO_LOCKS if value is None else decode(value)
+def load(txn: ReadTxn, ino: int, kind: int) -> StoredLocks:
+    return StoredLocks(txn.get(keys.locks(ino, kind)))
 
 
-def store(txn: WriteTxn, ino: int, kind: int, before: LockSet, after: LockSet) -> Granted:
-    """Replace `before` by `after`, after granting the waiting requests that are free. Returns the granted ones as (session,
-    seq)."""
-    after, granted = after.granted()
-    if after.held:
-        txn.put(keys.locks(ino, kind), encode(after))
+def store(txn: WriteTxn, ino: int, kind: int, locks: StoredLocks, granted: Sequence[Waiter] = ()) -> Granted:
+    """Store what has changed since `load`. Returns the `granted` requests as (session, seq)."""
+    if not locks.counts:
+        return ()
+    if locks.held:
+        txn.put(keys.locks(ino, kind), locks.encoded())
     else:
         txn.delete(keys.locks(ino, kind))
-    sessions_before, sessions = before.by_session(), after.by_session()
-    for session in sorted({session for session, _ in sessions.items() ^ sessions_before.items()}):
-        if not sessions_before[session]:
+    for session, more in sorted(locks.counts.items()):
+        if not more:
+            continue
+        if more > 0:
             txn.put(keys.locked_by(session, ino, kind), codec.MARK)
-        elif not sessions[session]:
+        elif not locks.held.has(session) and not locks.waiters.has(session):
             txn.delete(keys.locked_by(session, ino, kind))
-        if (total := count(txn, session) + sessions[session] - sessions_before[session]) > 0:
+        if (total := count(txn, session) + more) > 0:
             txn.put(keys.lock_count(session), codec.encode_counter(total))
         else:
             txn.delete(keys.lock_count(session))
-    waits_before = {(one.lock.session, one.seq): one.lock for one in before.waiters}
-    waits = {(one.lock.session, one.seq): one.lock for one in after.waiters}
-    for (session, seq), lock in waits.items():
-        if (session, seq) not in waits_before:
-            txn.put(keys.lock_wait(session, seq), codec.encode_lock_wait(codec.LockWait(ino, kind, lock.owner)))
-    for session, seq in waits_before.keys() - waits.keys():
-        txn.delete(keys.lock_wait(session, seq))
+    for seq, lock in locks.queued:
+        txn.put(keys.lock_wait(lock.session, seq), codec.encode_lock_wait(codec.LockWait(ino, kind, lock.owner)))
+    for seq, lock in locks.dequeued:
+        txn.delete(keys.lock_wait(lock.session, seq))
     return tuple([(one.lock.session, one.seq) for one in granted])
 
 
@@ -61,8 +61,11 @@ def wait(txn: ReadTxn, session: int, seq: int) -> codec.LockWait | None:
     return None if value is None else codec.decode_lock_wait(value)
 
 
-def deadlock(txn: ReadTxn, kind: int, wanted: Lock, blockers: list[Lock]) -> bool:
+def deadlock(txn: ReadTxn, kind: int, wanted: Lock, blockers: Iterable[Lock]) -> bool:
     """Whether waiting for `blockers` would be a deadlock for `wanted`. Owners that are not processes do not count."""
+    files = [keys.number_at(key, 9) for key, _ in islice(txn.scan(keys.locked_bys(wanted.session)), _FILES_FEW + 1)]
+    if len(files) <= _FILES_FEW and not any(load(txn, ino, kind).held.has(*wanted.who) for ino in files):
+        return False  # nobody waits for an owner that holds nothing
     left = _SEARCH_MAX
 
     def waits_of(owner: LockOwner) -> list[list[Lock]]:
@@ -73,7 +76,7 @@ def deadlock(txn: ReadTxn, kind: int, wanted: Lock, blockers: list[Lock]) -> boo
                 break
             ino, of_kind, number = codec.decode_lock_wait(value)
             if number == owner.number and of_kind == kind:
-                locks = load(txn, ino, kind)
+                locks = load(txn, ino, kind).decoded()
                 waiting = [one.lock for one in locks.waiters if one.lock.who == owner and one.lock.pid]
                 found += [locks.blockers(lock) for lock in waiting]
                 left -= len(locks.waiters) + len(locks.held) * (1 + len(waiting))
@@ -98,9 +101,9 @@ def drop_session(txn: WriteTxn, session: int) -> tuple[Granted, int]:
             break
         ino, kind = keys.number_at(key, 9), key[17]
         locks = load(txn, ino, kind)
-        granted += store(txn, ino, kind, locks, locks.without(session))
-        txn.delete(key)  # also if the index is damaged, so that the steps end
         work += _SET_WORK + len(locks.held) + _SET_WORK * len(locks.waiters)
+        granted += store(txn, ino, kind, locks, locks.rebuild(partial(LockSet.without, session=session)))
+        txn.delete(key)  # also if the index is damaged, so that the steps end
     return tuple(granted), work
 
 
@@ -109,8 +112,8 @@ def drop_inode(txn: WriteTxn, ino: int) -> int:
     released. Returns their number."""
     dropped = 0
     for kind in (LOCK_RECORD, LOCK_FLOCK):
-        locks = load(txn, ino, kind)
-        if locks.held:
-            store(txn, ino, kind, locks, NO_LOCKS)
+        if (value := txn.get(keys.locks(ino, kind))) is not None:
+            locks = StoredLocks(value)
             dropped += len(locks.held) + len(locks.waiters)
+            store(txn, ino, kind, locks, locks.rebuild(lambda _: LockSet()))
     return dropped

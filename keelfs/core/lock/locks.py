@@ -1,4 +1,4 @@
-"""The locks of one inode and kind: held ranges and waiting requests. Pure values; lock_table.py stores them.
+"""The locks of one inode and kind: held ranges and waiting requests. lock_table.py stores them.
 
 Rules
  - A range is first..last, inclusive, at most 0..LAST. An owner is (session, number) and never conflicts with itself.
@@ -16,8 +16,8 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from itertools import accumulate, chain
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate, chain, compress, filterfalse, takewhile
 from operator import attrgetter, or_
 from typing import Final, NamedTuple
 
@@ -40,6 +40,9 @@ _VERSION: Final = 1
 _HEAD: Final = struct.Struct(">BHH")  # version, held, waiters
 _LOCK: Final = struct.Struct(">QQBQQI")
 _WAITER: Final = struct.Struct(">QQBQQIQ")
+_TYPE_AT: Final = 16
+#: After a release, this many waiting requests are checked one by one. More are cheaper to check all at once.
+_TRIED_MAX: Final = 8
 
 
 class LockOwner(NamedTuple):
@@ -92,13 +95,6 @@ class LockSet(NamedTuple):
     def set(self, wanted: Lock) -> LockSet:
         """Take, change or release (F_UNLCK) a lock for its owner. Nothing may block it."""
         return self._replace(held=_replaced(self.held, wanted))
-
-    def queue(self, seq: int, wanted: Lock) -> LockSet:
-        return self._replace(waiters=(*self.waiters, Waiter(seq, wanted)))
-
-    def cancel(self, session: int, seq: int) -> LockSet:
-        """Remove a waiting request. This grants nothing, because waiting requests do not block others."""
-        return self._replace(waiters=tuple([one for one in self.waiters if (one.lock.session, one.seq) != (session, seq)]))
 
     def without(self, session: int) -> LockSet:
         """The set without the session's locks and waiting requests."""
@@ -204,7 +200,7 @@ def _by_range(lock: Lock) -> tuple[int, int, int, int]:
     return lock.first, lock.last, lock.session, lock.owner
 
 
-def closes_a_circle(who: LockOwner, blockers: list[Lock], waits_of: Callable[[LockOwner], list[list[Lock]]]) -> bool:
+def closes_a_circle(who: LockOwner, blockers: Iterable[Lock], waits_of: Callable[[LockOwner], list[list[Lock]]]) -> bool:
     """Whether the owners that block `who` wait, directly or indirectly, for `who`. `waits_of` returns, for each waiting request
     of an owner, the locks that block it."""
     seen: set[LockOwner] = set()
@@ -228,14 +224,168 @@ def encode(locks: LockSet) -> bytes:
     return b"".join([head, *held, *[_WAITER.pack(*one.lock, one.seq) for one in locks.waiters]])
 
 
-def decode(value: bytes) -> LockSet:
+def _split(value: bytes) -> tuple[bytes, bytes]:
+    """The records of the held locks, and those of the waiting requests."""
     if len(value) < _HEAD.size or value[0] != _VERSION:
         raise CorruptState(f"locks: {len(value)} bytes that start with {value[:16].hex()}")
     _, held, waiters = _HEAD.unpack_from(value)
     middle = _HEAD.size + held * _LOCK.size
     if len(value) != middle + waiters * _WAITER.size or not held:
         raise CorruptState(f"locks: {len(value)} bytes for {held} locks and {waiters} waiters")
-    view = memoryview(value)
-    found = [Lock(*fields) for fields in _LOCK.iter_unpack(view[_HEAD.size : middle])]
-    waiting = [Waiter(fields[-1], Lock(*fields[:-1])) for fields in _WAITER.iter_unpack(view[middle:])]
-    return LockSet(tuple(found), tuple(waiting))
+    return value[_HEAD.size : middle], value[middle:]
+
+
+def decode(value: bytes) -> LockSet:
+    return StoredLocks(value).decoded()
+
+
+class _Records:
+    """Records of one layout that begin like a lock. They are searched as bytes."""
+
+    def __init__(self, layout: struct.Struct, data: bytes) -> None:
+        self.data = bytearray(data)
+        self._size = layout.size
+
+    def __len__(self) -> int:
+        return len(self.data) // self._size
+
+    def __getitem__(self, index: int) -> Lock:
+        return Lock._make(_LOCK.unpack_from(self.data, index * self._size))
+
+    def pop(self, index: int) -> bytearray:
+        place = slice(index * self._size, (index + 1) * self._size)
+        record, self.data[place] = self.data[place], b""
+        return record
+
+    def types(self) -> bytearray:
+        return self.data[_TYPE_AT :: self._size]
+
+    def owners(self, type_: int) -> Iterator[tuple[bytes]]:
+        """The encoded owners of the records of one type."""
+        owners = struct.iter_unpack(f"{_TYPE_AT}s{self._size - _TYPE_AT}x", bytes(self.data))
+        return compress(owners, map(type_.__eq__, self.types()))
+
+    def find(self, *owner: int, below: int | None = None) -> Iterator[int]:
+        """The indexes of the records of a session, or of one of its owners, from `below` downwards."""
+        wanted = struct.pack(f">{len(owner)}Q", *owner)
+        end = len(self.data) if below is None else below * self._size
+        while (at := self.data.rfind(wanted, 0, end)) >= 0:
+            if not at % self._size:
+                yield at // self._size
+            end = max((at - 1) // self._size * self._size + len(wanted), 0)
+
+    def has(self, *owner: int) -> bool:
+        """Whether a session, or one of its owners, has a record."""
+        return next(self.find(*owner), None) is not None
+
+    def overlapping(self, first: int, last: int, start: int, stop: int) -> Iterator[int]:
+        """The indexes from `start` to `stop` whose records overlap a range."""
+        layout = f">{_TYPE_AT + 1}xQQ{self._size - _TYPE_AT - 17}x"
+        ranges = struct.iter_unpack(layout, self.data[start * self._size : stop * self._size])
+        return (index for index, (begin, end) in enumerate(ranges, start) if first <= end and begin <= last)
+
+
+class StoredLocks:
+    """Changes an encoded LockSet, and decodes only the locks that a request touches. For the indexes, it notes how the `counts`
+    of sessions change, and which requests are `queued` and `dequeued`."""
+
+    def __init__(self, value: bytes | None) -> None:
+        held, waiters = (b"", b"") if value is None else _split(value)
+        self.held, self.waiters = _Records(_LOCK, held), _Records(_WAITER, waiters)
+        self.counts: Counter[int] = Counter()
+        self.queued: list[Waiter] = []
+        self.dequeued: list[Waiter] = []
+
+    def encoded(self) -> bytes:
+        return b"".join([_HEAD.pack(_VERSION, len(self.held), len(self.waiters)), self.held.data, self.waiters.data])
+
+    def decoded(self) -> LockSet:
+        waiters = map(_waiter, _WAITER.iter_unpack(self.waiters.data))
+        return LockSet(tuple(map(Lock._make, _LOCK.iter_unpack(self.held.data))), tuple(waiters))
+
+    def blockers(self, wanted: Lock) -> Iterator[Lock]:
+        """The locks that block `wanted`, lowest range first."""
+        if wanted.type == F_UNLCK:
+            return iter(())
+        held, types = self.held, self.held.types()
+        # A write lock overlaps no other lock, so none before it reaches beyond it.
+        start = max(types.rfind(F_WRLCK, 0, bisect_left(held, wanted.first, key=_first)), 0)
+        stop = bisect_right(held, wanted.last, key=_first)
+        if wanted.type == F_RDLCK:
+            stop = types.rfind(F_WRLCK, 0, stop) + 1
+        overlapping = map(held.__getitem__, held.overlapping(wanted.first, wanted.last, start, stop))
+        return (lock for lock in overlapping if lock.blocks(wanted))
+
+    def set(self, wanted: Lock) -> list[Lock]:
+        """Like LockSet.set. Returns the parts of the owner's locks that were released, or have become read locks."""
+        held = self.held
+        own = held.find(*wanted.who, below=bisect_right(held, wanted.last + 1, key=_first))
+        touched = {index: held[index] for index in takewhile(lambda index: held[index].last + 1 >= wanted.first, own)}
+        for index in touched:
+            held.pop(index)
+        for lock in (replaced := _replaced(tuple(touched.values()), wanted)):
+            at = bisect_left(held, _by_range(lock), key=_by_range) * _LOCK.size
+            held.data[at:at] = _LOCK.pack(*lock)
+        if set(replaced) != set(touched.values()):
+            self.counts[wanted.session] += len(replaced) - len(touched)
+        weakened = [lock for lock in touched.values() if wanted.type not in (F_WRLCK, lock.type)]
+        parts = [lock._replace(first=max(lock.first, wanted.first), last=min(lock.last, wanted.last)) for lock in weakened]
+        return [part for part in parts if part.first <= part.last]
+
+    def queue(self, seq: int, wanted: Lock) -> None:
+        self.waiters.data += _WAITER.pack(*wanted, seq)
+        self.counts[wanted.session] += 1
+        self.queued.append(Waiter(seq, wanted))
+
+    def cancel(self, session: int, owner: int, seq: int) -> None:
+        """Remove a waiting request. This grants nothing, because waiting requests do not block others."""
+        for index in self.waiters.find(session, owner):
+            if _WAITER.unpack_from(self.waiters.data, index * _WAITER.size)[-1] == seq:
+                self._dequeue(index)
+                return
+
+    def downgrade_work(self) -> int:
+        """Like LockSet.downgrade_work."""
+        if F_RDLCK not in self.waiters.types():
+            return 0
+        writers = {*self.held.owners(F_WRLCK), *self.waiters.owners(F_WRLCK)}
+        return 0 if writers.isdisjoint(self.waiters.owners(F_RDLCK)) else self.decoded().downgrade_work()
+
+    def grant(self, released: list[Lock]) -> list[Waiter]:
+        """Grant the requests that are free after `set` has returned `released`, in the order of LockSet.granted."""
+        granted: list[Waiter] = []
+        if not released or not self.waiters:
+            return granted
+        first, last = released[-1].first, released[0].last
+        only_writers_waited = all(lock.type == F_RDLCK for lock in released)
+        for tried, index in enumerate(self.waiters.overlapping(first, last, 0, len(self.waiters))):
+            if tried == _TRIED_MAX:
+                return granted + self.rebuild()
+            wanted = self.waiters[index - len(granted)]
+            if (holder := next(self.blockers(wanted), None)) is None:
+                granted.append(self._dequeue(index - len(granted)))
+                if self.set(holder := wanted):
+                    return granted + self.rebuild()
+            covers = holder.first <= first and last <= holder.last and (holder.type == F_WRLCK or only_writers_waited)
+            if covers and not self.waiters.has(*holder.who):
+                break  # it blocks every request that the released locks have blocked
+        return granted
+
+    def rebuild(self, change: Callable[[LockSet], LockSet] = lambda locks: locks) -> list[Waiter]:
+        """Decode everything, apply a change that only removes, and grant all requests that are free."""
+        before = self.decoded()
+        after, granted = change(before).granted()
+        self.held.data[:], self.waiters.data[:] = _split(encode(after)) if after.held else (b"", b"")
+        old, new = before.by_session(), after.by_session()
+        self.counts.update({session: new[session] - count for session, count in old.items() if new[session] != count})
+        self.dequeued += filterfalse(set(after.waiters).__contains__, before.waiters)
+        return granted
+
+    def _dequeue(self, index: int) -> Waiter:
+        self.dequeued.append(waiter := _waiter(_WAITER.unpack(self.waiters.pop(index))))
+        self.counts[waiter.lock.session] -= 1
+        return waiter
+
+
+def _waiter(fields: tuple[int, ...]) -> Waiter:
+    return Waiter(fields[-1], Lock._make(fields[:-1]))

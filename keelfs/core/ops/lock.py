@@ -9,13 +9,14 @@ in Linux), ENOLCK beyond the limits of one inode, EINVAL for an invalid range or
 from __future__ import annotations
 
 import errno
+from functools import partial
 
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, CancelLock, Result, SetLock
 from keelfs.core.errors import FsError
 from keelfs.core.lock import lock_table, locks
-from keelfs.core.lock.locks import F_UNLCK, LAST, Lock, LockSet
-from keelfs.core.txn import WriteTxn
+from keelfs.core.lock.locks import F_UNLCK, LAST, Lock, StoredLocks
+from keelfs.core.txn import ReadTxn, WriteTxn
 
 
 def set_lock(txn: WriteTxn, ctx: Context, op: SetLock) -> Result:
@@ -26,31 +27,31 @@ def set_lock(txn: WriteTxn, ctx: Context, op: SetLock) -> Result:
     inode = load_for(txn, ctx, op.ino)
     if not inode.is_reg:
         raise FsError(errno.EINVAL, f"inode {op.ino} is no regular file: its locks are the kernel's own")
-    before = lock_table.load(txn, op.ino, op.kind)
-    blockers = before.blockers(wanted)
-    if not blockers:
-        after = before.set(wanted)
-        _require_capacity(op.ino, before, after)
-        # A release, or a change to a shared lock, may let waiting requests in. `store` grants them in this same entry.
-        granted = () if after == before else lock_table.store(txn, op.ino, op.kind, before, after)
+    stored = lock_table.load(txn, op.ino, op.kind)
+    if (blocker := next(stored.blockers(wanted), None)) is None:
+        released = stored.set(wanted)
+        _require_capacity(txn, op, stored)
+        # A release, or a change to a shared lock, may let waiting requests in. They are granted in this same entry.
+        granted = lock_table.store(txn, op.ino, op.kind, stored, stored.grant(released))
         return Result(granted=granted) if op.type == F_UNLCK else Result(inode=inode, granted=granted)
     if not op.wait:
-        raise FsError(errno.EAGAIN, f"owner {blockers[0].owner} of session {blockers[0].session} is in the way")
+        raise FsError(errno.EAGAIN, f"owner {blocker.owner} of session {blocker.session} is in the way")
     # As on Linux, only record locks have deadlock detection.
-    if op.kind == LOCK_RECORD and lock_table.deadlock(txn, op.kind, wanted, blockers):
+    if op.kind == LOCK_RECORD and lock_table.deadlock(txn, op.kind, wanted, stored.blockers(wanted)):
         raise FsError(errno.EDEADLK, f"owner {op.owner} would wait for itself")
-    after = before.queue(ctx.seq, wanted)
-    _require_capacity(op.ino, before, after)
-    lock_table.store(txn, op.ino, op.kind, before, after)
+    stored.queue(ctx.seq, wanted)
+    _require_capacity(txn, op, stored)
+    lock_table.store(txn, op.ino, op.kind, stored)
     return Result(count=1)
 
 
-def _require_capacity(ino: int, before: LockSet, after: LockSet) -> None:
-    if len(after.held) > max(locks.HELD_MAX, len(before.held)):
+def _require_capacity(txn: ReadTxn, op: SetLock, after: StoredLocks) -> None:
+    ino, before = op.ino, partial(lock_table.load, txn, op.ino, op.kind)
+    if len(after.held) > locks.HELD_MAX and len(after.held) > len(before().held):
         raise FsError(errno.ENOLCK, f"{locks.HELD_MAX} locks are held on inode {ino}")
     if len(after.waiters) > locks.WAITERS_MAX:
         raise FsError(errno.ENOLCK, f"{locks.WAITERS_MAX} wait for a lock on inode {ino}")
-    if (work := after.downgrade_work()) > locks.DOWNGRADE_WORK_MAX and work > before.downgrade_work():
+    if (work := after.downgrade_work()) > locks.DOWNGRADE_WORK_MAX and work > before().downgrade_work():
         raise FsError(errno.ENOLCK, f"too many owners wait to turn a write lock on inode {ino} into a read lock")
 
 
@@ -74,6 +75,7 @@ def cancel_lock(txn: WriteTxn, ctx: Context, op: CancelLock) -> Result:
     waiting = lock_table.wait(txn, ctx.session, op.seq) if 0 <= op.seq < 1 << 64 else None
     if waiting is None:
         return Result(count=1)
-    before = lock_table.load(txn, waiting.ino, waiting.kind)
-    lock_table.store(txn, waiting.ino, waiting.kind, before, before.cancel(ctx.session, op.seq))
+    stored = lock_table.load(txn, waiting.ino, waiting.kind)
+    stored.cancel(ctx.session, waiting.owner, op.seq)
+    lock_table.store(txn, waiting.ino, waiting.kind, stored)
     return Result()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import random
 from collections.abc import Sequence
 
 import pytest
@@ -204,7 +205,7 @@ def test_a_lock_returns_the_inode_and_a_downgrade_the_requests_that_it_lets_in()
 def test_a_flock_covers_the_whole_file_whatever_range_it_names() -> None:
     world = LockWorld()
     world.lock(world.session, 1, F_WRLCK, 5, 6, kind=LOCK_FLOCK)
-    assert [(one.first, one.last) for one in lock_table.load(world.txn, world.file, LOCK_FLOCK).held] == [(0, LAST)]
+    assert [(one.first, one.last) for one in lock_table.load(world.txn, world.file, LOCK_FLOCK).decoded().held] == [(0, LAST)]
 
 
 def test_who_waits_is_granted_in_the_order_of_arrival() -> None:
@@ -242,7 +243,7 @@ def test_a_wait_that_is_given_up_leaves_nothing() -> None:
     seq, _ = world.lock(world.session, 2, wait=True)
     assert world.ask(world.session, e.CancelLock(seq))[1].count == 0
     assert world.lock(world.session, 1, F_UNLCK)[1].granted == ()
-    assert lock_table.load(world.txn, world.file, LOCK_RECORD) == LockSet()
+    assert lock_table.load(world.txn, world.file, LOCK_RECORD).decoded() == LockSet()
     assert world.ask(world.session, e.CancelLock(seq))[1].count == 1
 
 
@@ -512,7 +513,7 @@ class LocksBesideTable(RuleBasedStateMachine):
 
     @invariant()
     def same(self) -> None:
-        found = lock_table.load(self.world.txn, self.world.file, LOCK_RECORD)
+        found = lock_table.load(self.world.txn, self.world.file, LOCK_RECORD).decoded()
         table: dict[LockOwner, dict[int, int]] = {}
         for lock in found.held:
             table.setdefault(lock.who, {}).update(parts_of(lock))
@@ -546,10 +547,30 @@ def test_the_first_request_that_is_not_blocked_is_always_granted_next(budget: Bu
         now, done = before, []
         while found := next((one for one in now.waiters if not now.blockers(one.lock)), None):
             done.append(found)
-            now = now.set(found.lock).cancel(found.lock.session, found.seq)
+            now = now.set(found.lock)._replace(waiters=tuple(waiter for waiter in now.waiters if waiter != found))
         assert before.granted() == (now, done)
 
     budget.run_property(check)
+
+
+@pytest.mark.parametrize("owners", [2, 4, 12])
+def test_stored_locks_change_like_decoded_ones(owners: int) -> None:
+    draw, expected = random.Random(owners), LockSet()
+    for seq in range(600):
+        stored, before = locks.StoredLocks(locks.encode(expected) if expected.held else None), expected
+        first, last = sorted(draw.choices(range(12), k=2)) if draw.random() < 0.7 else (0, LAST)
+        type_ = draw.choice([F_RDLCK, F_WRLCK, F_UNLCK, F_UNLCK])
+        wanted = Lock(draw.randint(1, 2), draw.randrange(owners), type_, first, last, 0)
+        assert list(stored.blockers(wanted)) == expected.blockers(wanted)
+        if not expected.blockers(wanted):
+            expected, granted = expected.set(wanted).granted()
+            assert stored.grant(stored.set(wanted)) == granted
+        elif len(expected.waiters) < 2 * owners:
+            expected = expected._replace(waiters=(*expected.waiters, locks.Waiter(seq, wanted)))
+            stored.queue(seq, wanted)
+        assert (stored.decoded(), stored.downgrade_work()) == (expected, expected.downgrade_work())
+        assert before.by_session() + stored.counts == expected.by_session()
+        assert set(stored.dequeued) == set(before.waiters) - set(expected.waiters)
 
 
 def test_granting_does_not_compare_each_held_lock_with_each_request(monkeypatch: pytest.MonkeyPatch) -> None:
