@@ -30,8 +30,6 @@ from keelfs.protos import link_pb2, meta_pb2
 
 #: The reads that depend only on the inode that they name, and on its entries.
 READS: Final = requests_with(Depends.INODE)
-#: Beyond this, the proxy forgets its leases, and asks for those that it still needs.
-LEASES_MAX: Final = 1 << 18
 
 
 def subject(kind: str, message: Any) -> int:
@@ -114,7 +112,6 @@ class SharedLeases:
 
 def _granted(uplink: Uplink, asked: link_pb2.Share, again: Callable[[bool], None], item: link_pb2.LinkItem | None) -> None:
     if item is not None:
-        if len(uplink.shared) >= LEASES_MAX:
-            uplink.shared.clear()
-        uplink.shared.update(dict.fromkeys(asked.inodes, asked.session if item.shared.is_private else 0))
+        for ino in asked.inodes:
+            uplink.shared.put(ino, asked.session if item.shared.is_private else 0)
     again(item is not None)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.log import get_logger
 from keelfs.metaserver.proxy.link import ProxyLink
 from keelfs.metaserver.replica.read_barrier import Barrier
@@ -33,6 +34,7 @@ ATTACH_AGAIN: Final = Ending(End.UNAVAILABLE, "attach-again", "the cluster has a
 
 _RENEW_S: Final = 0.5  # less than LINK_AGE_S
 _HELD_BYTES_MAX: Final = 16 << 20  # beyond this, the link is not read
+_SHARED_MAX: Final = 1 << 18  # beyond this, the proxy forgets its oldest leases, and asks again if it needs them
 
 
 class ChannelEnd(Protocol):
@@ -52,7 +54,7 @@ class Uplink:
         self.term = 0  # of the leader; 0 until it has confirmed that it leads
         self.acknowledged_index = 0  # no mount at any node shows an older state
         #: Inodes whose changes wait for this proxy, each with the only session that may read it; 0: all may.
-        self.shared: Final[dict[int, int]] = {}
+        self.shared: Final[BoundedMap[int, int]] = BoundedMap(_SHARED_MAX)
         self.alive: Final[set[int]] = set()  # sessions whose heartbeats travel with the next renewal
         self._store = resources.store
         self._clock = resources.clock

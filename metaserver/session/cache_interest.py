@@ -39,7 +39,7 @@ from keelfs.protos.session_limits import HELD_MAX
 #: A directory is contended for this long after another session has changed a name in it.
 CONTENDED_S: Final = 2.0
 _CONTENDED_MAX: Final = 1 << 16
-#: Ending a stream's watches visits the whole table. So this fraction of the streams, or of one's watches, goes at a time.
+#: Ending a stream's watches checks every page of the table. So this fraction of the streams, or of one's watches, goes at once.
 _BATCH_SHARE: Final = 16
 #: If they change a directory, a grant may show other inodes below it.
 _REGRANTING: Final = types_that(Does.REGRANT)
@@ -341,8 +341,7 @@ class CacheInterest:
             self._table.end_all_watches(self._taken, ino)
         for proxies in self._proxies.values():
             for watches in proxies.values():
-                if watches.inodes is not None:
-                    watches.inodes.difference_update(item.op.inodes)
+                watches.forget(item.op.inodes)
 
     def make_exclusive(
         self, session: int, directory: Inode, files: list[Inode], worth: int, then: Callable[[bool], None]

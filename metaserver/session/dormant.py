@@ -7,8 +7,8 @@ cannot push out the sessions of others. Within an identity, the same holds for i
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from keelfs.core.model import CLOSING, SessionRecord
@@ -32,6 +32,9 @@ class DormantSessions:
     def __init__(self) -> None:
         self._kept: dict[int, _Kept] = {}  # by session, oldest first
         self._weight = 0
+        self._identity_weights: Counter[str] = Counter()
+        self._root_weights: defaultdict[str, Counter[int]] = defaultdict(Counter)  # by identity
+        self._by_root: dict[tuple[str, int], dict[int, None]] = {}  # the sessions, oldest first
         self.closing: set[int] = set()  # those whose closing needs more steps
 
     def __len__(self) -> int:
@@ -46,12 +49,18 @@ class DormantSessions:
             self.closing.add(record.session)
             return
         kept = self._kept[record.session] = _Kept(record.identity, record.root, SESSION_WEIGHT + record.dormant - 1, now_s)
-        self._weight += kept.weight
+        self._by_root.setdefault(kept[:2], {})[record.session] = None
+        self._weigh(kept, 1)
 
     def remove(self, number: int) -> None:
         self.closing.discard(number)
         if (kept := self._kept.pop(number, None)) is not None:
-            self._weight -= kept.weight
+            self._weigh(kept, -1)
+            del self._by_root[kept[:2]][number]
+            if not self._by_root[kept[:2]]:
+                del self._by_root[kept[:2]], self._root_weights[kept.identity][kept.root]
+            if not self._root_weights[kept.identity]:
+                del self._root_weights[kept.identity], self._identity_weights[kept.identity]
 
     def surplus(self, now_s: float) -> int:
         """The next session to close; 0 if all may stay."""
@@ -60,12 +69,11 @@ class DormantSessions:
             return oldest
         if self._weight <= WEIGHT_MAX:
             return 0
-        return next(iter(_heaviest(_heaviest(self._kept, lambda one: one.identity), lambda one: one.root)))
+        [(identity, _)] = self._identity_weights.most_common(1)
+        [(root, _)] = self._root_weights[identity].most_common(1)
+        return next(iter(self._by_root[identity, root]))
 
-
-def _heaviest(kept: dict[int, _Kept], group: Callable[[_Kept], object]) -> dict[int, _Kept]:
-    weights: Counter[object] = Counter()
-    for one in kept.values():
-        weights[group(one)] += one.weight
-    [(most, _)] = weights.most_common(1)
-    return {number: one for number, one in kept.items() if group(one) == most}
+    def _weigh(self, kept: _Kept, sign: int) -> None:
+        self._weight += sign * kept.weight
+        self._identity_weights[kept.identity] += sign * kept.weight
+        self._root_weights[kept.identity][kept.root] += sign * kept.weight

@@ -33,7 +33,7 @@ class SessionShare(NamedTuple):
 
 
 class SessionLimit(NamedTuple):
-    """A limit of `most` on the sessions for which `counts` is true. `whose`: the name in messages."""
+    """A limit of `most` on the sessions for which `counts` is true. All of them have the name `whose`."""
 
     most: int
     counts: Callable[[Occupant], bool]

@@ -20,7 +20,7 @@ import contextlib
 import hmac
 import math
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.log import get_logger
@@ -28,6 +28,7 @@ from keelfs.base.shares import leaves_reserve
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino, SessionRecord
+from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import MountReports
 from keelfs.metaserver.errors import MetaserverError
@@ -185,6 +186,7 @@ class Sessions:
         self.sessions_max = sessions_max
         self._live: dict[int, LiveSession] = {}
         self._unproxied: dict[int, LiveSession] = {}  # those without a stream through a proxy
+        self._by_name: dict[str, dict[int, LiveSession]] = {}
         self._by_secret: dict[bytes, int] = {}  # by its random part
         self._places = _Places(self, owner)
         self._awaited = 0
@@ -201,8 +203,7 @@ class Sessions:
             if record.dormant:
                 self.dormant.add(record, now)
                 continue
-            self._live[record.session] = self._unproxied[record.session] = LiveSession(record, now, awaited=True)
-            self._by_secret[record.secret] = record.session
+            self._add(LiveSession(record, now, awaited=True))
             self._awaited += 1
             self._unlisted.add(self._live[record.session])
         if not self._unlisted:
@@ -236,6 +237,9 @@ class Sessions:
 
     def get(self, number: int) -> LiveSession | None:
         return self._live.get(number)
+
+    def of_name(self, name: str) -> Collection[LiveSession]:
+        return self._by_name.get(name, {}).values()
 
     def with_secret(self, secret: bytes) -> LiveSession | None:
         return self._live.get(self._by_secret.get(secret, 0))
@@ -323,8 +327,7 @@ class Sessions:
         record = self._record_of(number)
         if record is None or record.dormant or number in self._live:
             return  # closed by the same entry
-        self._live[number] = self._unproxied[number] = LiveSession(record, self._clock(), awaited=False)
-        self._by_secret[record.secret] = number
+        self._add(LiveSession(record, self._clock(), awaited=False))
         if (admitted := self._places.admitted.pop(record.secret, None)) is not None:
             self._live[number].permit = admitted.permit
         if item.op.wakes:
@@ -475,7 +478,15 @@ class Sessions:
         self._remove(session)
         _log.info("session expired" if expired else "session closed", session=session.id, client=session.client)
 
+    def _add(self, session: LiveSession) -> None:
+        self._live[session.id] = self._unproxied[session.id] = session
+        self._by_name.setdefault(name_of(session.identity), {})[session.id] = session
+        self._by_secret[session.secret] = session.id
+
     def _remove(self, session: LiveSession) -> None:
+        of_name = self._by_name.get(name := name_of(session.identity), {})
+        if of_name.pop(session.id, None) and not of_name:
+            del self._by_name[name]
         self._live.pop(session.id, None)
         self._unproxied.pop(session.id, None)
         self._by_secret.pop(session.secret, None)
@@ -520,9 +531,10 @@ class _Places:
     def _in_the_way(self, limits: Sequence[SessionLimit], replaces: bool) -> LiveSession | None:
         """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
         for most, counts, whose, parts in limits:
-            if len(self._sessions) + len(self.admitted) < most - (parts[0].reserve if parts else 0):
+            of_name = self._sessions.of_name(whose)
+            if len(of_name) + len(self.admitted) < most - (parts[0].reserve if parts else 0):
                 continue  # counting takes milliseconds with thousands of sessions
-            every = [(one, Occupant(one.identity, one.volume, one.permit)) for one in self._sessions if not one.closing]
+            every = [(one, Occupant(one.identity, one.volume, one.permit)) for one in of_name if not one.closing]
             counted = [pair for pair in (*every, *((None, one) for one in self.admitted.values())) if counts(pair[1])]
             free = most - len(counted)
             for part in parts:

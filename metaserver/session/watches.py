@@ -11,8 +11,8 @@ The invariant (L11) is that a stream may have cached
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
 #: The credit of a new directory watch: enough for one file to be created, written and renamed.
@@ -21,6 +21,7 @@ FIRST_CREDIT: Final = 4
 CREDIT_MAX: Final = 1 << 14
 #: A listing watches each excluded child, so they must be few.
 _EXCLUDED_MAX: Final = 8
+_PAGE_INODES: Final = 256
 
 
 def slots(streams: int) -> Iterator[int]:
@@ -29,6 +30,15 @@ def slots(streams: int) -> Iterator[int]:
         slot = streams.bit_length() - 1
         yield slot
         streams ^= 1 << slot
+
+
+@dataclass(slots=True, eq=False)
+class _Page:
+    """Some inodes that one stream was the last to watch, the oldest first. A search for a stream's watches skips the pages of
+    others. An index for each stream would instead take memory for each reader of a data set."""
+
+    inodes: dict[int, None] = field(default_factory=dict)
+    streams: int = 0  # all that watch one of the inodes, and some that did
 
 
 @dataclass(slots=True)
@@ -42,6 +52,7 @@ class Watchers:
     excluded: tuple[int, ...] = ()  # children that have changed lately, which the directory watches do not cover
     names: dict[bytes, int] | None = None
     any_name: int = 0  # all streams in `names`, and some that have been there
+    page: _Page | None = None
 
     @property
     def of_entries(self) -> int:
@@ -64,7 +75,9 @@ class WatchTable:
     """`counts`: the number of watches of each slot."""
 
     def __init__(self) -> None:
-        self._watchers: dict[int, Watchers] = {}  # by inode; the least recently watched first
+        self._watchers: dict[int, Watchers] = {}  # by inode
+        self._pages: dict[_Page, None] = {}  # the least recently watched first
+        self._open_pages: dict[int, _Page] = {}  # by slot
         self._name_count = 0
         self.counts: Final[Counter[int]] = Counter()
 
@@ -82,14 +95,14 @@ class WatchTable:
     # --- adding ---
 
     def watch_inode(self, streams: int, ino: int, *, only_pages: bool = False) -> None:
-        watchers = self._renew(ino)
+        watchers = self._renew(streams, ino)
         self._count(streams & ~watchers.inode, 1)
         watchers.inode = _union(watchers.inode, streams)
         if not only_pages:
             watchers.attributes = _union(watchers.attributes, streams)
 
     def watch_name(self, stream: int, directory: int, name: bytes) -> None:
-        watchers = self._renew(directory)
+        watchers = self._renew(stream, directory)
         if watchers.names is None:
             watchers.names = {}
         before = watchers.names.get(name, 0)
@@ -99,7 +112,7 @@ class WatchTable:
         watchers.any_name = _union(watchers.any_name, stream)
 
     def watch_directory(self, stream: int, ino: int, credit: int = 0) -> None:
-        watchers = self._renew(ino)
+        watchers = self._renew(stream, ino)
         if not watchers.directory & stream:
             self._count(stream, 1)
             watchers.directory = _union(watchers.directory, stream)
@@ -173,17 +186,18 @@ class WatchTable:
         self.end_inode_watches(streams, ino)
 
     def remove_streams(self, streams: int) -> None:
-        """End all watches of these streams. This visits the whole table."""
-        for ino in [ino for ino, watchers in self._watchers.items() if (watchers.inode | watchers.of_entries) & streams]:
+        """End all watches of these streams."""
+        for ino in list(self._watched_by(streams)):
             self.end_all_watches(streams, ino)
 
     def oldest(self, excess: Mapping[int, int]) -> list[tuple[int, int]]:
         """Choose the watches to evict, given a number for each slot. Returns inodes, each with its streams."""
         missing = {slot: count for slot, count in excess.items() if count > 0}
         streams, chosen = sum(1 << slot for slot in missing), []
-        for ino, watchers in self._watchers.items():
+        for ino in self._watched_by(streams):
             if not streams:
                 break
+            watchers = self._watchers[ino]
             if ino < 0 or not (evicted := streams & (watchers.inode | watchers.of_entries)):  # negative: a whole snapshot
                 continue
             chosen.append((ino, evicted))
@@ -194,16 +208,47 @@ class WatchTable:
                         streams ^= 1 << slot
         return chosen
 
-    def _renew(self, ino: int) -> Watchers:
-        self._watchers[ino] = watchers = self._watchers.pop(ino, None) or Watchers()
+    def _watched_by(self, streams: int) -> Iterator[int]:
+        """Yield the inodes that any of these streams watches, roughly the oldest first."""
+        for page in [page for page in self._pages if page.streams & streams]:
+            watching = 0
+            for ino in page.inodes:
+                watchers = self._watchers[ino]
+                if of_inode := streams & (watchers.inode | watchers.of_entries):
+                    watching |= of_inode
+                    yield ino
+            page.streams = page.streams & ~streams | watching
+
+    def _renew(self, streams: int, ino: int) -> Watchers:
+        """Make an inode the newest, before these streams get a watch on it."""
+        if (watchers := self._watchers.get(ino)) is None:
+            watchers = self._watchers[ino] = Watchers()
+        page = self._open_pages.get(slot := streams.bit_length() - 1)
+        if page is None or len(page.inodes) >= _PAGE_INODES:
+            page = self._open_pages[slot] = _Page()
+        if watchers.page is page:
+            del page.inodes[ino]
+        else:
+            self._leave_page(watchers.page, ino)
+        watchers.page, page.inodes[ino] = page, None
+        page.streams |= streams | watchers.inode | watchers.directory | watchers.any_name
+        self._pages[page] = self._pages.pop(page, None)
         return watchers
+
+    def _leave_page(self, page: _Page | None, ino: int) -> None:
+        if page is not None:
+            del page.inodes[ino]
+            if not page.inodes:
+                del self._pages[page]
+            elif len(page.inodes) in (4, 32):  # a dict does not shrink by itself
+                page.inodes = dict.fromkeys(list(page.inodes))
 
     def _drop_if_empty(self, ino: int) -> None:
         watchers = self._watchers[ino]
         if not watchers.directory:
             watchers.excluded = ()
             if not (watchers.inode or watchers.names):
-                del self._watchers[ino]
+                self._leave_page(self._watchers.pop(ino).page, ino)
 
     def _count(self, streams: int, by: int) -> None:
         if streams:
@@ -215,18 +260,25 @@ class WatchTable:
 class ProxyWatches:
     """At the leader: what the mounts of one proxy may have cached in one volume. Each inode covers its children too.
 
-    These watches need not end, because a change costs at most one message for each node."""
+    These watches need not end, because a change costs at most one message for each node. Beyond `limit`, they cover ever
+    wider ranges of inode numbers, so that files which were made at other times or by other mounts stay uncovered."""
 
     limit: int
-    inodes: set[int] | None  # None: everything
+    ranges: set[int] | None  # inode numbers without their lowest `shift` bits. None: everything
     has_subtrees: bool = False  # one of the mounts sees only a subtree
+    shift: int = 0
 
     def add(self, ino: int, parent: int = 0) -> None:
-        if self.inodes is not None and parent not in self.inodes and ino:
-            self.inodes.add(ino)
-            if len(self.inodes) > self.limit:
-                self.inodes = None
+        if self.ranges is not None and ino and not self.covers(parent):
+            self.ranges.add(ino >> self.shift)
+            if len(self.ranges) > self.limit:
+                self.ranges, self.shift = {number >> 2 for number in self.ranges}, self.shift + 2
+
+    def forget(self, inodes: Iterable[int]) -> None:
+        """Drop the watches on inodes that no longer exist."""
+        if self.ranges is not None and not self.shift:
+            self.ranges.difference_update(inodes)
 
     def covers(self, *inodes: int) -> bool:
         """Whether any of these inodes is watched."""
-        return self.inodes is None or not self.inodes.isdisjoint(inodes)
+        return self.ranges is None or not self.ranges.isdisjoint([ino >> self.shift for ino in inodes if ino])
