@@ -94,7 +94,7 @@ class Inode(NamedTuple):
     btime_ns: int
     version: int  # of the last change to this inode
     data_version: int  # of the last change to contents or size; of a directory, of its removal to the trash, or 0
-    xattr_bytes: int = 0  # what listxattr gives: the length of every name + 1; 0 = no extended attributes
+    xattr_list: int = 0  # the count and the length of the names, packed (xattrs.listed); 0 = no extended attributes
     acl: int = 0  # number of the access ACL (keys.ACL); 0 = only the mode applies
     default_acl: int = 0  # directories: number of the default ACL
     flags: int = 0  # FS_*_FL of ioctl_iflags(2)

@@ -260,7 +260,7 @@ def getxattr(txn: ReadTxn, ino: int, name: bytes, cred: Cred = ROOT) -> bytes:
     xattrs.require_sight(txn, inode, space, cred)
     if name in acl.NAMES:
         return _acl(txn, inode, name)
-    value = txn.get(keys.xattr(ino, name)) if inode.xattr_bytes else None
+    value = txn.get(keys.xattr(ino, name)) if inode.xattr_list else None
     if value is None:
         raise FsError(errno.ENODATA, "the attribute does not exist")
     return value
@@ -282,7 +282,7 @@ def is_junction(inode: Inode) -> bool:
 def listxattr(txn: ReadTxn, ino: int) -> list[bytes]:
     """The names, in byte order."""
     inode = load(txn, ino)
-    if not inode.xattr_bytes:
+    if not inode.xattr_list:
         return []
     names = [key[9:] for key, _ in txn.scan(keys.xattrs(ino)) if key[9:] not in (junctions.TARGET, xattrs.POLICY)]
     lists = [name for name in acl.NAMES if acl_change.number_of(inode, name)]

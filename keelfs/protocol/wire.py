@@ -437,7 +437,7 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
         btime_ns,
         version,
         data_version,
-        xattr_bytes,
+        xattr_list,
         _acl,
         _default_acl,
         flags,
@@ -467,7 +467,7 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
         parent,
         version << shift,
         data_version << shift,
-        attributes << ATTRIBUTES_SHIFT if xattr_bytes else NO_XATTRS,
+        attributes << ATTRIBUTES_SHIFT if xattr_list else NO_XATTRS,
         flags,
     )
 

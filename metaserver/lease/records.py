@@ -90,7 +90,7 @@ def of_inode(txn: ReadTxn, inode: Inode) -> Iterator[tuple[bytes, bytes]]:
     wanted = [keys.inode(inode.ino)]
     if inode.allocated:
         yield from txn.scan(keys.chunks(inode.ino))
-    if inode.xattr_bytes:
+    if inode.xattr_list:
         yield from txn.scan(keys.xattrs(inode.ino))
         wanted += [keys.acl(number) for number in (inode.acl, inode.default_acl) if number]
     if inode.is_symlink:

@@ -4,9 +4,9 @@
 is for root. `security.` is stored as bytes, which the kernel interprets, and changed by root. `system.` has only ACLs. On an
 ordinary mount the kernel has already checked the caller for `user.`, `trusted.` and `security.`.
 
-An inode stores the length of its attribute list (`Inode.xattr_bytes`), so that the limit can be checked, and inodes without
-attributes removed, without a scan. It also stores the length of all names and values (`Inode.attribute_bytes`), which is
-charged (usage.py). ACLs count in both, but are stored separately (acl_change.py).
+An inode stores the number of its attributes and the length of their list (`Inode.xattr_list`), so that the limits can be
+checked, and inodes without attributes removed, without a scan. It also stores the length of all names and values
+(`Inode.attribute_bytes`), which is charged (usage.py). ACLs count in both lengths, but are stored separately (acl_change.py).
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ SYSTEM: Final = b"system."
 CAPABILITY: Final = b"security.capability"
 #: The policy of a directory (lifecycle/rules.py). Requests can read it, but neither set nor list it.
 POLICY: Final = b"system.keel.policy"
+_COUNTED: Final = 1 << 17  # more than the bytes of any list
 
 
 def require_name(name: bytes) -> bytes:
@@ -78,31 +79,30 @@ def require_sight(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
 def without_capability(txn: ReadTxn, inode: Inode) -> Inode:
     """The inode without its file capabilities, which a write or a change of owner removes; unchanged if it has none. The caller
     deletes the key."""
-    value = txn.get(keys.xattr(inode.ino, CAPABILITY)) if inode.xattr_bytes else None
+    value = txn.get(keys.xattr(inode.ino, CAPABILITY)) if inode.xattr_list else None
     return inode if value is None else changed(inode, CAPABILITY, value, None)
 
 
 def changed(inode: Inode, name: bytes, before: bytes | None, after: bytes | None) -> Inode:
     """The inode after the value of an attribute or ACL changed; None = no value."""
-    listing, size = inode.xattr_bytes, inode.attribute_bytes
+    listing, size = inode.xattr_list, inode.attribute_bytes
     if before is not None:
         listing, size = listing - listed(name), size - len(name) - len(before)
     if after is not None:
         listing, size = listing + listed(name), size + len(name) + len(after)
-    return inode._replace(xattr_bytes=listing, attribute_bytes=size)
+    return inode._replace(xattr_list=listing, attribute_bytes=size)
 
 
-def require_capacity(txn: ReadTxn, before: Inode, after: Inode) -> None:
+def require_capacity(before: Inode, after: Inode) -> None:
     """Raise ENOSPC if the attributes grow beyond the limits of one inode. A loaded inode may be beyond them already."""
     if after.attribute_bytes > max(XATTRS_BYTES_MAX, before.attribute_bytes):
         raise FsError(errno.ENOSPC, f"the attributes of an inode have at most {XATTRS_BYTES_MAX} bytes")
-    if after.xattr_bytes > XATTR_LIST_MAX:
+    if after.xattr_list % _COUNTED > XATTR_LIST_MAX:
         raise FsError(errno.ENOSPC, f"the names of all attributes have at most {XATTR_LIST_MAX} bytes")
-    may_be_full = after.xattr_bytes > before.xattr_bytes >= XATTRS_MAX * listed(USER)
-    if may_be_full and sum(1 for _ in txn.scan(keys.xattrs(before.ino))) >= XATTRS_MAX:
+    if after.xattr_list // _COUNTED > max(XATTRS_MAX, before.xattr_list // _COUNTED):
         raise FsError(errno.ENOSPC, f"an inode has at most {XATTRS_MAX} attributes")
 
 
 def listed(name: bytes) -> int:
-    """The bytes that a name takes in the attribute list."""
-    return len(name) + 1
+    """What a name adds to `Inode.xattr_list`: its bytes in the list, and one to the count in the upper bits."""
+    return len(name) + 1 + (0 if name in acl.NAMES else _COUNTED)

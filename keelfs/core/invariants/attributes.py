@@ -75,9 +75,9 @@ class _Names:
             name, value = self._next[0][9:], self._next[1]
             names, size = names + xattrs.listed(name), size + len(name) + len(value)
             self._next = next(self._pairs, None)
-        if (inode.xattr_bytes, inode.attribute_bytes) != (names, size):
-            known = f"{inode.xattr_bytes} bytes of attribute names, {inode.attribute_bytes} with values"
-            yield Violation(18, f"inode {inode.ino} knows of {known}; {names} and {size} are there", ino=inode.ino)
+        if (inode.xattr_list, inode.attribute_bytes) != (names, size):
+            known = f"the attribute list {inode.xattr_list:#x} with {inode.attribute_bytes} bytes"
+            yield Violation(18, f"inode {inode.ino} knows of {known}; {names:#x} and {size} are there", ino=inode.ino)
 
     def strays(self, before: int | None) -> Iterator[Violation]:
         """Report the attributes that have no inode, up to the inode number `before`."""

@@ -48,7 +48,7 @@ class InodeTable:
     def write(self, row: int, inodes: Sequence[Inode]) -> None:
         """Fill the rows from `row` on."""
         of = dict(zip(Inode._fields, zip(*inodes, strict=True), strict=True))
-        rare = zip(of["xattr_bytes"], of["attribute_bytes"], of["acl"], of["default_acl"], strict=True)
+        rare = zip(of["xattr_list"], of["attribute_bytes"], of["acl"], of["default_acl"], strict=True)
         for column, values in (
             (self.number, of["ino"]),
             *[(getattr(self, name), of[name]) for name in _COPIED],

@@ -102,7 +102,7 @@ class _Step:
             btime_ns=now,
             version=version,
             data_version=version,
-            xattr_bytes=0,
+            xattr_list=0,
             acl=access,
             default_acl=default,
             attribute_bytes=0,

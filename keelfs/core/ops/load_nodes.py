@@ -308,8 +308,8 @@ class _Batch:
         return at
 
     def _put_attributes(self, ino: int, node: LoadedNode) -> tuple[int, int, int, int]:
-        """Write the node's attributes. Returns the inode's fields xattr_bytes, acl, default_acl and attribute_bytes."""
-        listed, size, numbers = 0, 0, [0, 0]
+        """Write the node's attributes. Returns the inode's fields xattr_list, acl, default_acl and attribute_bytes."""
+        names, size, numbers = [name for name, _ in node.xattrs], 0, [0, 0]
         for name, value in node.xattrs:
             before = self._txn.get(keys.xattr(ino, name[:XATTR_NAME_MAX]))
             if name != junctions.TARGET or before != value:  # only `_add_junction` writes that one
@@ -320,15 +320,17 @@ class _Batch:
                 if name in acl.NAMES or len(value) > XATTR_VALUE_MAX or before is not None:
                     raise FsError(errno.EINVAL, f"the attribute {name!r} of {len(value)} bytes cannot be")
                 self._txn.put(keys.xattr(ino, name), value)
-            listed, size = listed + xattrs.listed(name), size + len(name) + len(value)
+            size += len(name) + len(value)
         for at, (name, value) in enumerate(zip(acl.NAMES, (node.acl, node.default_acl), strict=True)):
             if value:
                 good = _good_acl(node, name, value)
                 numbers[at] = acl_store.use(self._txn, self._volume, good)
-                listed, size = listed + xattrs.listed(name), size + len(name) + len(good)
-        if listed > XATTR_LIST_MAX + xattrs.listed(trash.FULL_NAME):  # the trash adds this one even to a full list
+                names.append(name)
+                size += len(name) + len(good)
+        listed = sum(map(len, names)) + len(names)
+        if listed > XATTR_LIST_MAX + len(trash.FULL_NAME) + 1:  # the trash adds this one even to a full list
             raise FsError(errno.EINVAL, f"the names of a node's attributes take {listed} bytes")
-        return listed, numbers[0], numbers[1], size
+        return sum(map(xattrs.listed, names)), numbers[0], numbers[1], size
 
     # --- data ---
 

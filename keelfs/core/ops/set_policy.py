@@ -32,7 +32,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetPolicy) -> Result:
         txn.delete(key)
         txn.delete(keys.policy(before.volume, op.ino))
     else:
-        xattrs.require_capacity(txn, before, after)
+        xattrs.require_capacity(before, after)
         txn.put(key, text)
         txn.put(keys.policy(before.volume, op.ino), codec.MARK)
     ctx.accounting.change_inode(before, after)

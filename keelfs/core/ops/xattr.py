@@ -27,14 +27,14 @@ def set_xattr(txn: WriteTxn, ctx: Context, op: SetXattr) -> Result:
         return Result(0, "", acl_change.set_acl(txn, ctx, inode, op, op.value))
     xattrs.require_change(txn, inode, space, op.cred)
     key = keys.xattr(op.ino, op.name)
-    before = txn.get(key) if inode.xattr_bytes else None
+    before = txn.get(key) if inode.xattr_list else None
     exists = before is not None
     if exists and op.flags & XATTR_CREATE:
         raise FsError(errno.EEXIST, "the attribute exists")
     if not exists and op.flags & XATTR_REPLACE:
         raise FsError(errno.ENODATA, "the attribute does not exist")
     changed = xattrs.changed(inode, op.name, before, op.value)
-    xattrs.require_capacity(txn, inode, changed)
+    xattrs.require_capacity(inode, changed)
     changed = changed._replace(ctime_ns=ctx.ctime_ns(), version=ctx.version)
     ctx.accounting.require_change(inode, changed)
     ctx.accounting.change_inode(inode, changed)

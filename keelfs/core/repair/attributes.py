@@ -41,7 +41,7 @@ def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
         kept = [(name, len(acl.encode(lists[number][1]))) for name, number in numbers if number]
         kept += found.get(inode.ino, ())
         after = after._replace(
-            xattr_bytes=sum([xattrs.listed(name) for name, _ in kept]),
+            xattr_list=sum([xattrs.listed(name) for name, _ in kept]),
             attribute_bytes=sum([len(name) + size for name, size in kept]),
         )
         uses.update(number for number in (after.acl, after.default_acl) if number)

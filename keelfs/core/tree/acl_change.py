@@ -60,7 +60,7 @@ def _replace(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, new: Acl | 
     before = number_of(inode, name)
     value = acl.encode(new) if new is not None else None
     changed = xattrs.changed(inode, name, acl_store.kept(txn, before).value if before else None, value)
-    xattrs.require_capacity(txn, inode, changed)
+    xattrs.require_capacity(inode, changed)
     changed = changed._replace(mode=mode, ctime_ns=ctx.ctime_ns(), version=ctx.version)
     ctx.accounting.require_change(inode, changed)
     ctx.accounting.change_inode(inode, changed)

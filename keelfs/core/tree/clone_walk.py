@@ -162,7 +162,7 @@ def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterato
 
 def _contents(txn: ReadTxn, inode: Inode) -> Iterator[tuple[bytes, bytes]]:
     """An inode's attributes, then its chunks."""
-    if inode.xattr_bytes:
+    if inode.xattr_list:
         yield from txn.scan(keys.xattrs(inode.ino))
     if inode.allocated:
         yield from txn.scan(keys.chunks(inode.ino))

@@ -34,7 +34,7 @@ def require_regular(inode: Inode, otherwise: int = errno.EINVAL) -> None:
 def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, kill_priv: bool, mtime_ns: int = 0) -> Contents:
     """Prepare a change that allocates `more` bytes in addition. `mtime_ns` 0: the entry's time. `kill_priv` clears the
     set-id bits. File capabilities go with every change, also with root's."""
-    fields: list[int] = [*(xattrs.without_capability(txn, inode) if inode.xattr_bytes else inode)]
+    fields: list[int] = [*(xattrs.without_capability(txn, inode) if inode.xattr_list else inode)]
     if kill_priv:
         fields[AT.mode] = without_suid(inode.mode)
     fields[AT.size] = size
@@ -58,7 +58,7 @@ def credit(txn: WriteTxn, ctx: Context, inode: Inode, more: int) -> None:
 
 def write(txn: WriteTxn, ctx: Context, decided: Contents) -> None:
     inode, before = decided
-    loses_capability = inode.xattr_bytes != before.xattr_bytes
+    loses_capability = inode.xattr_list != before.xattr_list
     if loses_capability:
         txn.delete(keys.xattr(inode.ino, xattrs.CAPABILITY))
     if loses_capability or inode.allocated != before.allocated:

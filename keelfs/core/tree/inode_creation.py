@@ -99,7 +99,7 @@ def _inherit(txn: ReadTxn, parent: Inode, inode: Inode) -> Template:
     values = {name: value for name, value in ((acl.ACCESS, access), (acl.DEFAULT, passed_on)) if value}
     inode = inode._replace(
         mode=mode,
-        xattr_bytes=sum(map(xattrs.listed, values)),
+        xattr_list=sum(map(xattrs.listed, values)),
         acl=acl_store.number_of(txn, parent.volume, access) if access else 0,
         default_acl=parent.default_acl if passed_on else 0,
         attribute_bytes=sum([len(name) + len(value) for name, value in values.items()]),

@@ -70,7 +70,7 @@ def _drop(txn: WriteTxn, ctx: Context, inode: Inode, pairs: list[tuple[bytes, by
 def _remove(txn: WriteTxn, inode: Inode, *, locked: bool) -> int:
     """Delete an inode that has no chunks. Returns the work for its attributes and locks."""
     work = 0
-    if inode.xattr_bytes:
+    if inode.xattr_list:
         if inode.flags & JUNCTION:
             junctions.unlist(txn, inode)
         for key in [key for key, _ in txn.scan(keys.xattrs(inode.ino))]:

@@ -303,7 +303,7 @@ def slice_numbers_of_nobody(edit: Editor) -> None:
 
 @corrupts(18)
 def a_wrong_length_of_attribute_names(edit: Editor) -> None:
-    edit.change("d/big", xattr_bytes=0)
+    edit.change("d/big", xattr_list=0)
 
 
 @corrupts(19, lost=("link",))

@@ -128,7 +128,7 @@ def facts(txn: ReadTxn, name: str, path: bytes = b"", *, has_trash: bool = True)
 def _attributes(txn: ReadTxn, inode: Inode) -> tuple[Any, ...]:
     attributes = {key[9:]: value for key, value in txn.scan(keys.xattrs(inode.ino))}
     # Whether the trash needs it depends on the length of inode numbers.
-    listed = inode.xattr_bytes - (xattrs.listed(trash.FULL_NAME) if attributes.pop(trash.FULL_NAME, None) else 0)
+    listed = inode.xattr_list - (xattrs.listed(trash.FULL_NAME) if attributes.pop(trash.FULL_NAME, None) else 0)
     for one in acl.NAMES:
         number = acl_change.number_of(inode, one)
         if number:

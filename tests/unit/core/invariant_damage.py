@@ -153,7 +153,7 @@ DAMAGE = {
         put(keys.inode_allocation(1), codec.encode_ranges([(9, 10), (10, 11)])),
         put(keys.inode_allocation(9), codec.encode_ranges([(9, 9)])),
     ],
-    18: [change(4, xattr_bytes=8), drop(keys.xattr(4, b"user.a")), put(keys.xattr(99, b"user.a"), b"")],
+    18: [change(4, xattr_list=8), drop(keys.xattr(4, b"user.a")), put(keys.xattr(99, b"user.a"), b"")],
     19: [drop(keys.symlink(5)), put(keys.symlink(4), b"x"), change(5, size=5)],
     20: [drop(keys.volume_name("vol")), change(2, mode=0o100644)],
     21: [

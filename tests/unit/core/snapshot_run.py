@@ -177,7 +177,7 @@ class Run:
             (1, lambda: e.FinishDeletes(self.numbers(keys.DELETE_QUEUE))),
             (1, lambda: e.Sweep(volume, 10, (file,), 1 << 62, victims=self.numbers(keys.REMOVAL))),
             (2, lambda: e.SetXattr(self.pick(), draw.choice(XATTRS), draw.randbytes(draw.randrange(2)), 0, ROOT)),
-            (2, lambda: e.RemoveXattr(self.pick(lambda one: one.xattr_bytes > 0), draw.choice(XATTRS), ROOT)),
+            (2, lambda: e.RemoveXattr(self.pick(lambda one: one.xattr_list > 0), draw.choice(XATTRS), ROOT)),
             (2, lambda: e.SetXattr(self.pick(), draw.choice([*acl.NAMES]), acl_text.to_bytes(draw.choice(LISTS)), 0, ROOT)),
             (1, lambda: e.SetFlags(self.pick(), draw.choice([0, inode_flags.NODUMP]), ROOT)),
             (1, lambda: e.NoteReads((file,), self.world.now_ns, (file,))),

@@ -92,7 +92,7 @@ def test_a_change_of_an_attribute_returns_the_inode_with_a_new_ctime_and_version
         inode = world.inode_of(op)
         assert inode == script.inode("/f")
         assert (inode.ctime_ns, inode.version) == (world.now_ns, world.index)
-    assert (inode.xattr_bytes, inode.attribute_bytes) == (0, 0)
+    assert (inode.xattr_list, inode.attribute_bytes) == (0, 0)
 
 
 def test_a_change_of_flags_gives_the_inode_a_new_version() -> None:

@@ -50,7 +50,7 @@ def picture(txn: DictTxn, top: int) -> list[Any]:
         lists = [acl_store.kept(txn, number).value if number else b"" for number in (i.acl, i.default_acl)]
         attributes = [(key[9:], value) for key, value in txn.scan(keys.xattrs(ino))]
         target = txn.get(keys.symlink(ino))
-        plain = (i.mode, i.uid, i.gid, i.size, i.rdev, i.allocated, i.atime_ns, i.mtime_ns, i.flags, i.xattr_bytes)
+        plain = (i.mode, i.uid, i.gid, i.size, i.rdev, i.allocated, i.atime_ns, i.mtime_ns, i.flags, i.xattr_list)
         shown.append((depth, name, plain, lists, attributes, target, contents(txn, ino)))
         for _, value in txn.scan(keys.listings(ino)):
             below, _, name = codec.decode_listing(value)

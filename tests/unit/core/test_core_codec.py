@@ -45,9 +45,7 @@ def inodes(draw: st.DrawFn) -> Inode:
         **{name: draw(I64) for name in ("ctime_ns", "btime_ns")},
         **fields,
         **draw(
-            st.sampled_from(
-                [{}, {"xattr_bytes": 7, "attribute_bytes": 6}, {"xattr_bytes": 65536, "attribute_bytes": 2**32 - 1}]
-            )
+            st.sampled_from([{}, {"xattr_list": 7, "attribute_bytes": 6}, {"xattr_list": 65536, "attribute_bytes": 2**32 - 1}])
         ),
         **draw(st.sampled_from([{}, {"acl": 1}, {"default_acl": 2**64 - 1}, {"flags": 2**32 - 1}])),
     )
@@ -69,7 +67,7 @@ def test_inode(inode: Inode) -> None:
     assert codec.decode_inode(inode.ino, bytes(bytearray(value))) == inode
     rare = inode.acl or inode.default_acl or inode.flags
     if all(-(2**63) <= time < 2**63 for time in (inode.atime_ns, inode.mtime_ns)):
-        assert len(value) == (119 if rare else 99 if inode.xattr_bytes else 91)
+        assert len(value) == (119 if rare else 99 if inode.xattr_list else 91)
     else:
         assert len(value) == 127
 
@@ -79,7 +77,7 @@ def test_an_inode_is_made_and_encoded_by_position() -> None:
     assert Inode._fields == (
         *("ino", "mode", "uid", "gid", "nlink", "size", "volume", "parent", "rdev", "allocated", "next_cookie"),
         *("atime_ns", "mtime_ns", "ctime_ns", "btime_ns", "version", "data_version"),
-        *("xattr_bytes", "acl", "default_acl", "flags", "attribute_bytes"),
+        *("xattr_list", "acl", "default_acl", "flags", "attribute_bytes"),
     )
 
 

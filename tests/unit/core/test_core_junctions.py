@@ -87,7 +87,7 @@ def test_a_junction_is_an_empty_directory_in_snapshots_and_clones(world: World) 
 
     assert not StagedClone(world, world.resolve("up"), world.root, b"copy").run().errno
     copy = reads.at_path(world.txn, world.root, b"copy/j")
-    assert (copy.flags, copy.xattr_bytes, listed(world)) == (0, 0, ["other"])
+    assert (copy.flags, copy.xattr_list, listed(world)) == (0, 0, ["other"])
 
 
 def test_a_dump_keeps_junctions_and_a_destroyed_volume_none(world: World) -> None:

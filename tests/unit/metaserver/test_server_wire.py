@@ -272,16 +272,16 @@ def inode(**fields) -> Inode:
     return Inode(**(numbers | {"ino": Ino(7), "mode": 0o100644, "nlink": 1} | fields))
 
 
-@given(atime=I64, allocated=st.integers(0, 2**57), ino=U64, xattr_bytes=st.integers(0, 65536))
-def test_attributes_keep_their_values(atime, allocated, ino, xattr_bytes):
-    raw = wire.encode_attr(inode(ino=ino, atime_ns=atime, allocated=allocated, size=12345, xattr_bytes=xattr_bytes))
+@given(atime=I64, allocated=st.integers(0, 2**57), ino=U64, xattr_list=st.integers(0, 65536))
+def test_attributes_keep_their_values(atime, allocated, ino, xattr_list):
+    raw = wire.encode_attr(inode(ino=ino, atime_ns=atime, allocated=allocated, size=12345, xattr_list=xattr_list))
     fields = ATTR.unpack(raw)
     assert fields[0] == ino
     assert fields[1] == 12345
     assert fields[2] == -(-allocated // 4096) * 8
     assert 0 <= fields[6] < 10**9
     assert fields[3] * 10**9 + fields[6] == atime
-    assert (fields[20] & NO_XATTRS == 0) == (xattr_bytes > 0)
+    assert (fields[20] & NO_XATTRS == 0) == (xattr_list > 0)
 
 
 def test_a_result_fills_what_it_has():
