@@ -77,11 +77,12 @@ def test_not_of_two_chunks_two_sizes_or_inline() -> None:
     assert reads.read_slices(world.txn, ino, 0, 2).chunks == {}
 
 
-def test_inline_bytes_are_for_the_start_of_a_file() -> None:
+def test_inline_bytes_have_less_room_beyond_the_start_of_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.core.ops.commit_slices.INLINE_CHUNK_MAX", 100)
     world, ino, first = opened('{"inline_bytes": 100}')
-    assert commit(world, ino, e.NewSlice(0, 1500, first, 100, 0, 100, b"i" * 100)) == 0
-    assert commit(world, ino, e.NewSlice(0, 1501, first + 1, 100, 0, 100, b"i" * 100)) == errno.EINVAL
-    assert commit(world, ino, e.NewSlice(1, 0, first + 1, 100, 0, 100, b"i" * 100)) == errno.EINVAL
+    places = enumerate([(0, 0), (0, 1500), (0, 1501), (1, 0), (1, 100)], first)
+    errors = [commit(world, ino, e.NewSlice(*place, number, 100, 0, 100, b"i" * 100)) for number, place in places]
+    assert errors == [0, 0, errno.EOPNOTSUPP, 0, errno.EOPNOTSUPP]
 
 
 @pytest.mark.full

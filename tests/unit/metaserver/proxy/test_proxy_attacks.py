@@ -166,7 +166,7 @@ async def test_a_proxy_that_is_behind_delays_no_change_and_serves_no_snapshot(cl
         first.link.close()
         await until(lambda: stuck, "the answer on the next link")
         assert all(
-            watches.inodes is not None
+            watches.ranges is not None
             for watches in cluster.leader.server.leader_state.tables.interest._proxies.get(
                 mount.attached.volume_id, {}
             ).values()
