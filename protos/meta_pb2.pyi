@@ -2146,7 +2146,7 @@ class NewSlice(_message.Message):
     data: _builtins.bytes
     """inline: the slice's `size` bytes, kept in the metadata, no objects; empty otherwise. Inline slices"""
     joins: _builtins.bool
-    """end within the first 16 x inline_bytes of the file
+    """beyond the first 16 x inline_bytes of the file: EOPNOTSUPP if their chunk would have over 1 MiB inline
     a pack: an earlier commit of this session gave the slice an owner, and it still has one
     """
     digests: _builtins.bytes
