@@ -397,6 +397,9 @@ def appends(place: Place) -> Check:
         os.fsync(fd)
         place.changed(len(place.contents), line)
 
+    for number in range(20):  # inline, and enough for the mount to merge them
+        append(kept_open, b"%03999d\n" % number)
+
     def check(place: Place) -> None:
         for number in range(3):
             append(kept_open, b"here %d\n" % number)

@@ -226,7 +226,8 @@ class DirtyFile:
         if extent.length > self._inline_bytes:
             return False
         base = extent.chunk * CHUNK_BYTES
-        continues = extent.appended or base + extent.pos == self.committed_end
+        # An append that crosses into a chunk must be one request, which may lack room for both parts.
+        continues = extent.pos > 0 and (extent.appended or base + extent.pos == self.committed_end)
         return continues or base + extent.end <= INLINE_REACH * self._inline_bytes
 
     def _freeze(self, extent: DirtyExtent, upto: int) -> None:

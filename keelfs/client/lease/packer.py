@@ -124,7 +124,9 @@ class Packer:
 
     def admit_inline(self, commit: pb.CommitSlices) -> list[bytes] | None:
         """Admit an inline commit of a burst (batcher.py) to a pack, which halves the servers' time. None: it stays inline."""
-        parts = self.admit(commit) if commit.slices[0].size > self._packed_above and not self._codec.is_encrypted else None
+        piece = commit.slices[0]
+        may_spill = not (piece.chunk or piece.pos or self._codec.is_encrypted)
+        parts = self.admit(commit) if may_spill and piece.size > self._packed_above else None
         commit.spills = parts is not None
         return parts
 

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import math
 import random
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -15,6 +16,7 @@ from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data import compaction
 from keelfs.client.data.background_compaction import PAUSE_S
 from keelfs.client.data.file_data import StoredFile
+from keelfs.client.session.slice_service import COMMIT_BYTES_MAX
 from keelfs.core.data.ranges import INLINE_CHUNK_MAX
 from keelfs.objects.slices import CHUNK_BYTES, SliceExtent
 from tests.kit.client.manual_threads import read
@@ -80,6 +82,34 @@ async def test_a_log_that_the_mount_may_not_compact_is_tried_once_and_does_not_f
             await commit(mount, file, file.size, line)
     assert compact.call_count == 1
     assert await requests_to_read(mount, 0, 40 * line) == 40 - INLINE_CHUNK_MAX // len(line)
+
+
+async def test_an_append_across_the_end_of_a_chunk_is_one_request() -> None:
+    """Another mount's append could come between two."""
+    mount, line = ManualMount(DataSettings("vol", inline_bytes=COMMIT_BYTES_MAX)), b"x" * 100_000
+    mount.service.set_size(mount.service.attr().ino, start := CHUNK_BYTES - len(line) // 2)
+    with mock.patch.object(mount.service, "_send", wraps=mount.service._send) as send:  # noqa: SLF001
+        await commit(mount, mount.open(), start, line, append=True)
+    assert send.call_count == 1
+    await requests_to_read(mount, start, line)
+
+
+async def test_a_merge_keeps_the_lines_that_are_appended_while_it_copies() -> None:
+    mount = ManualMount(DataSettings("vol"))
+    other, compact = ManualMount(mount.settings, mount.store, mount.service), mount.service.compact
+    file, lines = mount.open(), list[bytes]()
+
+    async def compact_late(*arguments: Any, **options: Any) -> int:
+        lines.append(b"other")
+        await commit(other, opened := other.open(), opened.append_at, lines[-1], append=True)
+        return await compact(*arguments, **options)
+
+    with mock.patch.object(mount.service, "compact", compact_late):
+        for number in range(40):
+            lines.append(b"%04000d" % number)
+            await commit(mount, file, file.append_at, lines[-1], append=True)
+    assert lines.count(b"other") == 2  # no merge was repeated
+    assert await requests_to_read(mount, 0, b"".join(lines)) == 1
 
 
 async def test_overwritten_pages_are_merged_without_the_rest_of_the_file() -> None:

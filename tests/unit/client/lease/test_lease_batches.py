@@ -135,6 +135,16 @@ async def test_only_a_burst_of_small_files_goes_to_packs(both: Scene, between: s
     assert [name for name, data in files.items() if data not in inline] == (["f3", "f5"] if between == "nothing" else [])
 
 
+async def test_a_burst_leaves_an_append_inline_that_could_not_spill(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batcher, "BURST_FILES", 0)
+    monkeypatch.setattr("keelfs.core.ops.commit_slices.SPILL_MAX", len(PACKED))
+    ino, fh = await begin(both, "log")
+    await both.one.fs.cache.files.get(ino).data.flush()
+    await write(both.one.fs, ino, fh, len(PACKED), PACKED[:2000])
+    await close(both.one.fs, ino, fh)
+    assert await both.two.read("d/log") == PACKED + PACKED[:2000]
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("cause", ["link", "fsync", "time", "a close of a duplicate"])
 async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
