@@ -333,21 +333,22 @@ class CacheInterest:
         self._on_applied(nothing, item, result)
 
     def _on_swept(self, item: Item, result: Result) -> None:
+        assert isinstance(item.op, ops.Sweep)
         self._on_applied(nothing, item, result)  # first: the watches on deleted directories may cover surviving files
-        self._drop_deleted(result.deleted)
+        self._drop_deleted(result.deleted, [item.op.volume])
 
     def _on_reaped(self, item: Item, _: Result) -> None:
         assert isinstance(item.op, ops.Reap)
-        self._drop_deleted(item.op.inodes)
+        self._drop_deleted(item.op.inodes, self._proxies)
 
-    def _drop_deleted(self, inodes: Collection[int]) -> None:
+    def _drop_deleted(self, inodes: Collection[int], volumes: Iterable[int]) -> None:
         """Drop the watches on deleted inodes, which no change would ever end."""
         for ino in filter(self._table.has, inodes):
             self._table.end_all_watches(self._taken, ino)
         for ino in inodes:
             self._last_changes.pop(ino, None)
-        for proxies in self._proxies.values():
-            for watches in proxies.values():
+        for volume in volumes:
+            for watches in self._proxies.get(volume, {}).values():
                 watches.forget(inodes)
 
     def make_exclusive(
