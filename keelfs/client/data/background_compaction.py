@@ -4,7 +4,8 @@ Rules
  - Recording a commit costs only a few additions. A chunk is checked only after enough has been written to it: at once if it is
    a lot, otherwise when the writes pause, or the file is closed.
  - Small appends are not counted. The append that takes the file past a round size causes the check. So a log is checked equally
-   often, and by one mount at a time, however many mounts write it.
+   often, and by one mount at a time, however many mounts write it. Appends that a lease writes back are counted instead,
+   because a compaction takes the file out of the lease.
  - Chunks are compacted one at a time, at a limited rate, and not while the write buffer is full. Programs never wait for it.
  - Nothing depends on it. Errors are logged, and the chunk is left as it is until more is written or `keelfs compact` is run.
 """
@@ -42,6 +43,7 @@ FILES_MAX: Final = 4096
 CHUNKS_MAX: Final = 4096
 RATE_BYTES_S: Final = 16 << 20
 _BUSY_S: Final = 1.0
+_CLOSE_S: Final = 1.0
 
 _log = get_logger(__name__)
 
@@ -59,6 +61,7 @@ class CompactedFiles(Protocol):
 
     def compactor(self, pace: Callable[[int], Awaitable[None]], /) -> Compactor: ...
     def writers_wait(self) -> bool: ...
+    def write_back_bytes(self, ino: int) -> int: ...
     def compacted(self, ino: int) -> None: ...
 
 
@@ -74,6 +77,7 @@ class BackgroundCompaction:
         self._due: dict[tuple[int, int], None] = {}
         self._compactor: Compactor | None = None
         self._tasks = BackgroundTasks()
+        self._is_closed = False
         self.gain = Gain()
 
     def written(self, attr: Attr, slices: Sequence[SliceToCommit], replaced_bytes: int, moved: bool) -> None:
@@ -85,7 +89,8 @@ class BackgroundCompaction:
             return  # a small file: the most frequent case, with nothing to gain
         ino, size, length = attr.ino, attr.fields.size, sum([new.length for new in slices])
         is_inline = all(0 < len(new.data) <= self._inline_bytes for new in slices)
-        if not replaced_bytes and length < SMALL_BYTES and (moved or start + length == size):
+        is_small_append = not replaced_bytes and length < SMALL_BYTES and (moved or start + length == size)
+        if is_small_append and size > self._path.write_back_bytes(ino):
             self._appended(ino, size, length, is_inline)
             return
         if is_inline and size <= _INLINE_BYTES:
@@ -98,8 +103,7 @@ class BackgroundCompaction:
         for one in slices:
             extents[one.chunk] = extents.get(one.chunk, 0) + (one.length < SMALL_BYTES)
         self._writing[ino] = True
-        if not self._alarm.is_set:
-            self._alarm.set(PAUSE_S)
+        self._alarm.set(PAUSE_S)
         if extents[last.chunk] >= EXTENTS_NOW or file.replaced_bytes >= BYTES_NOW:
             self._look(ino, file, EXTENTS_NOW, BYTES_NOW)
 
@@ -110,9 +114,13 @@ class BackgroundCompaction:
             self._look(ino, file, EXTENTS_NOW, BYTES_CLOSED)
 
     async def close(self) -> None:
-        """Stop. The compaction under way may or may not take effect; both are correct."""
+        """Stop. The next chunk gets a moment to finish, because a cancelled compaction leaves objects for `keelfs gc`."""
+        self._is_closed = True
         self._alarm.close()
-        await self._tasks.close()
+        deadline = self._clock.call_later(_CLOSE_S, self._tasks.cancel)
+        self._due = dict.fromkeys(list(self._due)[:1])
+        await self._tasks.wait()
+        deadline.cancel()
 
     def _appended(self, ino: int, size: int, length: int, is_inline: bool) -> None:
         """Queue a chunk if the file's last `length` bytes have reached a multiple of a power of two that suits their length."""
@@ -142,8 +150,9 @@ class BackgroundCompaction:
             del self._files[ino]
 
     def _queue(self, ino: int, chunk: int) -> None:
-        if len(self._due) < CHUNKS_MAX and ino not in self._forbidden:
-            self._due[ino, chunk] = None
+        if self._is_closed or len(self._due) >= CHUNKS_MAX or ino in self._forbidden:
+            return
+        self._due[ino, chunk] = None
         if not self._tasks.is_busy:
             self._tasks.start(self._work(), name="compaction")
 

@@ -202,6 +202,9 @@ class StoreDataPath:
         self.compacted(ino)
         return has_changed
 
+    def write_back_bytes(self, ino: int) -> int:
+        return self._service.write_back_bytes(ino)
+
     def writers_wait(self) -> bool:
         return self.transfers.budget.over
 

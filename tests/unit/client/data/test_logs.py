@@ -112,6 +112,42 @@ async def test_a_merge_keeps_the_lines_that_are_appended_while_it_copies() -> No
     assert await requests_to_read(mount, 0, b"".join(lines)) == 1
 
 
+@pytest.mark.parametrize("case", ["merges", "flushes the last line", "gets no answer"])
+async def test_no_merge_outlives_a_mount_that(case: str) -> None:
+    mount, line = ManualMount(DataSettings("vol")), b"x" * PAGE
+    file, before = mount.open(), asyncio.all_tasks()
+    for _ in range(15):
+        await commit(mount, file, file.size, line)
+
+    async def hang(*_: object) -> None:
+        while True:
+            await asyncio.sleep(0)
+            mount.clock.advance(0.1)
+
+    if case != "merges":
+        mount.service.read_with_owners = hang
+    file.write(file.size, memoryview(line), False)
+    if case != "flushes the last line":
+        await mount.do(file.flush())
+    await mount.do(mount.path.close())
+    assert "compaction" not in [task.get_name() for task in asyncio.all_tasks() - before]
+    assert len(mount.service.extents()) == (1 if case == "merges" else 16)
+    assert not mount.service.open_numbers
+
+
+@pytest.mark.parametrize("line_bytes", [3000, 6000])
+async def test_a_log_stays_in_its_lease_until_it_pauses(line_bytes: int) -> None:
+    mount, line = ManualMount(DataSettings("vol")), b"x" * line_bytes
+    file = mount.open()
+    with mock.patch.object(mount.service, "write_back_bytes", return_value=1 << 20):
+        for _ in range(50):
+            file.write(file.size, memoryview(line), False)
+            await mount.do(file.flush())
+        assert len(mount.service.extents()) == 50
+        await commit(mount, file, file.size, line)
+    assert len(mount.service.extents()) == 1
+
+
 async def test_overwritten_pages_are_merged_without_the_rest_of_the_file() -> None:
     mount, draw, count = ManualMount(DataSettings("vol")), random.Random(1), 100
     file, contents = mount.open(), bytearray(512 * PAGE)
