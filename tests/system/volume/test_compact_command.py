@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.client.data.background_compaction import EXTENTS_PAUSED
 from keelfs.objects.sharing import is_note
 from tests.kit.real.cluster import Cluster, answer
 from tests.kit.stores.object_servers import Bucket, Folder
@@ -98,7 +99,7 @@ def test_a_mount_compacts_what_it_wrote_while_others_read_and_write(home: Path) 
                         wrong.append(f"at {at}")
 
         def wait_for_compaction() -> None:
-            wait_for(lambda: len(Folder(home / "objects").keys()) < 20, "the mount to compact the file")
+            wait_for(lambda: len(Folder(home / "objects").keys()) < 20 + EXTENTS_PAUSED, "the mount to compact the file")
 
         reader = threading.Thread(target=read)
         reader.start()
@@ -122,7 +123,8 @@ def test_a_mount_compacts_what_it_wrote_while_others_read_and_write(home: Path) 
 def test_compaction_that_is_killed_leaves_the_files_and_garbage(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start_mounted()
-        wanted = [scatter(cluster.mountpoint / f"f{number}", 40, number) for number in range(4)]
+        wanted = [scatter(cluster.mountpoint / f"f{number}", 12, number) for number in range(4)]
+        assert answer(cluster, "compact", "--dry-run", cluster.url)["compacted"] == 4  # the mount has left them
         for _ in range(3):
             known = cluster.objects("*_*_*")
             command = [sys.executable, "-m", "keelfs", "compact", str(cluster.mountpoint)]
