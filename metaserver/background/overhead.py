@@ -7,16 +7,16 @@ is bounded. The sample also corrects the snapshots' counters, in which a chunk c
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
+from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import codec, keys, reads
 from keelfs.core.data import extents, slices
-from keelfs.core.errors import CorruptState
+from keelfs.core.errors import DETERMINISTIC
 from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.model import ZEROS, Volume
@@ -29,6 +29,8 @@ from keelfs.metaserver.activity.directories import account
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos.admin_pb2 import Overhead
+
+_log = get_logger(__name__)
 
 INTERVAL_S: Final = 10.0
 _REST: Final = 200  # the pause, as a multiple of the last survey's duration
@@ -68,9 +70,11 @@ class OverheadSurvey:
         """Survey all volumes."""
         overheads = []
         async for volume in paced(list(reads.volumes(self._txn))):
-            with contextlib.suppress(CorruptState, ValueError):  # fsck reports damaged records, and wrong names in the trash
+            try:
                 if volume.is_live and (overhead := await _VolumeSurvey(self._txn, volume).estimate()) is not None:
                     overheads.append(overhead)
+            except DETERMINISTIC as damage:  # it would stop every leader in turn
+                _log.warning("cannot estimate a volume's old data; run `keelfs fsck`", volume=volume.name, damage=repr(damage))
         self.overheads = sorted(overheads, key=lambda overhead: -overhead.trash_bytes - overhead.snapshot_bytes)
 
 

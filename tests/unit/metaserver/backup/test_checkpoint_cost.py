@@ -18,11 +18,11 @@ import pytest_asyncio
 from keelfs.admin.backup import source
 from keelfs.cli.commands import backup, loaded_data, status
 from keelfs.core import entry as ops
-from keelfs.core import reads
+from keelfs.core import keys, reads
 from keelfs.core.entry import ROOT
 from keelfs.core.inode.inode_flags import NODUMP
-from keelfs.core.model import Inode, Limits
-from keelfs.core.ops import sweep
+from keelfs.core.model import Inode, KeyChange, Limits
+from keelfs.core.ops import repair, sweep
 from keelfs.core.tree import trash
 from keelfs.metaserver.background import overhead
 from keelfs.metaserver.node_time import NodeTime
@@ -271,3 +271,16 @@ async def test_the_survey_reads_no_more_in_a_larger_volume(job: Job, monkeypatch
         assert [(it.trash_bytes, it.snapshot_bytes) for it in survey.overheads] == [(names.stop * SIZE,) * 2]
         counts.append(len(counting.mock_calls))
     assert counts[0] == counts[1]
+
+
+@pytest.mark.parametrize("label", [b"no label", b"%d-1-name" % (1 << 64)])
+async def test_a_damaged_name_in_the_trash_does_not_stop_the_leader(job: Job, label: bytes) -> None:
+    await job.write("file")
+    ino = job.inode("file").ino
+    await job.remove("file")
+    [(key, entry)] = job.state.scan(keys.listings(reads.getattr(job.state, ino).parent))
+    damaged = entry.replace(trash.label_of(job.root, ino, b"file"), label)
+    await job.do(ops.Repair((KeyChange(key, repair.digest(entry), damaged),)))
+    assert await job.overheads() == []
+    await job.do(ops.Repair((KeyChange(key, repair.digest(damaged), entry),)))
+    assert await job.overheads() == [(b"/", 0, 1, 0)]
