@@ -164,7 +164,7 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
         done.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
     if wanted.until_ns:
         done.remarks += [
-            "files and snapshots that were deleted after that time may lack their data; `keelfs fsck URL` lists them",
+            "the trash, and files and snapshots that were deleted later, may lack their data; `keelfs fsck URL` lists them",
             "tokens and grants that were revoked after that time are valid again; see `keelfs grant list`",
         ]
     for group in sorted(directories, reverse=True):  # the server starts on the first group's directory
