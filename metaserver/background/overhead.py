@@ -145,11 +145,14 @@ class _VolumeSurvey:
                 continue
             directory = self._saved_parent(keys.number_at(key), snapshot)
             live = {held.slice for held in extents.slices(txn.get(key) or extents.EMPTY)}
-            for extent in extents.decode(saved[1].value):
-                share = 0 if extent.slice in live else extent.length
-                # Versions and clones divide a slice's bytes among them. The owners of a pack each have their own part.
-                share = min(share, extent.size // (1 + slices.further_owners(txn, extent.slice)))
-                yield _Record() if extent.slice == ZEROS else _Record(directory, extent.length, share)
+            with_data = [extent for extent in extents.decode(saved[1].value) if extent.slice != ZEROS]
+            # What is still live is one record, or a few logs with thousands of extents would fill the sample.
+            yield _Record(directory, sum(extent.length for extent in with_data if extent.slice in live))
+            for extent in with_data:
+                if extent.slice not in live:
+                    # Versions and clones divide a slice's bytes among them. The owners of a pack each have their own part.
+                    share = extent.size // (1 + slices.further_owners(txn, extent.slice))
+                    yield _Record(directory, extent.length, min(extent.length, share))
 
     def _saved_parent(self, ino: int, snapshot: int = 1) -> int:
         """Find an inode's directory in a snapshot, by default in the oldest that has saved it. 0 if unknown."""

@@ -257,6 +257,19 @@ async def test_a_growing_log_is_no_old_data(job: Job) -> None:
     assert await job.overheads() == []
 
 
+async def test_a_log_with_many_extents_does_not_hide_old_checkpoints(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(overhead, "SAMPLE_MAX", 16)
+    monkeypatch.setattr(overhead, "RATIO", 1)
+    await job.mkdir("run")
+    for line in range(4):
+        await job.write("log", line * SIZE)
+    await job.write("run/last")
+    await back_up(job.site)
+    await job.write("log", 4 * SIZE)
+    await job.write("run/last")
+    assert await job.overheads() == [(b"/run", 6, 0, 1)]
+
+
 async def test_the_survey_reads_no_more_in_a_larger_volume(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overhead, "SAMPLE_MAX", 16)
     counts = []
