@@ -7,16 +7,16 @@ is bounded. The sample also corrects the snapshots' counters, in which a chunk c
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
+from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import codec, keys, reads
 from keelfs.core.data import extents, slices
-from keelfs.core.errors import CorruptState
+from keelfs.core.errors import DETERMINISTIC
 from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.model import ZEROS, Volume
@@ -29,6 +29,8 @@ from keelfs.metaserver.activity.directories import account
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos.admin_pb2 import Overhead
+
+_log = get_logger(__name__)
 
 INTERVAL_S: Final = 10.0
 _REST: Final = 200  # the pause, as a multiple of the last survey's duration
@@ -68,9 +70,11 @@ class OverheadSurvey:
         """Survey all volumes."""
         overheads = []
         async for volume in paced(list(reads.volumes(self._txn))):
-            with contextlib.suppress(CorruptState, ValueError):  # fsck reports damaged records, and wrong names in the trash
+            try:
                 if volume.is_live and (overhead := await _VolumeSurvey(self._txn, volume).estimate()) is not None:
                     overheads.append(overhead)
+            except DETERMINISTIC as damage:  # it would stop every leader in turn
+                _log.warning("cannot estimate a volume's old data; run `keelfs fsck`", volume=volume.name, damage=repr(damage))
         self.overheads = sorted(overheads, key=lambda overhead: -overhead.trash_bytes - overhead.snapshot_bytes)
 
 
@@ -141,11 +145,14 @@ class _VolumeSurvey:
                 continue
             directory = self._saved_parent(keys.number_at(key), snapshot)
             live = {held.slice for held in extents.slices(txn.get(key) or extents.EMPTY)}
-            for extent in extents.decode(saved[1].value):
-                share = 0 if extent.slice in live else extent.length
-                # Versions and clones divide a slice's bytes among them. The owners of a pack each have their own part.
-                share = min(share, extent.size // (1 + slices.further_owners(txn, extent.slice)))
-                yield _Record() if extent.slice == ZEROS else _Record(directory, extent.length, share)
+            with_data = [extent for extent in extents.decode(saved[1].value) if extent.slice != ZEROS]
+            # What is still live is one record, or a few logs with thousands of extents would fill the sample.
+            yield _Record(directory, sum(extent.length for extent in with_data if extent.slice in live))
+            for extent in with_data:
+                if extent.slice not in live:
+                    # Versions and clones divide a slice's bytes among them. The owners of a pack each have their own part.
+                    share = extent.size // (1 + slices.further_owners(txn, extent.slice))
+                    yield _Record(directory, extent.length, min(extent.length, share))
 
     def _saved_parent(self, ino: int, snapshot: int = 1) -> int:
         """Find an inode's directory in a snapshot, by default in the oldest that has saved it. 0 if unknown."""
