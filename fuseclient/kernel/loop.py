@@ -549,6 +549,8 @@ class KernelDriver:
             self._port.limit_name_lifetime("before Linux 6.5")
         if self._meter is not None:
             self._lanes = {int(opcode): self._meter.lanes[request_name(Opcode(opcode))].at_once for opcode in self._routes}
+        if agreed.minor >= p.MINOR_PRUNE:
+            self._port.nodes.prune = self._notifier.prune
         self._notifier.start(expires_names=agreed.has(InitFlag.HAS_EXPIRE_ONLY))
         log.debug("FUSE 7.%d, flags %#x", agreed.minor, agreed.flags)
         self.ready.set()

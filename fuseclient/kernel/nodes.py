@@ -2,22 +2,33 @@
 
 Every reply that gives the kernel an entry adds a reference; FORGET returns a number of them. The root is always referenced and
 never counted. Inode numbers here are the file system's own.
+
+The kernel evicts inodes only when its memory is short, and the mount needs memory for each. So beyond NODES_MAX it is asked to
+evict some. They are chosen at random: the oldest ones are just those that the next pass over a large tree needs first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Final
 
+from keelfs.base.chance import CHANCE
 from keelfs.fuseclient.kernel.protocol import ROOT_ID
+
+NODES_MAX: Final = 1_500_000
+_PRUNED_EVERY: Final = 64  # one of so many inodes at a time
 
 
 class NodeTable:
-    __slots__ = ("_counts", "root")
+    __slots__ = ("_counts", "_excess", "prune", "root")
     is_exact = True
 
     def __init__(self, root: int) -> None:
         self.root = root
         self._counts: dict[int, int] = {}
+        self._excess = 0  # references that a full table has got since the last pruning
+        self.prune: Callable[[list[int]], None] | None = None  # set by the driver, if the kernel can
 
     def __len__(self) -> int:
         return len(self._counts)
@@ -39,13 +50,24 @@ class NodeTable:
     def add(self, ino: int) -> None:
         if ino != self.root:
             self._counts[ino] = self._counts.get(ino, 0) + 1
+            if len(self._counts) > NODES_MAX:
+                self._overflow(1)
 
     def add_all(self, inodes: Iterable[int]) -> None:
         counts = self._counts
-        root = self.root
+        root, before = self.root, len(counts)
         for ino in inodes:
             if ino != root:
                 counts[ino] = counts.get(ino, 0) + 1
+        if len(counts) > NODES_MAX:
+            self._overflow(len(counts) - before)
+
+    def _overflow(self, added: int) -> None:
+        """Prune four inodes for each new one, because the kernel keeps some."""
+        self._excess += added
+        if self.prune is not None and 4 * self._excess * _PRUNED_EVERY >= NODES_MAX:
+            self._excess = 0
+            self.prune(list(islice(self._counts, CHANCE.randrange(_PRUNED_EVERY), None, _PRUNED_EVERY)))
 
     def forget(self, forgotten: Iterable[tuple[int, int]]) -> list[int]:
         """Take back (inode, references) pairs. Returns the inodes that the kernel no longer references.

@@ -42,7 +42,7 @@ from keelfs.fuseclient.kernel.gates import CLOSE_AFTER_S, Gates
 from keelfs.fuseclient.kernel.invalid_inodes import InvalidInodes
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
-from keelfs.fuseclient.kernel.replies import inval_entry, inval_inode, inval_range, store_nothing
+from keelfs.fuseclient.kernel.replies import inval_entry, inval_inode, inval_range, prune, store_nothing
 from keelfs.protos.lease_times import CACHED_S
 
 #: Of a driver that does not track the kernel's names. Further ones are left to expire.
@@ -214,6 +214,10 @@ class KernelNotifier:
             self.old_acls.difference_update(inodes)
         if self.invalid.inodes:
             self.invalid.discard(inodes)
+
+    def prune(self, inodes: list[int]) -> None:
+        """Ask the kernel to evict these inodes. It keeps those in use, such as open files, mountpoints and their parents."""
+        self._ranges.put(p.Notify.PRUNE, prune(inodes))
 
     def has_old_acls(self, ino: int) -> bool:
         """Whether the kernel may have outdated ACLs of an inode. It keeps them without a lifetime, and drops them when it looks

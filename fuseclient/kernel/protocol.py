@@ -14,6 +14,7 @@ from typing import Final
 
 VERSION_MAJOR: Final = 7
 MINOR_OLDEST: Final = 31
+MINOR_PRUNE: Final = 45
 MINOR_NEWEST: Final = 45
 ROOT_ID: Final = 1
 UNIQUE_RESEND: Final = 1 << 63  # in the number of a request that the kernel sends again
@@ -80,6 +81,7 @@ class Notify(enum.IntEnum):
     INVAL_ENTRY = 3
     STORE = 4
     RESEND = 7  # since 7.40
+    PRUNE = 9  # since 7.45
 
 
 class InitFlag(enum.IntFlag):
@@ -210,5 +212,6 @@ BACKING_ID: Final = struct.Struct("<I")
 
 # notifications: the part after the header
 NOTIFY_INVAL_INODE_OUT: Final = struct.Struct("<Qqq")  # nodeid off len
+NOTIFY_PRUNE_OUT: Final = struct.Struct("<I12x")  # count; then the node ids
 NOTIFY_STORE_OUT: Final = struct.Struct("<QQI4x")  # nodeid offset size
 NOTIFY_INVAL_ENTRY_OUT: Final = struct.Struct("<QII")  # parent namelen flags; then the name and a NUL

@@ -285,6 +285,10 @@ def inval_entry(parent: int, name: bytes, flags: int) -> bytes:
     return _notification(p.Notify.INVAL_ENTRY, p.NOTIFY_INVAL_ENTRY_OUT.pack(parent, len(name), flags) + name + b"\0")
 
 
+def prune(nodeids: list[int]) -> bytes:
+    return _notification(p.Notify.PRUNE, p.NOTIFY_PRUNE_OUT.pack(len(nodeids)) + struct.pack(f"<{len(nodeids)}Q", *nodeids))
+
+
 def store_nothing(nodeid: int) -> bytes:
     """A notification without effect, which gets ENOENT if the kernel does not have the inode."""
     return _notification(p.Notify.STORE, p.NOTIFY_STORE_OUT.pack(nodeid, 0, 0))

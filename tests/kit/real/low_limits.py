@@ -8,6 +8,7 @@ from keelfs.base.bounded import Recent
 from keelfs.client.blocks import disk_tier
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.junctions import volumes
+from keelfs.fuseclient.kernel import nodes
 from keelfs.metaserver.serving import listing_pages
 from tests.kit.real import few_watches
 
@@ -16,6 +17,7 @@ DIVISOR: Final = 100
 #: Dividing is not enough for the largest cache, which has the versions of the kernel's pages.
 CACHE_ENTRIES_MAX: Final = 2000
 OPEN_VOLUMES_MAX: Final = 3
+NODES_MAX: Final = 300
 
 
 def _lowered(limit: int) -> int:
@@ -29,4 +31,5 @@ def patch() -> None:
     disk_tier._ABSENT_MAX //= DIVISOR  # noqa: SLF001
     listing_pages.ENTRIES_MAX //= DIVISOR
     volumes.OPEN_MAX = OPEN_VOLUMES_MAX
+    nodes.NODES_MAX = NODES_MAX
     few_watches.patch()

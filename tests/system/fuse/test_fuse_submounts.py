@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -88,6 +89,21 @@ def test_they_outlast_leases_deleted_snapshots_and_reconnects(cluster: Cluster, 
         cluster.server.start()
         check()
     cluster.unmount("pod")
+
+
+@pytest.mark.skipif([*map(int, re.findall(r"\d+", os.uname().release))] < [6, 18], reason="pruning needs Linux 6.18")
+def test_they_outlast_the_pruning_of_inodes(cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "mount_patch", low_limits.__name__)
+    top = cluster.mount("pruned") / here.name
+    with submounts(top) as check, open(top / "open", "wb") as file:
+        paths = [top / f"{number}" for number in range(5 * low_limits.NODES_MAX)]
+        for path in paths:
+            path.write_bytes(bytes(4096))
+        cached_pages = subprocess.check_output(["fincore", "--noheadings", "--output=PAGES", *paths[: low_limits.NODES_MAX]])
+        assert cached_pages.split().count(b"0") > low_limits.NODES_MAX // 2
+        assert os.readlink(f"/proc/self/fd/{file.fileno()}") == str(top / "open")
+        check()
+    cluster.unmount("pruned")
 
 
 def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
