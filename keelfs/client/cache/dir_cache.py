@@ -1,6 +1,6 @@
 """The mount's cached directories, with one limit for all.
 
-`limit` counts directory entries, about 320 bytes each, plus `_DIRECTORY_WEIGHT` for every directory. Above the limit,
+`limit` counts existing and missing names, about 320 bytes each, plus `_DIRECTORY_WEIGHT` for every directory. Above the limit,
 directories that were not used since the last check are dropped first. The names of a directory with more than `huge` entries
 are not cached (CachedDirectory.shed). Each of its readers has a window instead: a separate CachedDirectory that holds a
 page or two, registered here so that it receives changes.
@@ -34,6 +34,10 @@ _FORMER_MAX: Final = 10_000
 
 def _place(parent: int, item: DirItem) -> Place:
     return item.ino, parent, item.name, item.type == DIRECTORY_TYPE
+
+
+def _weight(directory: CachedDirectory) -> int:
+    return len(directory.names) + len(directory.absent) + _DIRECTORY_WEIGHT
 
 
 class DirCache:
@@ -171,7 +175,7 @@ class DirCache:
             self._make_room()
 
     def weight(self) -> int:
-        return sum(len(one.names) for one in self._dirs.values()) + _DIRECTORY_WEIGHT * len(self._dirs)
+        return sum(map(_weight, self._dirs.values()))
 
     def _pin_names(self, directory: CachedDirectory) -> None:
         files = self._pinned_files
@@ -197,6 +201,6 @@ class DirCache:
                 one.used = False
                 self._dirs[one.ino] = self._dirs.pop(one.ino)  # to the end of the queue
                 continue
-            weight -= len(one.names) + _DIRECTORY_WEIGHT
+            weight -= _weight(one)
             self._pin_names(one)
             del self._dirs[one.ino]

@@ -127,7 +127,7 @@ class CachedDirectory:
 
     def _add_absent(self, name: bytes) -> None:
         if len(self.absent) >= _ABSENT_MAX:
-            self.absent = set()
+            self.absent.pop()
         self.absent.add(name)
 
     # requests under way
@@ -203,6 +203,17 @@ class CachedDirectory:
         self._withheld = {}
         self.prefetched = set()
         self._unsettled = set(self.doubt)
+
+    def begin_after(self, cookie: int) -> None:
+        """Drop the entries up to `cookie` from a window, whose reader has passed them."""
+        passed = bisect_right(self._cookies, cookie)
+        for item in self._items[:passed]:
+            if item is None:
+                self._holes -= 1
+            else:
+                self.names.pop(item.name, None)
+        del self._cookies[:passed], self._items[:passed]
+        self.base = cookie
 
     def left(self, cookie: int) -> int:
         """The approximate number of known entries after `cookie`."""

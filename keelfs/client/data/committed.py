@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.slices import CHUNK_BYTES, ChunkMap
@@ -33,7 +34,7 @@ class CommittedData:
         self._allocated = allocated
         self._primable = True
         self._resizing = False  # truncated here, but the metadata service was not informed yet
-        self._maps: dict[int, ChunkMap] = {}
+        self._maps: BoundedMap[int, ChunkMap] = BoundedMap(_KNOWN_MAX)
         self._epoch = 0
 
     def get(self, chunk: int) -> ChunkMap | None:
@@ -61,7 +62,7 @@ class CommittedData:
     def prime(self, first: ChunkMap) -> None:
         """Add the map of chunk 0 that came with the attributes of the last `refresh`."""
         if self._primable:
-            self._maps[0] = first
+            self._maps.put(0, first)
 
     def apply_commit(self, attr: Attr) -> int:
         """Apply the answer to a commit of this mount. Returns by how many bytes the allocated data has grown."""
@@ -98,7 +99,5 @@ class CommittedData:
             if (fields := attr.fields).data_version > self.version:
                 self.size = self.size if self._resizing else fields.size
                 self.drop(fields.data_version)
-            if len(self._maps) + count > _KNOWN_MAX:
-                self._maps.clear()
             for chunk in range(first_missing, first_missing + count):
-                self._maps[chunk] = maps.get(chunk, HOLE)
+                self._maps.put(chunk, maps.get(chunk, HOLE))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from typing import Final
 
 from keelfs.base.errors import FsError
@@ -33,7 +34,7 @@ class BlockDigests:
     def __init__(self, meta: MetaClient, settings: GroupSettings) -> None:
         self._meta = meta
         self._settings = settings
-        self._known: dict[int, bytes] = {}  # by slice; empty if it has none
+        self._known: OrderedDict[int, bytes] = OrderedDict()  # by slice; empty if it has none
         self._known_bytes = 0
         self._asking: SharedTasks[int, None] = SharedTasks()
         self._has_warned = False
@@ -59,10 +60,12 @@ class BlockDigests:
             return
         if found.get(slice_id) == b"":
             self._warn(NO_DIGEST)
-        if self._known_bytes > _KNOWN_BYTES_MAX:
-            self._known, self._known_bytes = {}, 0
-        self._known_bytes += sum(_ENTRY_BYTES + len(one) for one in found.values())
-        self._known.update(found)
+        while self._known_bytes > _KNOWN_BYTES_MAX:
+            self._known_bytes -= _ENTRY_BYTES + len(self._known.popitem(last=False)[1])
+        for number, digests in found.items():
+            former = self._known.pop(number, None)
+            self._known_bytes += len(digests) + (_ENTRY_BYTES if former is None else -len(former))
+            self._known[number] = digests
 
     def _warn(self, why: str) -> None:
         if not self._has_warned:

@@ -13,7 +13,7 @@ applied. So they are newer than everything before, and older than their own copi
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
@@ -144,7 +144,7 @@ class LocalState:
 
     def __init__(self) -> None:
         self.store = LocalStore()
-        self.directories: dict[int, bytes] = {}
+        self.directories: OrderedDict[int, bytes] = OrderedDict()
         self.levels: dict[int, int] = {}
         self.idle: set[int] = set()  # directories without a change since HeldDirectories last looked
         self.partial = PartialDirectories()

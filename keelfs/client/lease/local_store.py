@@ -7,8 +7,9 @@ orphans, digests and the delete queue.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from keelfs.core import codec, keys
@@ -38,6 +39,8 @@ class LocalStore:
         self._values: dict[bytes, bytes] = {}
         self._unencoded: dict[bytes, Inode] = {}  # in place of their values, until the state machine reads them
         self._groups: dict[bytes, dict[bytes, None]] = {}  # the keys that scans look for, by their first 9 bytes
+        #: The records of the group that was scanned last, until it changes. A listing scans once for each page.
+        self._sorted: dict[bytes, list[tuple[bytes, bytes]]] = {}
         self.variable_bytes = 0
 
     def get(self, key: bytes) -> bytes | None:
@@ -60,9 +63,12 @@ class LocalStore:
         self._unencoded[key] = inode
 
     def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        group = self._groups.get(prefix[:_GROUP], ())
-        found = sorted([key for key in group if key > after and key.startswith(prefix)])
-        return iter([(key, self._values[key]) for key in found])
+        group = prefix[:_GROUP]
+        if (records := self._sorted.get(group)) is None:
+            records = [(key, self._values[key]) for key in sorted(self._groups.get(group, ()))]
+            self._sorted = {group: records}
+        start = bisect_left(records, (max(prefix, after + b"\0"),))
+        return takewhile(lambda record: record[0].startswith(prefix), islice(records, start, None))
 
     def oldest(self, group: bytes, count: int) -> list[tuple[bytes, bytes]]:
         """Up to `count` records with this kind and inode, in the order in which they were added."""
@@ -77,6 +83,7 @@ class LocalStore:
         self._values[key] = value
         self._unencoded.pop(key, None)
         if kind in _SCANNED:
+            self._sorted.pop(key[:_GROUP], None)
             self._groups.setdefault(key[:_GROUP], {})[key] = None
 
     def delete(self, key: bytes) -> None:
@@ -87,6 +94,7 @@ class LocalStore:
         if key[0] in _VARIABLE:
             self.variable_bytes -= len(value)
         if key[0] in _SCANNED:
+            self._sorted.pop(key[:_GROUP], None)
             group = self._groups[key[:_GROUP]]
             del group[key]
             if not group:
