@@ -983,10 +983,16 @@ class Lookup(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
+    FIRST_CHUNK_FIELD_NUMBER: _builtins.int
+    COOKIE_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     hold: _builtins.bool
     """the session holds the inode from the answer on, as after Open"""
+    first_chunk: _builtins.bool
+    """-> first_chunk"""
+    cookie: _builtins.bool
+    """-> cookie"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -996,10 +1002,12 @@ class Lookup(_message.Message):
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
         hold: _builtins.bool = ...,
+        first_chunk: _builtins.bool = ...,
+        cookie: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "hold", b"hold", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cookie", b"cookie", "cred", b"cred", "first_chunk", b"first_chunk", "hold", b"hold", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3460,6 +3468,8 @@ class Response(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     NEXT_NAME_FIELD_NUMBER: _builtins.int
+    FIRST_CHUNK_FIELD_NUMBER: _builtins.int
+    COOKIE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     errno: _builtins.int
     """0 = done; else errno(3), and only `detail` may be set"""
@@ -3479,6 +3489,10 @@ class Response(_message.Message):
     """of Open: the file has no name any more, or one in the trash"""
     next_name: _builtins.bytes
     """of ReadDir.from_name, for the next page"""
+    first_chunk: _builtins.bytes
+    """of Lookup, as in DirEntry"""
+    cookie: _builtins.int
+    """of Lookup, as in DirEntry"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]: ...
     @_builtins.property
@@ -3557,10 +3571,12 @@ class Response(_message.Message):
         changed: _abc.Iterable[_builtins.int] | None = ...,
         schedule: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         next_name: _builtins.bytes = ...,
+        first_chunk: _builtins.bytes = ...,
+        cookie: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "classes", b"classes", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "classes", b"classes", "cookie", b"cookie", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "first_chunk", b"first_chunk", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -62,7 +62,6 @@ def _config(options: TransferOptions) -> Config:
         url=replace(url, subdir=path),
         cache=site.cache(0),
         store=site.store_limits(),
-        prefetch=False,
         consistency="strong" if asks_always else "session",
         access=site.access(url.addresses),
         keys=site.key_source(),

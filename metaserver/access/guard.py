@@ -178,6 +178,7 @@ def _lookup(guard: Guard, m: pb.Lookup) -> None:
         raise FsError(errno.EINVAL, "a name holds no /")
     if m.name == b".." and m.parent == guard.subtree.top:
         m.name = b"."
+    m.first_chunk = m.first_chunk and not guard.grant.users  # as in a listing
 
 
 def _resolve(guard: Guard, m: pb.ResolvePath) -> None:

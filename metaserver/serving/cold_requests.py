@@ -24,7 +24,7 @@ from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.lease import records
-from keelfs.metaserver.serving.listing_pages import first_chunk
+from keelfs.metaserver.serving.listing_pages import files_with_chunks, first_chunk
 from keelfs.metaserver.serving.queries import CHUNKS_MAX, page_limit
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.store.prefetcher import Prefetcher
@@ -42,7 +42,9 @@ def _above(txn: ReadTxn, directory: int) -> None:
 
 def _lookup(txn: ReadTxn, _: Stream, m: pb.Lookup) -> None:
     footprint.find(txn, m.parent)
-    reads.lookup(txn, m.parent, m.name)
+    inode = reads.lookup(txn, m.parent, m.name)
+    if m.first_chunk and files_with_chunks(txn, m.parent, [inode]):
+        first_chunk(txn, inode)
 
 
 def _readdir(txn: WithSnapshots, stream: Stream, m: pb.ReadDir) -> None:

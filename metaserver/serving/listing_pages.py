@@ -71,6 +71,15 @@ class _Page:
         return packed_entries.pack(self.encoded)
 
 
+def files_with_chunks(txn: ReadTxn, directory: int, inodes: Iterable[Inode | None]) -> list[Inode]:
+    """Select the inodes of a directory whose first chunks a client may get without an Open."""
+    # A file with several names may be under the lease of another directory.
+    files = [inode for inode in inodes if inode and inode.is_reg and inode.parent == directory and inode.size <= SMALL_BYTES]
+    if files and namespace.is_live(directory) and reads.is_removed(txn, files[0]):
+        return []  # only an Open keeps them from being swept
+    return files
+
+
 def first_chunk(txn: ReadTxn, file: Inode) -> bytes:
     """The encoded first chunk of a file. Empty if it is large or damaged: an Open then gets it, or reports the damage."""
     try:
@@ -175,12 +184,8 @@ class ListingPages:
     def answer_with_chunks(self, response: meta_pb2.Response, key: PageKey, hidden_among: _Hidden) -> tuple[list[int], int]:
         """Like `answer`, with `first_chunk` for small files. The session must be allowed to read all of them. Keeps no page."""
         page, _, hidden = self._read(key, hidden_among)
-        ino, chunks, size = key.ino, dict[int, bytes](), 0
-        # A file with several names may be under the lease of another directory.
-        files = [one for *_, one in page.entries if one and one.is_reg and one.parent == ino and one.size <= SMALL_BYTES]
-        if files and namespace.is_live(ino) and reads.is_removed(self._txn, files[0]):
-            files = []  # only an Open keeps them from being swept
-        for file in files:
+        chunks, size = dict[int, bytes](), 0
+        for file in files_with_chunks(self._txn, key.ino, [entry.inode for entry in page.entries]):
             if size >= CHUNKS_BYTES_MAX:
                 count = next(at for at, one in enumerate(page.entries) if one.inode is file)
                 page = page._replace(entries=page.entries[:count], eof=False)

@@ -27,13 +27,14 @@ from keelfs.core.operations import READS
 from keelfs.core.ops.lock import requested
 from keelfs.core.snapshots.namespace import WithSnapshots, is_live
 from keelfs.core.space import quotas
+from keelfs.core.tree.directory import find as find_entry
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.data import object_requests
 from keelfs.metaserver.data.cache_groups import CacheGroups
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.serving import read_only, snapshot_changes, snapshot_list
 from keelfs.metaserver.serving.held_answers import MAY_WAIT, PendingChanges, hold_last_answer
-from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey, add_page
+from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey, add_page, files_with_chunks, first_chunk
 from keelfs.metaserver.session.admin_calls import AdminCalls
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.open_files import OpenFiles, too_many_open
@@ -193,7 +194,7 @@ def _hold(query: Queries, session: LiveSession, ino: int) -> None:
     query.open_files.add(session.id, ino)
 
 
-def _lookup(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+def _lookup(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int | None:
     m = r.lookup
     parent, name = m.parent, m.name
     try:
@@ -202,12 +203,15 @@ def _lookup(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Re
         if error.errno == errno.ENOENT and _is_own(query, session, parent):
             query.interest.saw_name(stream, parent, name)
             wire.encode_error(stream.frame, r.id, error)
-            return
+            return None
         raise
+    chunk = first_chunk(query.txn, inode) if m.first_chunk and files_with_chunks(query.txn, parent, [inode]) else b""
+    cookie = dentry.cookie if m.cookie and (dentry := find_entry(query.txn, parent, name)) else 0
     if m.hold:
         _hold(query, session, inode.ino)
     query.interest.saw_name(stream, parent, name, inode)
-    stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode))
+    stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), first_chunk=chunk, cookie=cookie)
+    return len(chunk) or None
 
 
 def _getattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:

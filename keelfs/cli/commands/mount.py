@@ -77,7 +77,7 @@ class ReadOptions:
 
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = ""
     no_prefetch: Annotated[
-        bool, typer.Option("--no-prefetch", help="Do not load models, libraries and small files ahead of their readers.")
+        bool, typer.Option("--no-prefetch", help="Fetch no data or metadata ahead of its readers. Slows sequential reads.")
     ] = False
     passthrough: Annotated[
         str,

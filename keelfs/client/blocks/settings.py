@@ -32,7 +32,7 @@ class DataSettings:
     inline_bytes: int = 4096
     buffer_bytes: int = 300 * MIB
     flush_after_s: float = 5.0  # flush dirty data after this time
-    prefetch: bool = True  # fetch whole libraries, and packs before their second file is read
+    prefetch: bool = True  # read ahead, and fetch whole libraries, packs and often read blocks
     store: StoreLimits = field(default_factory=StoreLimits)
     origins: Mapping[int, Origin] = field(default_factory=dict)  # where to find objects that came with a dump
     uuid: str = ""  # of the volume; recorded in every object written

@@ -2,23 +2,37 @@
 
 A *use* is the first lookup or the first read of a file. It is a *hit* if prefetching has saved its request, or else a *miss*.
 
-- In a directory, one small page is free, and each use pays for ENTRIES_PER_USE more entries. The first misses pay nothing.
+- In a directory, one page is free, and each use pays for ENTRIES_PER_USE more entries. The first misses pay nothing.
   So a node that reads its few shards of a checkpoint does not list those of all other nodes.
-- All directories draw on one reserve, which fits into the caches. Each use refills it a little. So a shuffled epoch over a
+- The free page is small, unless programs have used more entries in each of the last directories, as in a walk over a tree.
+- All directories draw on one reserve, which fits into the caches. Each hit refills it a little. So a shuffled epoch over a
   larger data set fills the caches once, instead of replacing entries that nobody has used yet.
+- Only reads pay for the files' first chunks (lookahead.py). A program that only lists gets none.
 """
 
 from __future__ import annotations
 
+import math
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
+
+from keelfs.base.credit import Credit
 
 FIRST_PAGE: Final = 32
 ENTRIES_PER_USE: Final = 128
 UNPAID_MISSES: Final = 24
 REFILL_PER_HIT: Final = 4
-_REFILL_PER_MISS: Final = 1  # without it, an empty reserve could never cause another hit
-_PAGE_GROWTH: Final = 3
+UNPAID_READS: Final = 3
+CHUNKS_PER_READ: Final = 64
+REQUEST_ENTRIES: Final = 16  # a request costs as much as this many entries
+#: After this time without a first read, the credit for chunks starts over.
+PAUSE_S: Final = 10.0
+_REFILL_PER_MISS: Final = 1 / 8  # without it, an empty reserve could never cause another hit
+_CHUNKS_SAVED_MAX: Final = 8192
+_IN_ORDER: Final = 4  # misses in a row that show a reader who follows the listing
+_STEP_MAX: Final = 8  # in cookies, between such misses
 
 
 @dataclass(slots=True)
@@ -27,30 +41,83 @@ class DirectoryCredit:
 
     earned: int = FIRST_PAGE
     spent: int = 0
+    hits: int = 0
+    is_read: bool = False  # a program has read one of its files
     misses: int = 0  # since another mount last changed the directory
+    position: int = 0  # the cookie after which a reader in order will miss next
+    in_order: int = 0
 
 
 class PrefetchCredit:
-    """The credit of one mount. All sizes are in entries."""
+    """The credit of one mount. All sizes are in entries. A `reserve` of 0 turns prefetching off."""
 
-    def __init__(self, reserve: int, page_max: int) -> None:
-        self._reserve = self._reserve_max = reserve
+    def __init__(self, reserve: int, page_max: int, clock: Callable[[], float]) -> None:
+        self.is_on = reserve > 0
+        self._reserve = Credit(reserve, reserve)
         self._page_max = page_max
+        self._clock = clock
+        self._last = deque([DirectoryCredit()], maxlen=2)  # the directories that got their free page last
+        self._chunks = Credit(_CHUNKS_SAVED_MAX)
+        self._read_s = -math.inf
 
     def earn(self, directory: DirectoryCredit, *, is_hit: bool) -> None:
         """Count a use."""
+        directory.hits += is_hit
         directory.misses += not is_hit
         if is_hit or directory.misses > UNPAID_MISSES:
             directory.earned += ENTRIES_PER_USE
-        self._reserve = min(self._reserve + (REFILL_PER_HIT if is_hit else _REFILL_PER_MISS), self._reserve_max)
+        self._reserve.earn(REFILL_PER_HIT if is_hit else _REFILL_PER_MISS)
 
     def next_page(self, directory: DirectoryCredit) -> int:
-        """Return the size of the next page, or 0 if it is not paid for. The sizes do not depend on the credit, so that mounts
-        ask for the same pages, which the servers cache."""
-        size = min(max(FIRST_PAGE, _PAGE_GROWTH * directory.spent), self._page_max)
-        return size if self._reserve > 0 and directory.spent + size <= directory.earned else 0
+        """Return the size of the next page, or 0 if it is not paid for. There are few sizes, so that mounts ask for the same
+        pages, which the servers cache."""
+        if not self._reserve:
+            return 0
+        if not directory.spent:
+            return self._page_of(1 << min([last.hits for last in self._last]).bit_length())
+        return self._page_max if directory.spent + self._page_max <= directory.earned else 0
+
+    def _page_of(self, entries: int) -> int:
+        return min(max(FIRST_PAGE, entries), self._page_max)
 
     def spend(self, directory: DirectoryCredit, entries: int) -> None:
         """Pay for entries. A negative number is a refund."""
+        if entries and not directory.spent:
+            self._last.append(directory)
         directory.spent += entries
-        self._reserve -= entries
+        self._reserve.spend(entries)
+
+    def has_failed(self, directory: DirectoryCredit) -> bool:
+        """Whether lookups keep missing, although the directory is prefetched from its beginning."""
+        return self.is_on and directory.misses > 2 * UNPAID_MISSES
+
+    def page_after(self, directory: DirectoryCredit, cookie: int) -> int:
+        """Note where a lookup has missed. Returns how many of the following entries to fetch: none unless the reader follows
+        the listing, and more for each page that it has read to its end. So these pages need no reserve."""
+        step = cookie - directory.position
+        if -self._page_max < step <= 0:  # a page or another thread has overtaken it
+            return 0
+        directory.position, directory.in_order = cookie, directory.in_order + 1 if 0 < step <= _STEP_MAX else 0
+        pages = directory.in_order - _IN_ORDER + 1
+        return self._page_of(FIRST_PAGE * pages**2) if pages > 0 else 0
+
+    # first chunks
+
+    @property
+    def has_paused(self) -> bool:
+        return self._clock() - self._read_s > PAUSE_S
+
+    @property
+    def pays_for_chunks(self) -> bool:
+        return bool(self._chunks) and not self.has_paused
+
+    def earn_chunks(self, *, is_hit: bool) -> None:
+        """Count a first read."""
+        if not is_hit and self.has_paused:
+            self._chunks = Credit(_CHUNKS_SAVED_MAX, -UNPAID_READS * CHUNKS_PER_READ)
+        self._read_s = self._clock()
+        self._chunks.earn(CHUNKS_PER_READ)
+
+    def spend_chunks(self, entries: int) -> None:
+        """Pay for an answer with the chunks of so many entries."""
+        self._chunks.spend(entries + REQUEST_ENTRIES)

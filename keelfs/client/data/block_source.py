@@ -64,6 +64,7 @@ class BlockSource:
         self._disk = disk
         self._running: dict[BlockRef, list[_Running]] = {}
         self._ranged: BoundedMap[BlockRef, int] = BoundedMap(_RANGED_BLOCKS_MAX)
+        self._may_prefetch = settings.prefetch
         self._packs = PackReads(prefetch=settings.prefetch)
         self.background = BackgroundTasks(awaited=True)
         self.prefetches = 0
@@ -109,7 +110,7 @@ class BlockSource:
     def prefetch(self, ref: BlockRef, span: BlockSpan, place: FilePosition | None) -> None:
         """Start to fetch what a stream will need, unless that is in memory or on its way. Reading it reports errors."""
         start = span.start
-        while start < span.end:
+        while self._may_prefetch and start < span.end:
             if (fragment := self._memory.find(ref, start)) is not None:
                 start = fragment.end
             elif (running := self._running_at(ref, start)) is not None:
@@ -200,7 +201,7 @@ class BlockSource:
             if not self._running[fetch.ref]:
                 del self._running[fetch.ref]
         running.is_on_disk = found.is_on_disk
-        if found.is_from_store and not fetch.is_whole and not fetch.for_stream:
+        if self._may_prefetch and found.is_from_store and not fetch.is_whole and not fetch.for_stream:
             self._promote(fetch)
         return self._memory.add(fetch.ref, found.start, found.payload, for_stream=fetch.for_stream)
 

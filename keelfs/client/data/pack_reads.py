@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
+from keelfs.base.credit import Credit
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.tier import BlockSpan
 
@@ -22,16 +23,16 @@ PACKS_PREFETCHED: Final = 8
 
 
 class PackReads:
-    """The recent fetches from packs. Without `prefetch`, no pack is fetched whole for its first file."""
+    """The recent fetches from packs. Without `prefetch`, no pack is fetched whole."""
 
     def __init__(self, *, prefetch: bool) -> None:
         self._recent: deque[tuple[BlockRef, BlockSpan]] = deque(maxlen=_RECENT_FETCHES)
-        self._credit_max = PACKS_PREFETCHED if prefetch else 0
-        self._credit = 0  # how many of those packs are left
+        self._prefetches = prefetch
+        self._credit = Credit(PACKS_PREFETCHED)
 
     def span_for(self, ref: BlockRef, segments: BlockSpan) -> BlockSpan:
         """Choose and record what to fetch for a file that lies in `segments` of a pack."""
-        span = BlockSpan(0, ref.size) if self._takes_whole(ref, segments) else segments
+        span = BlockSpan(0, ref.size) if self._prefetches and self._takes_whole(ref, segments) else segments
         self._recent.append((ref, span))
         return span
 
@@ -41,9 +42,9 @@ class PackReads:
         if sum(span != (0, pack.size) for pack, span in dict(recent).items()) > _INCOMPLETE_MAX:
             return len(earlier) > 1 and _are_adjacent(*sorted((*earlier[-2:], segments)))
         if recent and recent[-1][0] == ref:
-            self._credit = self._credit_max
+            self._credit.earn(PACKS_PREFETCHED)
         elif self._credit:
-            self._credit -= 1
+            self._credit.spend(1)
         else:
             return len(earlier) >= _RANGED_MAX
         return True

@@ -80,7 +80,6 @@ class Reader:
         self._ino = ino
         self._block_bytes = settings.block_bytes
         self._codec = settings.codec
-        self._elf_bytes_max = _ELF_BYTES_MAX if settings.prefetch else 0
         self._source = transfers.source
         self._archived_reads = transfers.archived_reads
         self._stored = stored
@@ -147,12 +146,7 @@ class Reader:
                 if error.errno == ARCHIVED_ERRNO:
                     self._archived_reads.note(self._ino)
                 raise
-            if (
-                stream is not None
-                and not offset
-                and filled[0][:4] == _ELF
-                and (end := self._stored.size) <= self._elf_bytes_max
-            ):
+            if stream is not None and not offset and filled[0][:4] == _ELF and (end := self._stored.size) <= _ELF_BYTES_MAX:
                 stream.window = stream.continued = end  # as if it had earned that much read-ahead
                 self._prefetch(stream, offset, waits=False)
             return filled

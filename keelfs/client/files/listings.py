@@ -6,6 +6,10 @@ as far as programs have paid for it by using entries (prefetch_credit.py).
 
 While programs read files for the first time, pages also bring the first chunks of small files (lookahead.py), so that these
 open and read without a request. The mount then lists the directories of those files, and their subdirectories.
+A lookup that has to ask the server brings its file's chunk too, so a file of a huge data set costs one request.
+
+Prefetching from a directory's beginning fails if the caches cannot hold it. Lookups then ask for their entries' cookies, and
+a reader who follows the listing gets the entries after its position.
 
 A directory that is too large for the cache (dir_cache.py) is listed through a window that belongs to the handle. In a
 directory that many mounts change, the watch may end before each page arrives. Its readers then bypass the cache.
@@ -31,7 +35,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, parent_of, parse
 from keelfs.client.cache.directory import END, CachedDirectory
 from keelfs.client.cache.lookahead import Lookahead
-from keelfs.client.cache.prefetch_credit import PrefetchCredit
+from keelfs.client.cache.prefetch_credit import UNPAID_MISSES, PrefetchCredit
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import DirHandle, KernelListing, UncachedPage
@@ -88,9 +92,8 @@ class Listings:
         self._handles = cache.handles
         self._clock = clock
         self._page_entries = page_entries
-        self._prefetches = prefetch
-        self._credit = PrefetchCredit(cache.dirs.huge, page_entries)
-        self._ahead = Lookahead(clock)
+        self._credit = PrefetchCredit(cache.dirs.huge if prefetch else 0, page_entries, clock)
+        self._ahead = Lookahead()
         self._walks: dict[int, asyncio.Task[object]] = {}  # by directory
         cache.meta.events.reset.subscribe(lambda _: self._ahead.clear())
         self._entry_ttl_s = entry_ttl_s
@@ -204,12 +207,7 @@ class Listings:
                 kept.relist()
             return kept
         source = kept if window is None and not kept.huge else window
-        if (
-            source is not None
-            and source.base <= cookie <= source.cursor
-            and (source.exact or not strict)
-            and (window is None or source.covers(cookie) or len(source.names) <= self._page_entries)
-        ):
+        if source is not None and source.base <= cookie <= source.cursor and (source.exact or not strict):
             return source
         self._close_window(handle)
         handle.window = self._dirs.window(handle.ino, 0 if cookie <= _DOTS_END else cookie)
@@ -256,11 +254,14 @@ class Listings:
         elif batch > _BATCH_MIN:
             batch = max(_BATCH_MIN, batch * 3 // 4)
         handle.batch = batch
+        if directory is handle.window and len(directory.names) > 2 * self._page_entries:
+            directory.begin_after(cookie)
         items = directory.after(cookie, batch)
         lacking = self._renew_attrs(items) if plus else 0
         if items:
             handle.expected = items[-1].cookie
-            if directory.cursor != END and directory.page is None and directory.left(handle.expected) < self._page_entries // 2:
+            may_prefetch = self._credit.is_on and directory.cursor != END and directory.page is None
+            if may_prefetch and directory.left(handle.expected) < self._page_entries // 2:
                 self._start_page(directory)
         if cookie < _DOTS_END:
             items = self._dots(handle.ino, cookie) + items
@@ -296,6 +297,8 @@ class Listings:
         self, directory: CachedDirectory, *, first_chunks: bool = False, on_credit: int = 0
     ) -> asyncio.Task[FsError | None]:
         """Start to fetch the next page. `on_credit`: its size, if no program has asked for it."""
+        if on_credit and not directory.credit.spent and directory.credit.is_read and not directory.cursor:
+            first_chunks = self._has_capacity  # otherwise the next reads would fetch the free page again
         fetch = self._fetch(directory, first_chunks or self._wants_chunks(directory), on_credit)
         directory.page = task = asyncio.get_running_loop().create_task(fetch)
         return task
@@ -328,6 +331,7 @@ class Listings:
         if on_credit:
             self._credit.spend(directory.credit, len(response.entries) - on_credit)
         if first_chunks:
+            self._credit.spend_chunks(len(response.entries))
             self._ahead.add(directory.ino, response, self._cache.opens.get)
         return response
 
@@ -380,8 +384,13 @@ class Listings:
         if directory.misses >= needed or self._wants_chunks(directory):
             self._start_prefetch(directory)
 
+    def _next_page(self, directory: CachedDirectory) -> int:
+        """The size of the page to prefetch for lookups. While they hit, it can wait, and may then bring chunks too."""
+        is_ahead = len(directory.prefetched) > self._page_entries // 4 and directory.credit.misses <= UNPAID_MISSES
+        return 0 if is_ahead else self._credit.next_page(directory.credit)
+
     def _start_prefetch(self, directory: CachedDirectory) -> None:
-        if not self._prefetches or directory.filling or directory.huge or not self._credit.next_page(directory.credit):
+        if directory.filling or directory.huge or not self._next_page(directory):
             return
         if not any(self._meta.events.is_rotating.ask(directory.ino)):
             directory.filling = True
@@ -393,7 +402,7 @@ class Listings:
         try:
             if directory.page is None and directory.cursor == END:
                 directory.relist()
-            while directory.cursor != END and not directory.huge and (size := self._credit.next_page(directory.credit)):
+            while directory.cursor != END and not directory.huge and (size := self._next_page(directory)):
                 before = directory.cursor
                 if directory.page is None:
                     self._start_page(directory, on_credit=size)
@@ -406,26 +415,61 @@ class Listings:
             directory.filling = False
             directory.misses = 0
 
+    def extend_lookup(self, directory: CachedDirectory, lookup: pb.Lookup) -> None:
+        """Have a lookup ask for what `looked_up` can use."""
+        lookup.first_chunk = self._credit.pays_for_chunks and self._uses_chunks
+        lookup.cookie = self._credit.has_failed(directory.credit) and not self._cache.always_asks
+
+    def looked_up(self, directory: CachedDirectory, ino: int, response: pb.Response) -> None:
+        """Keep the chunk in the answer to a lookup, and prefetch the next entries for a reader in order."""
+        if response.first_chunk:
+            self._credit.spend_chunks(1)
+            self._ahead.add_looked_up(ino, response)
+        if response.cookie and not directory.filling and (size := self._credit.page_after(directory.credit, response.cookie)):
+            directory.filling = True
+            self._cache.start_now(self._follow(directory, response.cookie, size), "reading a directory ahead")
+
+    async def _follow(self, directory: CachedDirectory, after: int, size: int) -> None:
+        """Cache a page's entries as if they had been looked up. They are no part of the listing."""
+        tick, asked = self._attrs.tick, directory.ask()
+        try:
+            entries = (await self._read_page(directory, after, False, size)).entries
+            for entry in entries:
+                if entry.attr and not directory.marks.hit(entry.name, asked):
+                    directory.set(DirItem(entry.name, entry.ino, entry.type, 0, self._learn(entry.ino, entry.attr, tick)))
+                    directory.prefetched.add(entry.name)
+            self._dirs.grown(directory, len(entries))
+            if entries and directory.names:  # unless the directory was full, and has shed them
+                directory.credit.position = entries[-1].cookie
+        except FsError:
+            return  # the next lookup will report it
+        finally:
+            directory.filling = False
+            directory.answered()
+
     # lookahead
 
     def first_read(self, attr: Attr, *, is_requested: bool = False) -> ChunkMap | None:
         """Note the first read of a file of which the mount knows only these current attributes. Returns the map of its first
-        chunk, if a listing has brought it. The file then had a name outside the trash. `is_requested`: by a warm-up."""
-        if not (self._prefetches or is_requested):
+        chunk, if it is here already. The file then had a name outside the trash. `is_requested`: by a warm-up."""
+        if not (self._credit.is_on or is_requested):
             return None
-        found = self._ahead.take(attr)
+        chunk, is_hit = self._ahead.take(attr)
+        if not is_hit and self._credit.has_paused:
+            self._ahead.clear()
+        self._credit.earn_chunks(is_hit=is_hit)
         if parent := parent_of(attr):
             directory = self._dirs.at(parent)
-            self._credit.earn(directory.credit, is_hit=found is not None)
+            directory.credit.is_read = True
+            self._credit.earn(directory.credit, is_hit=is_hit)
             self._look_into(directory)
-        return _map_of(found)
+        return _map_of(chunk)
 
     def look_ahead(self, directory: CachedDirectory) -> None:
         """Fetch the directory's next page after a lookup missed, if the lookahead wants it. It may answer the lookup."""
-        is_wanted = self._prefetches and directory.page is None and not directory.huge and self._wants_chunks(directory)
+        is_wanted = directory.page is None and not directory.huge and self._wants_chunks(directory)
         if is_wanted and (size := self._credit.next_page(directory.credit)):
             self._start_page(directory, on_credit=size)
-            self._look_into(directory)
 
     def _look_into(self, directory: CachedDirectory) -> None:
         ino = directory.ino
@@ -446,16 +490,26 @@ class Listings:
         while ino in self._walks:
             await asyncio.wait([self._walks[ino]])
         await asyncio.wait([self._start_walk(ino, self._fetch_chunks(ino, is_requested=True))])
+        return await self.cached_entries(ino)
+
+    async def cached_entries(self, ino: int) -> list[DirItem] | None:
+        """A directory's entries, if all are cached once the lookahead has fetched what is paid for."""
+        if ino in self._walks:
+            await asyncio.wait([self._walks[ino]])
         directory = self._dirs.get(ino)
         return list(directory.names.values()) if directory is not None and directory.complete else None
 
     @property
     def _has_capacity(self) -> bool:
-        return self._ahead.has_capacity and self._meta.attachment.cached_opens and not self._cache.always_asks
+        return self._ahead.has_capacity and self._uses_chunks
+
+    @property
+    def _uses_chunks(self) -> bool:
+        return self._meta.attachment.cached_opens and not self._cache.always_asks
 
     @property
     def _looks_ahead(self) -> bool:
-        return self._ahead.is_paid and self._has_capacity
+        return self._credit.pays_for_chunks and self._has_capacity
 
     def _wants_chunks(self, directory: CachedDirectory) -> bool:
         """Whether the next page of this listing is the next one of the lookahead as well."""

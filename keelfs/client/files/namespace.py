@@ -101,6 +101,7 @@ class Namespace:
         hold = self._repeated_lookups.begin(caller.pid)
         try:
             request = pb.Request(lookup=pb.Lookup(parent=directory.ino, name=name, cred=cred_of(caller), hold=hold))
+            self._listings.extend_lookup(directory, request.lookup)
             response = await self._meta.read(request)
             attr = self._cache.learn(response.attr, tick)
             if hold:
@@ -108,11 +109,13 @@ class Namespace:
             if name not in _UNLISTED and not directory.marks.hit(name, asked):
                 directory.set(DirItem(name, attr.ino, type_of(attr), 0, attr))
                 self._dirs.grown(directory, 1)
+                self._listings.looked_up(directory, attr.ino, response)
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise
             if not directory.marks.hit(name, asked):
                 directory.remove(name)
+                self._dirs.grown(directory, 1)
             return None
         finally:
             directory.answered()

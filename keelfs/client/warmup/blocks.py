@@ -60,8 +60,13 @@ class Blocks:
         return None if first is None else self._blocks(first, ino, 0, 0, CHUNK_BYTES)
 
     async def listed(self, directory: int) -> list[DirItem] | None:
-        """Make the small files of a directory `known`, as far as possible. Returns its entries, if all are cached."""
-        return None if self._files is None else await self._files.listings.with_maps(directory)
+        """The entries of a directory, if all are cached."""
+        return None if self._files is None else await self._files.listings.cached_entries(directory)
+
+    async def fetch_maps(self, directory: int) -> None:
+        """Make the small files of a directory `known`, as far as possible."""
+        if self._files is not None:
+            await self._files.listings.with_maps(directory)
 
     def _blocks(self, known: ChunkMap, ino: int, chunk: int, pos: int, length: int) -> list[WarmupBlock]:
         found: dict[BlockRef, WarmupBlock] = {}

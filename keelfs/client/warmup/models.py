@@ -2,7 +2,7 @@
 
 Loaders map the file and touch its tensors in any order, which read-ahead cannot follow. The format is recognized by its first
 bytes, because names say little: the Hugging Face cache names files by their hashes. Loading follows the reader, and ends with
-the last close of the file.
+the last close of the file. It pauses AHEAD_BYTES after the last miss: a reader that needs more will miss again.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Final
 
+from keelfs.base.credit import Credit
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.memory import BlockRef
@@ -34,6 +35,7 @@ _MODEL: Final = re.compile(b"|".join(FORMATS.values()), re.DOTALL)
 _HEAD_BYTES: Final = 512
 #: A program that only lists the tensors needs fewer blocks than this.
 _MISSED_BLOCKS: Final = 3
+AHEAD_BYTES: Final = 1 << 30
 
 
 def is_model(head: bytes) -> bool:
@@ -43,6 +45,8 @@ def is_model(head: bytes) -> bool:
 @dataclass(slots=True)
 class _Reading:
     missed: set[BlockRef] = field(default_factory=set)
+    credit: Credit = field(default_factory=lambda: Credit(AHEAD_BYTES))
+    earned: asyncio.Event = field(default_factory=asyncio.Event)
     chunk: int = 0  # of the last miss
     task: asyncio.Task[None] | None = None
 
@@ -58,6 +62,8 @@ class ModelPrefetch:
         """Count a cache miss at `offset` of an open file with `size` bytes, and prefetch the file after several."""
         reading = self._open.get(ino) or self._open.setdefault(ino, _Reading())
         reading.chunk = offset // CHUNK_BYTES
+        reading.credit.earn(AHEAD_BYTES)
+        reading.earned.set()
         if reading.task is None and size <= PINNED_SHARE * self._loader.capacity_bytes:
             reading.missed.add(ref)
             if len(reading.missed) >= _MISSED_BLOCKS:
@@ -85,6 +91,10 @@ class ModelPrefetch:
             while (chunk := done.find(0, reading.chunk)) >= 0 or (chunk := done.find(0)) >= 0:
                 done[chunk] = True
                 for block in await self._blocks.of(ino, chunk * CHUNK_BYTES):
+                    if not reading.credit:
+                        reading.earned.clear()
+                        await reading.earned.wait()
                     if not self._loader.has_capacity:
                         return
-                    await self._loader.start(block)
+                    if await self._loader.start(block) is not None:
+                        reading.credit.spend(block.ref.size)

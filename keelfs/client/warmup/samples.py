@@ -7,6 +7,9 @@ readers, and no file is loaded twice.
 A reader in another order may be one of many ranks, and need only a small part of the files. So it gets windows only once its
 misses have cost a quarter of the directory's size, unless a cache group loads for all ranks together. It gets none after half
 of the cache's size, because a data set that is larger than the cache would push its own files out before they are read.
+
+Windows need the directory's whole listing. If that is not cached, the directory's misses pay for it, and it takes credit, which
+the files in windows earn back.
 """
 
 from __future__ import annotations
@@ -17,17 +20,18 @@ import math
 import stat
 from array import array
 from bisect import bisect_right
-from collections import deque
+from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.base.bounded import Recent
 from keelfs.base.clock import Clock
+from keelfs.base.credit import Credit
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import parse, size_of
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.files.listings import page_request
+from keelfs.client.files.listings import PAGE_ENTRIES, page_request
 from keelfs.client.lease.packer import PACK_MAX
 from keelfs.client.session.meta_api import MetaApi
 from keelfs.client.warmup.blocks import Blocks
@@ -47,6 +51,9 @@ _IN_ORDER: Final = 3  # misses in a row that show a reader who follows the order
 #: For a reader in any order, a mount loads at most this many times what the misses have cost.
 _TRUST: Final = 4
 _LISTED_MAX: Final = 1 << 20  # files of one directory
+#: How many entries of a directory may be listed at which of its misses. Each attempt starts over, so they are far apart.
+_LISTED_AT: Final = {MISSES_MIN: 512, 128: 16 << 10, 1024: 128 << 10, 8192: _LISTED_MAX}
+_UNUSED_MAX: Final = 2 * _LISTED_MAX  # listed entries
 _KNOWN_MAX: Final = 4 << 20  # files of all directories, 13 bytes each
 _DIRECTORIES_MAX: Final = 20_000
 _PACKS_MAX: Final = 8192
@@ -104,12 +111,13 @@ class SamplePrefetch:
         self._blocks = blocks
         self._clock = clock
         self._inline_bytes = inline_bytes
-        #: For each directory, the file that was missed last, and the bytes that all its misses have cost.
-        self._last: Recent[int, tuple[int, int]] = Recent(_DIRECTORIES_MAX)
-        self._surveys: dict[int, DirectorySamples] = {}  # oldest first
+        #: For each directory, the file that was missed last, the number of misses, and the bytes that they have cost.
+        self._last: Recent[int, tuple[int, int, int]] = Recent(_DIRECTORIES_MAX)
+        self._surveys: OrderedDict[int, DirectorySamples] = OrderedDict()
         self._known = 0
+        self._credit = Credit(_UNUSED_MAX, _UNUSED_MAX)  # entries
         self._started: Recent[BlockRef, bool] = Recent(_PACKS_MAX)  # many files share a pack
-        self._waiting: deque[tuple[int, int, int]] = deque(maxlen=_WAITING_MAX)  # directory, file, cost
+        self._waiting: deque[tuple[int, int, int, int]] = deque(maxlen=_WAITING_MAX)  # directory, file, misses, cost
         self._misses = 0
         self._missed_s = -math.inf
         self._loaded_bytes = 0
@@ -117,7 +125,7 @@ class SamplePrefetch:
 
     def missed(self, directory: int, ino: int, size: int) -> None:
         """Count a cache miss of `size` bytes of a small file, and prefetch in its directory after several."""
-        last, cost_bytes = self._last.get(directory) or (None, 0)
+        last, misses, cost_bytes = self._last.get(directory) or (None, 0, 0)
         if last == ino:
             return
         now_s = self._clock.time()
@@ -125,13 +133,14 @@ class SamplePrefetch:
             self._surveys.clear()
             self._started.clear()
             self._last.clear()
-            self._known = self._loaded_bytes = cost_bytes = 0
+            self._credit.earn(_UNUSED_MAX)
+            self._known = self._loaded_bytes = misses = cost_bytes = 0
         cost_bytes += size + SEGMENT_BYTES  # a fetch from a pack is rounded to segments
-        self._last.put(directory, (ino, cost_bytes))
+        self._last.put(directory, (ino, misses + 1, cost_bytes))
         self._misses = 1 if now_s - self._missed_s > _PAUSE_S else self._misses + 1
         self._missed_s = now_s
         if last is not None and self._misses >= MISSES_MIN:
-            self._waiting.append((directory, ino, cost_bytes))
+            self._waiting.append((directory, ino, misses + 1, cost_bytes))
             if not self._tasks.is_busy:
                 self._tasks.start(self._work())
 
@@ -144,11 +153,16 @@ class SamplePrefetch:
 
     async def _work(self) -> None:
         while self._waiting and self._is_wanted:
-            directory, ino, cost_bytes = self._waiting.popleft()
-            survey = self._surveys.get(directory) or await self._survey(directory)
+            directory, ino, misses, cost_bytes = self._waiting.popleft()
+            survey = self._surveys.get(directory) or await self._survey(directory, _LISTED_AT.get(misses, 0))
+            if survey is None:
+                continue
             files = min(_FILES_PER_MISS * self._misses, _WINDOW_FILES_MAX)
             is_earned = self._loader.is_shared or _TRUST * cost_bytes >= survey.total_bytes
             window = survey.window(ino, files, any_order=is_earned and 2 * self._loaded_bytes < self._loader.capacity_bytes)
+            if window:
+                self._credit.earn(_TRUST * len(window))
+                await self._blocks.fetch_maps(directory)
             for at in range(0, len(window), _MAPS_AT_ONCE):
                 await self._load(window[at : at + _MAPS_AT_ONCE])
         self._waiting.clear()
@@ -164,26 +178,30 @@ class SamplePrefetch:
                 if await self._loader.start(block) is not None:
                     self._loaded_bytes += block.ref.size
 
-    async def _survey(self, directory: int) -> DirectorySamples:
-        sizes = await self._sizes(directory)
+    async def _survey(self, directory: int, entries_max: int) -> DirectorySamples | None:
+        if (sizes := await self._sizes(directory, entries_max)) is None:
+            return None
         found = sorted([(ino, size) for ino, size in sizes if self._inline_bytes < size <= SAMPLE_BYTES_MAX])
         lengths = array("I", (size for _, size in found))
         survey = DirectorySamples(array("Q", (ino for ino, _ in found)), lengths, bytearray(len(found)), sum(lengths))
         while self._known + len(found) > _KNOWN_MAX or len(self._surveys) >= _DIRECTORIES_MAX:
-            self._known -= len(self._surveys.pop(next(iter(self._surveys))).inodes)
+            self._known -= len(self._surveys.popitem(last=False)[1].inodes)
         self._surveys[directory] = survey
         self._known += len(found)
         return survey
 
-    async def _sizes(self, directory: int) -> list[tuple[int, int]]:
-        """The inodes and sizes of its regular files."""
+    async def _sizes(self, directory: int, entries_max: int) -> list[tuple[int, int]] | None:
+        """The inodes and sizes of its regular files. None if that would take a listing of more than `entries_max`."""
         if (items := await self._blocks.listed(directory)) is not None:
             return [(one.ino, size_of(one.attr)) for one in items if one.type == _REGULAR and one.attr]
         found: list[tuple[int, int]] = []
         after = listed = 0
         with contextlib.suppress(FsError):
             while listed < _LISTED_MAX:
-                page = await self._meta.read(page_request(directory, after))
+                if listed >= entries_max or not self._credit:
+                    return None
+                page = await self._meta.read(page_request(directory, after, min(entries_max, PAGE_ENTRIES)))
+                self._credit.spend(len(page.entries))
                 found += [(one.ino, size_of(parse(one.attr))) for one in page.entries if one.type == _REGULAR and one.attr]
                 if page.eof or not page.entries:
                     break

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from keelfs.client.attr import Attr
-from keelfs.client.cache import lookahead
+from keelfs.client.cache import prefetch_credit
 from keelfs.client.files.listings import MISSES
 from keelfs.client.filesystem import FileSystem, FileSystemOptions
 from keelfs.client.lease import demand
@@ -25,7 +25,7 @@ from tests.kit.waiting import until
 from tests.unit.client.lease_scene import Mount, Scene, scene
 
 FILES = 10
-FIRST = lookahead.READS_MIN + 1  # so many reads start the lookahead
+FIRST = prefetch_credit.UNPAID_READS + 1  # so many reads start the lookahead
 
 
 def contents(number: int) -> bytes:
@@ -84,7 +84,7 @@ async def test_the_other_files_and_the_subdirectories_need_no_request(both: Scen
 
 async def test_a_few_reads_and_listings_bring_no_contents(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     counts, listings = count_requests(both.one, monkeypatch), both.one.fs.listings
-    await begin_reading(both.one, FIRST - 1)
+    await begin_reading(both.one, MISSES - 1)
     other = await both.one.ino("other")
     assert await answer(listings.readdir(other, listings.opendir(other, USER).fh, 0, plus=True))
     assert counts["readdir"]
@@ -145,31 +145,41 @@ async def test_a_file_with_two_names_is_left_out(both: Scene) -> None:
     asking = pb.ReadDir(ino=await both.one.ino("d"), attrs=True, first_chunks=True)
     page = await both.one.meta.read(pb.Request(readdir=asking))
     assert {one.name for one in page.entries if not one.first_chunk} == {b"below", b"7"}
+    lookup = pb.Lookup(parent=asking.ino, name=b"7", first_chunk=True)
+    assert not (await both.one.meta.read(pb.Request(lookup=lookup))).first_chunk
 
 
 async def test_the_prefetch_of_samples_asks_for_no_single_map(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     service, source, _, settings = both.one.fs.cache.data.for_warming()
     blocks, counts = Blocks(service, source, settings, both.one.fs), count_requests(both.one, monkeypatch)
+    await blocks.fetch_maps(await both.two.ino("d"))
     items = {one.name: one.ino for one in await blocks.listed(await both.two.ino("d"))}
     assert [len(blocks.known(items[name])) for name in (b"0", b"1", b"2")] == [0, 0, 1]
     assert counts == {"first_chunks": 1}
 
 
-def test_unread_files_and_a_pause_end_the_lookahead(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lookahead, "_BYTES_MAX", 10_000)
-    now_s = 0.0
-    ahead, unlisted = lookahead.Lookahead(lambda: now_s), Attr(bytes(128))
-    for _ in range(FIRST):
-        ahead.take(unlisted)
-    assert ahead.is_paid
-    entries = [pb.DirEntry(ino=ino, first_chunk=b"x") for ino in range(1, lookahead.FILES_PER_READ)]
-    ahead.add(1, pb.Response(entries=entries), lambda _: False)
-    assert not ahead.is_paid
-    assert not ahead.has_capacity
-    now_s += lookahead.PAUSE_S + 1
-    ahead.take(unlisted)
-    assert ahead.has_capacity
-    assert not ahead.is_paid
+async def test_a_pause_ends_the_lookahead_and_drops_unread_files(both: Scene) -> None:
+    listings, credit = both.one.fs.listings, both.one.fs.listings._credit
+    credit._clock = lambda: 0.0
+    await begin_reading(both.one, FIRST + 2)
+    assert credit.pays_for_chunks
+    assert listings.known_map(ino := await both.one.ino("d/9"))
+    credit._clock = lambda: prefetch_credit.PAUSE_S + 1
+    listings.first_read(Attr(bytes(128)))
+    assert not credit.pays_for_chunks
+    assert not listings.known_map(ino)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_a_lookup_brings_a_chunk_that_lasts_until_a_change(both: Scene, is_changed: bool, monkeypatch) -> None:
+    monkeypatch.setattr(both.one.fs.listings._credit, "next_page", lambda _: 0)
+    await begin_reading(both.one)
+    counts = count_requests(both.one, monkeypatch)
+    await both.one.find("d/7")
+    if is_changed:
+        await both.two.write("d/7", b"x" * 100, flags=0)
+    assert await both.one.read("d/7") == (b"x" * 100 if is_changed else contents(7))
+    assert is_changed or counts == {"lookup": 1}
 
 
 async def test_a_warm_up_of_a_snapshot_gets_the_maps_from_listings(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -210,7 +220,7 @@ async def test_listings_bring_a_mounts_own_files_that_the_kernel_lacks(both: Sce
 
 @pytest.mark.full
 async def test_the_lookahead_goes_on_in_a_directory_that_has_grown(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(both.one.fs.listings._ahead, "_clock", lambda: 0.0)
+    monkeypatch.setattr(both.one.fs.listings._credit, "_clock", lambda: 0.0)
     await begin_reading(both.one)
     paths = [f"d/new{number}" for number in range(30)]
     for path in paths:
@@ -219,7 +229,7 @@ async def test_the_lookahead_goes_on_in_a_directory_that_has_grown(both: Scene, 
     for path in paths:
         assert await both.one.read(path) == b"new"
         await until(lambda: not both.one.fs.listings._walks)
-    assert counts["open"] <= lookahead._DIRECTORY_FILES
+    assert counts["open"] <= prefetch_credit.REQUEST_ENTRIES
 
 
 async def test_a_reader_that_opens_with_o_rdwr_needs_no_requests(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

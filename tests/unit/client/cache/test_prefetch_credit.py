@@ -28,7 +28,7 @@ class Reader:
     def configure(self, **options: int) -> None:
         mount = self._mount
         mount.fs = FileSystem(mount.meta, mount.data, FileSystemOptions(hold_after_s=3600, **options))
-        mount.fs.listings._clock = mount.fs.listings._ahead._clock = lambda: 0.0  # noqa: SLF001
+        mount.fs.listings._clock = mount.fs.listings._credit._clock = lambda: 0.0  # noqa: SLF001
 
     async def _counted(self, request: pb.Request) -> pb.Response:
         response = await self._send(request)
@@ -85,6 +85,9 @@ async def test_a_shuffled_epoch_does_not_thrash_the_caches(reader: Reader, folde
     assert (await reader.use(paths[300:800]))["entries"] <= 500 * REFILL_PER_HIT
 
 
-async def test_without_prefetch_lookups_list_nothing(reader: Reader) -> None:
-    reader.configure(prefetch=False)
-    assert not (await reader.use(await reader.fill("data", 40)))["entries"]
+@pytest.mark.full
+@pytest.mark.parametrize("files", [5, 50])
+async def test_a_walk_takes_one_request_for_each_small_directory(reader: Reader, files: int) -> None:
+    paths = [path for number in range(12) for path in await reader.fill(f"d{number}", files)]
+    await reader.use(paths[: 4 * files])
+    assert (await reader.use(paths[4 * files :]))["requests"] == 8

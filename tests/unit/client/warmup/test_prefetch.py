@@ -277,7 +277,7 @@ async def test_many_misses_in_a_directory_load_the_files_that_follow(world: Worl
 
 @pytest.mark.parametrize(("reads", "is_shared", "loads"), [(200, False, False), (300, False, True), (50, True, True)])
 async def test_a_shuffled_reader_earns_its_prefetch_unless_a_group_shares_it(reads: int, is_shared: bool, loads: bool) -> None:
-    blocks = mock.Mock(known=mock.Mock(return_value=[]))
+    blocks = mock.Mock(known=mock.Mock(return_value=[]), fetch_maps=mock.AsyncMock())
     prefetch = SamplePrefetch(mock.Mock(), blocks, mock.Mock(is_shared=is_shared, capacity_bytes=1 << 40), ManualClock(), 0)
     with mock.patch.object(prefetch, "_sizes", return_value=[(ino, 100_000) for ino in range(1600)]):
         for ino in random.Random(0).sample(range(1600), reads):

@@ -456,6 +456,9 @@ async def test_what_its_user_may_not_read(scene: Scene) -> None:
         listing = pb.ReadDir(ino=top, attrs=True, first_chunks=True)
         assert SECRET in (await scene.admin.read(readdir=listing)).entries[0].first_chunk
         assert {one.first_chunk for one in (await eve.ask(listing)).entries} == {b""}
+        lookup = pb.Lookup(parent=top, name=(await eve.ask(listing)).entries[0].name, first_chunk=True)
+        assert SECRET in (await scene.admin.read(lookup=lookup)).first_chunk
+        assert not (await eve.ask(lookup)).first_chunk
         assert (await eve.ask(pb.ResolvePath(**{"from": top}, path=b"private/below"))).errno == errno.EACCES
         await eve.ask(pb.Lookup(parent=scene.own.dir, name=b"none"))
         await mkdir(scene.admin, SECRET, scene.own.dir)

@@ -1,0 +1,23 @@
+"""Limits speculative work, such as prefetching, to what its use has paid for."""
+
+from __future__ import annotations
+
+
+class Credit:
+    """Work spends it, and the use of the results earns it back, up to `limit`. With a limit of 0 there is never any."""
+
+    __slots__ = ("_balance", "_limit")
+
+    def __init__(self, limit: float, balance: float = 0) -> None:
+        self._limit = limit
+        self._balance = min(balance, limit)
+
+    def __bool__(self) -> bool:
+        """Whether more work may start. It may overdraw the credit."""
+        return self._balance > 0
+
+    def earn(self, amount: float) -> None:
+        self._balance = min(self._balance + amount, self._limit)
+
+    def spend(self, amount: float) -> None:
+        self.earn(-amount)

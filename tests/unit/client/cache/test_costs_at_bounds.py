@@ -1,0 +1,270 @@
+"""An operation's cost rises gently when a table of the mount outgrows its bound, and then stays level.
+
+Each scenario lowers a bound to BOUND, creates `count` things, and returns an operation on the thing with a given number.
+The cost is the mount's executed lines and requests. `-s` prints the table.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from itertools import count as numbers
+from types import FrameType
+from unittest import mock
+
+import pytest
+
+from keelfs.client.attr import Attr
+from keelfs.client.blocks.memory import BlockMemory, BlockRef
+from keelfs.client.blocks.url_source import FilePosition
+from keelfs.client.cache import attr_cache, dir_cache, directory, lookahead
+from keelfs.client.data import committed
+from keelfs.client.files import open_cache
+from keelfs.client.group.digests import BlockDigests
+from keelfs.client.lease import journal, local_state
+from keelfs.client.lease.local_store import LocalStore
+from keelfs.client.operations import LockRange
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.core import keys
+from keelfs.fuseclient.kernel import dentries, nodes
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.client.kernel_calls import answer, close, lookup
+from tests.kit.client.local_meta import ROOT, LocalMeta
+from tests.kit.client.local_mount import USER, Kernel, mount
+
+BOUND = 200
+COUNTS = (BOUND // 10, BOUND * 11 // 10, 4 * BOUND, 8 * BOUND)
+OPERATIONS = 3 * BOUND
+MOUNT_MODULES = ("keelfs.client", "keelfs.fuseclient", "keelfs.base")
+Operation = Callable[[int], object]
+
+
+class Scene:
+    def __init__(self, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.count, self._monkeypatch, self.meta = count, monkeypatch, LocalMeta()
+        self.lower(dir_cache, _CHECK_EVERY=BOUND // 20)
+        self.mount()
+
+    def lower(self, module: object, **bounds: int) -> None:
+        for name, bound in bounds.items():
+            self._monkeypatch.setattr(module, name, bound)
+
+    def mount(self, **options: int) -> None:
+        self.meta.attachment = replace(self.meta.attachment, cached_opens=True)
+        self.fs = mount(self.meta, clock=lambda: 0.0, hold_after_s=3600, atime="noatime", page_entries=BOUND // 4, **options)
+
+    def fill(self, each: int = 20) -> None:
+        self.places: list[tuple[int, bytes]] = []
+        for folder in range(self.count // each):
+            parent = self.meta.foreign(mkdir=pb.MkDir(parent=ROOT, name=b"%d" % folder, mode=0o755)).inode.ino
+            self.meta.populate(parent, names := [b"%d" % number for number in range(each)])
+            self.places += [(parent, name) for name in names]
+
+    async def stat(self, number: int) -> int:
+        return (await lookup(self.fs, *self.places[number])).ino
+
+    async def open(self, number: int) -> tuple[int, int]:
+        return (ino := await self.stat(number)), (await self.fs.io.open(ino, os.O_RDONLY, USER)).fh
+
+    async def read(self, number: int) -> None:
+        await close(self.fs, *await self.open(number))
+
+
+async def lookups(scene: Scene, each: int = 20, **options: int) -> Operation:
+    scene.mount(huge_directory=BOUND, **options)
+    scene.fill(each or scene.count)
+    return scene.stat
+
+
+async def lookups_in_order(scene: Scene) -> Operation:
+    stat, order = await lookups(scene, 0), numbers()
+    return lambda _: stat(next(order) % scene.count)
+
+
+async def listing(scene: Scene) -> Operation:
+    await lookups(scene, 0)
+    listings, ino, cookie = scene.fs.listings, scene.places[0][0], 0
+    fh = listings.opendir(ino, USER).fh
+
+    async def read_on(_: int) -> None:
+        nonlocal cookie
+        items = (await answer(listings.readdir(ino, fh, cookie, plus=True)))[:10]
+        cookie = items[-1].cookie if items else 0
+
+    return read_on
+
+
+async def missing_names(scene: Scene) -> Operation:
+    scene.lower(directory, _ABSENT_MAX=BOUND)
+    scene.mount(prefetch=False)
+    return lambda number: lookup(scene.fs, ROOT, b"%d" % number)
+
+
+async def reads(scene: Scene) -> Operation:
+    scene.lower(open_cache, _FILES_MAX=BOUND)
+    scene.lower(lookahead, _BYTES_MAX=200 * BOUND)
+    await lookups(scene, attrs_max=BOUND, entries_max=BOUND)
+    return scene.read
+
+
+async def pinned_files(scene: Scene) -> Operation:
+    scene.lower(attr_cache, PINNED_MAX=BOUND)
+    await lookups(scene, attrs_max=BOUND // 4, entries_max=BOUND // 4)
+    scene.fs.attach_kernel(Kernel())
+    return scene.read
+
+
+async def locked_files(scene: Scene) -> Operation:
+    scene.fill()
+    for number in range(scene.count):
+        await scene.fs.locks.setlk(*await scene.open(number), LockRange(99, 0, 0, 0, 1, 1), wait=False)
+    return scene.read
+
+
+async def chunk_maps(scene: Scene) -> Operation:
+    scene.lower(committed, _KNOWN_MAX=BOUND)
+    scene.fill()
+    data = committed.CommittedData(await scene.stat(0), MetaSliceService(scene.meta))
+    return lambda chunk: data.load(chunk, chunk)
+
+
+async def block_digests(scene: Scene) -> Operation:
+    async def digests(_: object, ino: int, chunk: int, number: int) -> dict[int, bytes]:
+        scene.meta.sent.append(pb.Request())
+        return {number: bytes(32)}
+
+    scene.lower(sys.modules[BlockDigests.__module__], _KNOWN_BYTES_MAX=160 * BOUND)
+    scene.lower(MetaSliceService, digests=digests)
+    known = BlockDigests(scene.meta, mock.Mock(silence_s=3600))
+    return lambda number: known.of(BlockRef(number, 0, 1), FilePosition(ROOT, 0))
+
+
+async def blocks_in_memory(scene: Scene) -> Operation:
+    memory = BlockMemory(3 * BOUND)
+    return lambda number: (
+        memory.find(ref := BlockRef(number, 0, 1), 0) or memory.add(ref, 0, memoryview(b"x"), for_stream=False)
+    )
+
+
+async def kernel_inodes(scene: Scene) -> Operation:
+    scene.lower(nodes, NODES_MAX=BOUND)
+    scene.lower(dentries, _SWEEP_MIN=1)
+    scene.fill()
+    attrs = [Attr(scene.meta.attr(await scene.stat(number))) for number in range(scene.count)]
+    names = dentries.Dentries(table := nodes.NodeTable(ROOT))
+    table.prune = lambda inodes: names.forgot(len(table.forget([(ino, 1 << 30) for ino in inodes])))
+
+    def add(number: int) -> None:
+        table.add(attrs[number].ino)
+        names.add(ROOT, [(b"%d" % number, attrs[number])], 1)
+        assert len(table) <= BOUND
+
+    return add
+
+
+async def leased(scene: Scene, *, makes_directories: bool = False) -> Operation:
+    """The operation adds a name, and removes it again once there are `count`."""
+    scene.lower(local_state, DIRECTORIES_MAX=BOUND, INODES_MAX=BOUND, SHED_ENTRIES=BOUND // 20)
+    scene.lower(journal, CHANGES_MAX=BOUND)
+    scene.meta = LocalMeta(leases=True)
+    scene.mount()
+    names, order = scene.fs.names, numbers()
+    top = (await answer(names.mkdir(ROOT, b"top", 0o777, 0, USER))).ino
+
+    async def add(_: int) -> None:
+        name = b"%d" % (number := next(order))
+        await answer(names.mkdir(top, name, 0o755, 0, USER) if makes_directories else names.symlink(top, name, b"x", USER))
+        if number >= scene.count:
+            await answer((names.rmdir if makes_directories else names.unlink)(top, name, USER))
+
+    return add
+
+
+async def leased_listing(scene: Scene) -> Operation:
+    store = LocalStore()
+    for cookie in range(scene.count + 1):
+        store.put(keys.listing(ROOT, cookie), b"")
+    return lambda cookie: next(store.scan(keys.listings(ROOT), keys.listing(ROOT, cookie)))
+
+
+#: With the most requests for an operation just beyond the bound, and far beyond it.
+SCENARIOS = {
+    "attributes": (partial(lookups, attrs_max=BOUND), 0.6, 1.1),
+    "names": (partial(lookups, entries_max=BOUND), 0.7, 1.1),
+    "directories": (partial(lookups, each=1, entries_max=9 * BOUND), 0.4, 1),
+    "one directory, shuffled": (partial(lookups, each=0), 0.6, 1.1),
+    "one directory, in order": (lookups_in_order, 0.2, 0.2),
+    "one directory, ten listed entries": (listing, 0.23, 0.23),
+    "missing names": (missing_names, 0.2, 1),
+    "maps of small files": (reads, 0.7, 1.2),
+    "pinned files": (pinned_files, 0.2, 1.1),
+    "open and locked files": (locked_files, 0, 0),
+    "maps of one file": (chunk_maps, 0.2, 1),
+    "digests": (block_digests, 0.2, 1),
+    "blocks in memory": (blocks_in_memory, 0, 0),
+    "inodes of the kernel": (kernel_inodes, 0, 0),
+    "leased files, journal": (leased, 0.4, 0.4),
+    "leased directories": (partial(leased, makes_directories=True), 0.4, 0.4),
+    "a page of a leased directory": (leased_listing, 0, 0),
+}
+
+
+async def _cost(scene: Scene, operation: Operation) -> tuple[float, float]:
+    async def run(things: list[int]) -> None:
+        for number in things:
+            await answer(operation(number))
+            await scene.fs.cache.settled()
+        await answer(scene.meta.settled())
+
+    def trace(frame: FrameType, event: str, _: object) -> object:
+        nonlocal lines
+        lines += event == "line"
+        return trace if frame.f_globals.get("__name__", "").startswith(MOUNT_MODULES) else None
+
+    rng, lines, other_trace = random.Random(0), 0, sys.gettrace()
+    await run(rng.sample(range(scene.count), scene.count))
+    scene.meta.sent.clear()
+    sys.settrace(trace)
+    try:
+        await run(rng.choices(range(scene.count), k=OPERATIONS))
+    finally:
+        sys.settrace(other_trace)
+    return lines / OPERATIONS, len(scene.meta.sent) / OPERATIONS
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("table", SCENARIOS)
+async def test_the_cost_neither_jumps_nor_grows(table: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    scenario, near_max, far_max = SCENARIOS[table]
+    costs = []
+    for count in COUNTS:
+        scene = Scene(count, monkeypatch)
+        costs.append(await _cost(scene, await scenario(scene)))
+        await scene.fs.close()
+    print(f"\n| {table} |", *[f"{lines:.0f} / {requests:.2f} |" for lines, requests in costs])
+    lines, requests = zip(*costs, strict=True)
+    assert requests[1] <= near_max
+    assert max(requests) <= far_max
+    assert max(lines) <= 1.3 * lines[2]
+
+
+async def test_a_slow_reader_of_a_huge_directory_keeps_only_a_few_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    read_on = await listing(scene := Scene(4 * BOUND, monkeypatch))
+    [handle] = scene.fs.cache.handles.dirs.values()
+    for _ in range(scene.count // 10):
+        await read_on(0)
+        await answer(handle.window and handle.window.page)
+    assert len(handle.window.names) < BOUND
+
+
+async def test_missing_names_count_for_the_bound_of_all_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    scene = Scene(10, monkeypatch)
+    await lookups(scene, 1, entries_max=BOUND, prefetch=False)
+    for parent, _ in scene.places:
+        for number in range(BOUND // 4):
+            await lookup(scene.fs, parent, b"no%d" % number)
+    assert sum(len(scene.fs.cache.dirs.at(parent).absent) for parent, _ in scene.places) <= BOUND
