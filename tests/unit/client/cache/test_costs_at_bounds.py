@@ -25,7 +25,7 @@ from keelfs.client.cache import attr_cache, dir_cache, directory, lookahead
 from keelfs.client.data import committed
 from keelfs.client.files import open_cache
 from keelfs.client.group.digests import BlockDigests
-from keelfs.client.lease import journal, local_state
+from keelfs.client.lease import held_directories, journal, local_state
 from keelfs.client.lease.local_store import LocalStore
 from keelfs.client.operations import LockRange
 from keelfs.client.session.slice_service import MetaSliceService
@@ -46,7 +46,6 @@ Operation = Callable[[int], object]
 class Scene:
     def __init__(self, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self.count, self._monkeypatch, self.meta = count, monkeypatch, LocalMeta()
-        self.lower(dir_cache, _CHECK_EVERY=BOUND // 20)
         self.mount()
 
     def lower(self, module: object, **bounds: int) -> None:
@@ -54,6 +53,8 @@ class Scene:
             self._monkeypatch.setattr(module, name, bound)
 
     def mount(self, **options: int) -> None:
+        if "entries_max" in options:
+            self.lower(dir_cache, _CHECK_EVERY=options["entries_max"] // 20)
         self.meta.attachment = replace(self.meta.attachment, cached_opens=True)
         self.fs = mount(self.meta, clock=lambda: 0.0, hold_after_s=3600, atime="noatime", page_entries=BOUND // 4, **options)
 
@@ -169,6 +170,7 @@ async def kernel_inodes(scene: Scene) -> Operation:
 async def leased(scene: Scene, *, makes_directories: bool = False) -> Operation:
     """The operation adds a name, and removes it again once there are `count`."""
     scene.lower(local_state, DIRECTORIES_MAX=BOUND, INODES_MAX=BOUND, SHED_ENTRIES=BOUND // 20)
+    scene.lower(held_directories, IDLE_S=3600)
     scene.lower(journal, CHANGES_MAX=BOUND)
     scene.meta = LocalMeta(leases=True)
     scene.mount()
@@ -207,8 +209,8 @@ SCENARIOS = {
     "digests": (block_digests, 0.2, 1),
     "blocks in memory": (blocks_in_memory, 0, 0),
     "inodes of the kernel": (kernel_inodes, 0, 0),
-    "leased files, journal": (leased, 0.4, 0.4),
-    "leased directories": (partial(leased, makes_directories=True), 0.4, 0.4),
+    "leased files, journal": (leased, 0.2, 0.2),
+    "leased directories": (partial(leased, makes_directories=True), 0.2, 0.2),
     "a page of a leased directory": (leased_listing, 0, 0),
 }
 

@@ -115,15 +115,15 @@ async def test_a_reader_of_many_files_gets_the_whole_pack(world: World) -> None:
     assert [length is None for _, _, length in world.store.gets] == [False] * 2 + [True]
 
 
-@pytest.mark.parametrize(("prefetch", "further"), [(True, PACKS_PREFETCHED), (False, 0)])
-async def test_a_reader_of_a_tree_gets_a_few_more_packs_whole(world: World, prefetch: bool, further: int) -> None:
+@pytest.mark.parametrize(("prefetch", "whole"), [(True, 1 + PACKS_PREFETCHED), (False, 0)])
+async def test_a_reader_of_a_tree_gets_a_few_more_packs_whole(world: World, prefetch: bool, whole: int) -> None:
     world.path = StoreDataPath(world.store, world.service, replace(SETTINGS, prefetch=prefetch))
     firsts = FILES[::3][: PACKS_PREFETCHED + 2]
     for ino in firsts:
         await world.pack(range(ino, ino + 3), 2 * SEGMENT_BYTES)
     for ino in (INO + 1, *firsts):
         assert await world.read(ino) == world.contents[ino]
-    assert sum(length is None for _, _, length in world.store.gets) == 1 + further
+    assert sum(length is None for _, _, length in world.store.gets) == whole
 
 
 async def test_a_reader_of_several_packs_in_turn_gets_each_at_its_fourth_file(world: World) -> None:

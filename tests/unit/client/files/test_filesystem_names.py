@@ -107,7 +107,7 @@ async def test_stat_of_a_thousand_names_costs_a_few_lookups_and_pages(fs: FileSy
     for name, (ino, _) in meta.entries(top).items():
         assert (await lookup(fs, top, name)).ino == ino
     assert meta.counts["lookup"] <= 4
-    assert meta.counts["readdir"] == 4  # the pages start small
+    assert meta.counts["readdir"] == 2  # the first page is small
     assert at_once(fs.names.lookup(top, b"no such name", USER)) is None
 
 
@@ -117,7 +117,7 @@ async def test_prefetch_stops_when_nobody_is_interested(meta: LocalMeta) -> None
     for n in range(3):
         await lookup(fs, ROOT, b"n%03d" % (100 + n))
     await fs.cache.settled()
-    assert 2 <= meta.counts["readdir"] <= 4
+    assert meta.counts["readdir"] == 1
     assert (await lookup(fs, ROOT, b"n499")) is not None
 
 
