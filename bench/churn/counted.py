@@ -58,7 +58,7 @@ def _shrink_mount() -> None:
     patch(dir_cache, _CHECK_EVERY=_ENTRIES_MAX // 4, _FORMER_MAX=_ENTRIES_MAX)
     patch(meter, SAMPLES_MAX=_ENTRIES_MAX)
     patch(dentries, _SWEEP_MIN=_ENTRIES_MAX)
-    vars(nodes).update(NODES_MAX=_ENTRIES_MAX)
+    patch(nodes, NODES_MAX=_ENTRIES_MAX)
     patch(assembly, is_local=lambda url: False)  # so that the disk cache is used
 
 
