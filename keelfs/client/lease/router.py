@@ -183,8 +183,7 @@ class Router:
             ino = int.from_bytes(place.attr[:8], "little")
             if ino in self.state.inodes:
                 place.attr = local_reads.attr_of(self.state.inode(ino))
-                if isinstance(place, pb.DirEntry):  # it would count as the contents that belong to these attributes
-                    place.ClearField("first_chunk")
+                place.ClearField("first_chunk")  # it would count as the contents that belong to these attributes
             elif ino and departures.hit(ino, tick):
                 self.held.invalidate(ino)
 
