@@ -51,8 +51,9 @@ _IN_ORDER: Final = 3  # misses in a row that show a reader who follows the order
 #: For a reader in any order, a mount loads at most this many times what the misses have cost.
 _TRUST: Final = 4
 _LISTED_MAX: Final = 1 << 20  # files of one directory
-#: How many entries of a directory may be listed at which of its misses. Each attempt starts over, so they are far apart.
+#: How many entries of a directory may be listed after how many reads. Each attempt starts over, so they are far apart.
 _LISTED_AT: Final = {MISSES_MIN: 512, 128: 16 << 10, 1024: 128 << 10, 8192: _LISTED_MAX}
+_ASCENDING_MIN: Final = 8  # like _IN_ORDER, before the directory is listed
 _UNUSED_MAX: Final = 2 * _LISTED_MAX  # listed entries
 _KNOWN_MAX: Final = 4 << 20  # files of all directories, 13 bytes each
 _DIRECTORIES_MAX: Final = 20_000
@@ -102,6 +103,32 @@ class DirectorySamples:
         self.in_order, self.last = self.in_order + 1 if follows else 0, start
 
 
+@dataclass(slots=True)
+class _Misses:
+    """The misses in one directory."""
+
+    last: int = 0  # inode
+    cost_bytes: int = 0
+    ascending: int = 0  # misses in a row
+    reads: int = 0  # estimated, since the last complete listing
+    tried: int = 0  # the limit of the last listing that was cut short
+
+    def add(self, ino: int, size: int) -> None:
+        """Count a miss. A reader in order misses only one file of each pack, and has read those in between, too."""
+        self.ascending = self.ascending + 1 if ino > self.last else 0
+        self.reads += min(ino - self.last, PACK_MAX // (size + 1) + 1) if self.ascending > _ASCENDING_MIN else 1
+        self.cost_bytes += size + SEGMENT_BYTES  # a fetch from a pack is rounded to segments
+        self.last = ino
+
+    def take_listing(self) -> int:
+        """Return how many entries may be listed now. 0 if that many have been tried."""
+        tried, self.tried = (
+            self.tried,
+            max([entries for reads, entries in _LISTED_AT.items() if reads <= self.reads], default=0),
+        )
+        return self.tried if self.tried > tried else 0
+
+
 class SamplePrefetch:
     """Prefetches small files near those that miss the cache. Files of at most `inline_bytes` never have blocks."""
 
@@ -111,13 +138,12 @@ class SamplePrefetch:
         self._blocks = blocks
         self._clock = clock
         self._inline_bytes = inline_bytes
-        #: For each directory, the file that was missed last, the number of misses, and the bytes that they have cost.
-        self._last: Recent[int, tuple[int, int, int]] = Recent(_DIRECTORIES_MAX)
+        self._directories: Recent[int, _Misses] = Recent(_DIRECTORIES_MAX)
         self._surveys: OrderedDict[int, DirectorySamples] = OrderedDict()
         self._known = 0
         self._credit = Credit(_UNUSED_MAX, _UNUSED_MAX)  # entries
         self._started: Recent[BlockRef, bool] = Recent(_PACKS_MAX)  # many files share a pack
-        self._waiting: deque[tuple[int, int, int, int]] = deque(maxlen=_WAITING_MAX)  # directory, file, misses, cost
+        self._waiting: deque[tuple[int, int, _Misses]] = deque(maxlen=_WAITING_MAX)  # directory, file
         self._misses = 0
         self._missed_s = -math.inf
         self._loaded_bytes = 0
@@ -125,22 +151,22 @@ class SamplePrefetch:
 
     def missed(self, directory: int, ino: int, size: int) -> None:
         """Count a cache miss of `size` bytes of a small file, and prefetch in its directory after several."""
-        last, misses, cost_bytes = self._last.get(directory) or (None, 0, 0)
-        if last == ino:
-            return
         now_s = self._clock.time()
         if now_s - self._missed_s > _FORGET_S:
             self._surveys.clear()
             self._started.clear()
-            self._last.clear()
+            self._directories.clear()
             self._credit.earn(_UNUSED_MAX)
-            self._known = self._loaded_bytes = misses = cost_bytes = 0
-        cost_bytes += size + SEGMENT_BYTES  # a fetch from a pack is rounded to segments
-        self._last.put(directory, (ino, misses + 1, cost_bytes))
+            self._known = self._loaded_bytes = 0
+        misses = self._directories.get(directory) or _Misses()
+        if (last := misses.last) == ino:
+            return
+        misses.add(ino, size)
+        self._directories.put(directory, misses)
         self._misses = 1 if now_s - self._missed_s > _PAUSE_S else self._misses + 1
         self._missed_s = now_s
-        if last is not None and self._misses >= MISSES_MIN:
-            self._waiting.append((directory, ino, misses + 1, cost_bytes))
+        if last and self._misses >= MISSES_MIN:
+            self._waiting.append((directory, ino, misses))
             if not self._tasks.is_busy:
                 self._tasks.start(self._work())
 
@@ -153,12 +179,12 @@ class SamplePrefetch:
 
     async def _work(self) -> None:
         while self._waiting and self._is_wanted:
-            directory, ino, misses, cost_bytes = self._waiting.popleft()
-            survey = self._surveys.get(directory) or await self._survey(directory, _LISTED_AT.get(misses, 0))
+            directory, ino, misses = self._waiting.popleft()
+            survey = self._surveys.get(directory) or await self._survey(directory, misses)
             if survey is None:
                 continue
             files = min(_FILES_PER_MISS * self._misses, _WINDOW_FILES_MAX)
-            is_earned = self._loader.is_shared or _TRUST * cost_bytes >= survey.total_bytes
+            is_earned = self._loader.is_shared or _TRUST * misses.cost_bytes >= survey.total_bytes
             window = survey.window(ino, files, any_order=is_earned and 2 * self._loaded_bytes < self._loader.capacity_bytes)
             if window:
                 self._credit.earn(_TRUST * len(window))
@@ -178,9 +204,10 @@ class SamplePrefetch:
                 if await self._loader.start(block) is not None:
                     self._loaded_bytes += block.ref.size
 
-    async def _survey(self, directory: int, entries_max: int) -> DirectorySamples | None:
-        if (sizes := await self._sizes(directory, entries_max)) is None:
+    async def _survey(self, directory: int, misses: _Misses) -> DirectorySamples | None:
+        if (sizes := await self._sizes(directory, misses.take_listing())) is None:
             return None
+        misses.reads = misses.tried = 0  # the survey may be evicted
         found = sorted([(ino, size) for ino, size in sizes if self._inline_bytes < size <= SAMPLE_BYTES_MAX])
         lengths = array("I", (size for _, size in found))
         survey = DirectorySamples(array("Q", (ino for ino, _ in found)), lengths, bytearray(len(found)), sum(lengths))

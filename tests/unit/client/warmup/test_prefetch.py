@@ -9,7 +9,7 @@ import os
 import random
 import threading
 import zipfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from unittest import mock
@@ -25,7 +25,7 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.file_data import StoredFile
-from keelfs.client.warmup import learning, requests
+from keelfs.client.warmup import learning, models, requests
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.client.warmup.learning import Learning
 from keelfs.client.warmup.loaders import DiskLoader
@@ -252,6 +252,17 @@ async def test_other_reads_load_nothing(world: World, contents: bytes, offsets: 
     assert world.whole_gets() == []
 
 
+async def test_a_paused_prefetch_goes_on_at_the_next_miss(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(models, "AHEAD_BYTES", 7 * BLOCK)
+    await world.write({INO: MODEL})
+    mount = world.mount()
+    await mount.read(INO, *SCATTERED)
+    await until(lambda: len(world.whole_gets()) >= 7)
+    await mount.read(INO, 11 * BLOCK + 1)
+    await mount.quiet()
+    assert await mount.cached() == len(MODEL)
+
+
 async def test_the_last_close_ends_the_prefetch(world: World) -> None:
     await world.write({INO: MODEL})
     mount = world.mount()
@@ -284,6 +295,23 @@ async def test_a_shuffled_reader_earns_its_prefetch_unless_a_group_shares_it(rea
             prefetch.missed(ROOT, ino, 100_000)
         await until(lambda: len(asyncio.all_tasks()) == 1)
     assert blocks.known.called == loads
+
+
+@pytest.mark.parametrize(
+    ("missed", "at_once", "loads"),
+    [(range(0, 2000, 40), 1, True), (range(1500), 500, True), (random.Random(0).sample(range(20_000), 500), 1, False)],
+    ids=["one miss for each pack", "bursts", "shuffled"],
+)
+async def test_a_reader_in_order_soon_earns_a_long_listing(missed: Sequence[int], at_once: int, loads: bool) -> None:
+    blocks = mock.Mock(known=lambda _: [], fetch_maps=mock.AsyncMock())
+    prefetch = SamplePrefetch(mock.Mock(), blocks, mock.Mock(capacity_bytes=1 << 40), ManualClock(), 0)
+    sizes = [(ino, 100_000) for ino in range(20_000)]
+    with mock.patch.object(prefetch, "_sizes", side_effect=lambda _, most: sizes if most >= len(sizes) else None):
+        for count, ino in enumerate(missed, 1):
+            prefetch.missed(ROOT, ino, 100_000)
+            if not count % at_once:
+                await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+    assert blocks.fetch_maps.called == loads
 
 
 def _survey(count: int) -> DirectorySamples:
