@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class Credit:
-    """Work spends it, and the use of the results earns it back, up to `limit`. With a limit of 0 there is never any."""
+    """Work spends it, and the use of the results earns it back, up to `limit`."""
 
     __slots__ = ("_balance", "_limit")
 

@@ -89,6 +89,7 @@ class CachedDirectory:
 
     def remove(self, name: bytes) -> DirItem | None:
         """Record that the name does not exist. Returns the cached entry, if any."""
+        self.prefetched.discard(name)
         item = self.names.pop(name, None)
         if item is not None:
             self._unplace(item, 0)
@@ -104,6 +105,7 @@ class CachedDirectory:
         if item is not None:
             self._unplace(item, 0)
         self.absent.discard(name)
+        self.prefetched.discard(name)
         self._unsettled.discard(name)
         if self.filter is not None:
             self.filter.add(name)

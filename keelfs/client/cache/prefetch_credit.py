@@ -49,10 +49,9 @@ class DirectoryCredit:
 
 
 class PrefetchCredit:
-    """The credit of one mount. All sizes are in entries. A `reserve` of 0 turns prefetching off."""
+    """The credit of one mount. All sizes are in entries."""
 
     def __init__(self, reserve: int, page_max: int, clock: Callable[[], float]) -> None:
-        self.is_on = reserve > 0
         self._reserve = Credit(reserve, reserve)
         self._page_max = page_max
         self._clock = clock
@@ -89,7 +88,7 @@ class PrefetchCredit:
 
     def has_failed(self, directory: DirectoryCredit) -> bool:
         """Whether lookups keep missing, although the directory is prefetched from its beginning."""
-        return self.is_on and directory.misses > 2 * UNPAID_MISSES
+        return directory.misses > 2 * UNPAID_MISSES
 
     def page_after(self, directory: DirectoryCredit, cookie: int) -> int:
         """Note where a lookup has missed. Returns how many of the following entries to fetch: none unless the reader follows

@@ -92,7 +92,8 @@ class Listings:
         self._handles = cache.handles
         self._clock = clock
         self._page_entries = page_entries
-        self._credit = PrefetchCredit(cache.dirs.huge if prefetch else 0, page_entries, clock)
+        self._prefetches = prefetch
+        self._credit = PrefetchCredit(cache.dirs.huge, page_entries, clock)
         self._ahead = Lookahead()
         self._walks: dict[int, asyncio.Task[object]] = {}  # by directory
         cache.meta.events.reset.subscribe(lambda _: self._ahead.clear())
@@ -260,7 +261,7 @@ class Listings:
         lacking = self._renew_attrs(items) if plus else 0
         if items:
             handle.expected = items[-1].cookie
-            may_prefetch = self._credit.is_on and directory.cursor != END and directory.page is None
+            may_prefetch = self._prefetches and directory.cursor != END and directory.page is None
             if may_prefetch and directory.left(handle.expected) < self._page_entries // 2:
                 self._start_page(directory)
         if cookie < _DOTS_END:
@@ -390,7 +391,7 @@ class Listings:
         return 0 if is_ahead else self._credit.next_page(directory.credit)
 
     def _start_prefetch(self, directory: CachedDirectory) -> None:
-        if directory.filling or directory.huge or not self._next_page(directory):
+        if not self._prefetches or directory.filling or directory.huge or not self._next_page(directory):
             return
         if not any(self._meta.events.is_rotating.ask(directory.ino)):
             directory.filling = True
@@ -417,8 +418,9 @@ class Listings:
 
     def extend_lookup(self, directory: CachedDirectory, lookup: pb.Lookup) -> None:
         """Have a lookup ask for what `looked_up` can use."""
-        lookup.first_chunk = self._credit.pays_for_chunks and self._uses_chunks
-        lookup.cookie = self._credit.has_failed(directory.credit) and not self._cache.always_asks
+        if self._prefetches and not self._cache.always_asks:
+            lookup.first_chunk = self._credit.pays_for_chunks and self._uses_chunks
+            lookup.cookie = self._credit.has_failed(directory.credit)
 
     def looked_up(self, directory: CachedDirectory, ino: int, response: pb.Response) -> None:
         """Keep the chunk in the answer to a lookup, and prefetch the next entries for a reader in order."""
@@ -433,7 +435,7 @@ class Listings:
         """Cache a page's entries as if they had been looked up. They are no part of the listing."""
         tick, asked = self._attrs.tick, directory.ask()
         try:
-            entries = (await self._read_page(directory, after, False, size)).entries
+            entries = (await self._meta.read(page_request(directory.ino, after, size))).entries
             for entry in entries:
                 if entry.attr and not directory.marks.hit(entry.name, asked):
                     directory.set(DirItem(entry.name, entry.ino, entry.type, 0, self._learn(entry.ino, entry.attr, tick)))
@@ -442,7 +444,7 @@ class Listings:
             if entries and directory.names:  # unless the directory was full, and has shed them
                 directory.credit.position = entries[-1].cookie
         except FsError:
-            return  # the next lookup will report it
+            directory.credit.misses = 0  # a grant may allow only lookups here, so do not try again after each
         finally:
             directory.filling = False
             directory.answered()
@@ -452,7 +454,7 @@ class Listings:
     def first_read(self, attr: Attr, *, is_requested: bool = False) -> ChunkMap | None:
         """Note the first read of a file of which the mount knows only these current attributes. Returns the map of its first
         chunk, if it is here already. The file then had a name outside the trash. `is_requested`: by a warm-up."""
-        if not (self._credit.is_on or is_requested):
+        if not (self._prefetches or is_requested):
             return None
         chunk, is_hit = self._ahead.take(attr)
         if not is_hit and self._credit.has_paused:
@@ -467,7 +469,7 @@ class Listings:
 
     def look_ahead(self, directory: CachedDirectory) -> None:
         """Fetch the directory's next page after a lookup missed, if the lookahead wants it. It may answer the lookup."""
-        is_wanted = directory.page is None and not directory.huge and self._wants_chunks(directory)
+        is_wanted = self._prefetches and directory.page is None and not directory.huge and self._wants_chunks(directory)
         if is_wanted and (size := self._credit.next_page(directory.credit)):
             self._start_page(directory, on_credit=size)
 

@@ -182,7 +182,25 @@ async def test_a_lookup_brings_a_chunk_that_lasts_until_a_change(both: Scene, is
     assert is_changed or counts == {"lookup": 1}
 
 
-async def test_a_warm_up_of_a_snapshot_gets_the_maps_from_listings(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lookup_that_a_leased_write_overtakes_brings_no_old_contents(both: Scene, monkeypatch) -> None:
+    one = both.one
+    await one.mkdir("own")
+    await one.write("own/f", b"old")
+    await one.sync()
+    assert await one.holds("own/f")
+    request = pb.Request(lookup=pb.Lookup(parent=await one.ino("own"), name=b"f", first_chunk=True))
+    with monkeypatch.context() as patch:  # as if the file had joined the local state only after the request
+        patch.setattr(one.meta.router, "_read_here", lambda *_: None)
+        asking = one.meta.read(request)
+    await one.write("own/f", b"newer")
+    response = await asking
+    assert Attr(response.attr).fields.size == len(b"newer")
+    assert b"old" not in response.first_chunk
+
+
+@pytest.mark.parametrize("prefetch", [True, False])
+async def test_a_warm_up_of_a_snapshot_gets_the_maps_from_listings(both: Scene, prefetch: bool, monkeypatch) -> None:
+    both.one.fs = FileSystem(both.one.meta, both.one.data, FileSystemOptions(prefetch=prefetch))
     one, counts = both.one, count_requests(both.one, monkeypatch)
     monkeypatch.setattr(one.meta, "attachment", replace(one.meta.attachment, snapshot=1))
     service, source, _, settings = one.fs.cache.data.for_warming()

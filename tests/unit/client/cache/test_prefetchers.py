@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import random
 from collections import Counter
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.base.errors import FsError
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.memory import BlockRef
@@ -154,3 +156,39 @@ async def test_little_is_fetched_in_vain(prefetcher: str, prefetch: bool, tmp_pa
     scenario, waste_max = PREFETCHERS[prefetcher]
     waste = await scenario(Site(tmp_path, prefetch))
     assert 0 < waste <= waste_max if prefetch else waste == 0
+
+
+async def test_a_refused_listing_is_not_tried_after_each_lookup(tmp_path: Path) -> None:
+    async def refuse_listings(request: pb.Request) -> pb.Response:
+        if request.HasField("readdir"):
+            site.counts["refused"] += 1
+            raise FsError(errno.EACCES)
+        return await site.meta.send(request, change=False)
+
+    site = Site(tmp_path, True)
+    site.meta.read = refuse_listings
+    assert await metadata(site, "refused", lookups=range(200)) <= 20
+
+
+@pytest.mark.full
+async def test_a_rank_that_skips_files_leaves_credit_for_other_directories(tmp_path: Path) -> None:
+    site = Site(tmp_path, True)
+    site.meta.populate(ROOT, [b"%d" % number for number in range(FILES, 2 * FILES)])
+    other = site.meta.foreign(mkdir=pb.MkDir(parent=ROOT, name=b"other", mode=0o755)).inode.ino
+    site.meta.populate(other, names := [b"%d" % number for number in range(RESERVE)])
+    async with site.mounted() as fs:
+        await site.use(fs, range(0, 2 * FILES, 8))
+        site.meta.sent.clear()
+        for name in names:
+            await lookup(fs, other, name)
+            await fs.cache.settled()
+    assert site.meta.counts["lookup"] < len(names) // 10
+
+
+@pytest.mark.parametrize("change", ["remove", "doubt"])
+async def test_a_prefetched_name_leaves_no_trace_when_it_goes(change: str, tmp_path: Path) -> None:
+    async with (site := Site(tmp_path, True)).mounted() as fs:
+        await site.use(fs, range(5))
+        assert b"9" in fs.cache.dirs.at(ROOT).prefetched
+        getattr(fs.cache.dirs, change)(ROOT, b"9")
+        assert b"9" not in fs.cache.dirs.at(ROOT).prefetched
