@@ -110,9 +110,9 @@ def test_all_kinds_of_data_get_digests_and_keep_them_through_a_dump(home: Path) 
         files = {f"packed/{number}": DATA[number : 9000 + number] for number in range(5)} | {"large": DATA[: 3 * BLOCK + 5]}
         for name, data in files.items():
             (writer / name).write_bytes(data)
-        files |= {"pieces": DATA[:200_000], "clone": files["large"]}
+        files |= {"pieces": DATA[:30_000], "clone": files["large"]}
         with open(writer / "pieces", "wb", buffering=0) as file:
-            for at in range(0, 200_000, 10_000):
+            for at in range(0, 30_000, 10_000):  # too few for the mount to merge them
                 file.write(DATA[at : at + 10_000])
                 os.fsync(file.fileno())
         with open(writer / "large", "rb") as source, open(writer / "clone", "wb") as target:
