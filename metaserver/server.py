@@ -47,6 +47,7 @@ from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.admin.changelog_service import ChangelogService
 from keelfs.metaserver.admin.mirror_service import MirrorService
 from keelfs.metaserver.admin.status import next_slice
+from keelfs.metaserver.background import space
 from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig, ServerError
@@ -65,6 +66,7 @@ from keelfs.metaserver.replica.replication import NodeReplicator, replication_fo
 from keelfs.metaserver.replica.self_verification import SelfVerification
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.permits import REVIEW_S
+from keelfs.metaserver.store.ballast import Ballast
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreBusy, StoreCorrupt, StoreError, StoreVersion
 from keelfs.metaserver.store.layered import LayeredStore
@@ -194,6 +196,7 @@ class Server:
     def _open_store(self) -> LayeredStore:
         directory = self.config.data_dir
         make_directory(directory, strict=True)
+        Ballast(directory, self.config.reserve_bytes).release_for_emergency()  # it is refilled after the start
         store = LayeredStore.open(directory / "state", map_bytes=self.config.map_bytes, has_log=True)
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(store.close)
@@ -276,6 +279,7 @@ class Server:
             self._leadership.switch(True)
             await self._leadership.settled()
         self._start_task(self._watch_log, "log")
+        self._start_task(partial(space.make_room, self.resources), "disk space")
         self._start_task(self._time.run, "time")
         self._start_task(self._watch_health, "health")
         self._start_task(partial(stall_notices.run, self.resources.stalls, self.config, self._members), "stalls")

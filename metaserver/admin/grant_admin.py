@@ -7,6 +7,7 @@ import errno
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from keelfs.base.errors import ignoring
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import reads
@@ -24,6 +25,7 @@ from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.store.ballast import Ballast
 from keelfs.protos import admin_pb2
 
 _log = get_logger(__name__)
@@ -127,6 +129,11 @@ class GrantAdmin(AdminPortService):
         """Revoke grants, or a token by its ID. If the log is full, suspend them and fail: a client must not keep its access by
         filling the log."""
         try:
+            with ignoring(errno.ENOSPC, of=FsError):
+                await self._apply(op, call)
+                return
+            if call.role is Role.ADMIN:  # a tenant could use it up
+                Ballast(self._resources.config.data_dir, self._resources.config.reserve_bytes).release_for_emergency()
             await self._apply(op, call)
         except FsError as error:
             if error.errno != errno.ENOSPC:

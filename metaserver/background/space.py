@@ -1,23 +1,23 @@
-"""Checks every second whether space is short: in the data directory, the log, and the store.
+"""Checks every second whether the node's disk is short of space, and frees what the node can do without.
 
-Once space is short, the free space must exceed the reserve by a quarter before the shortage counts as over. Otherwise the
-server would switch back and forth with every deletion.
+The state's file never shrinks, so its unused pages count as room. Otherwise no deletion could end a shortage. The room must
+then exceed the reserve by a margin, or the server would switch back and forth with every deletion.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.store.ballast import Ballast
 
 _log = get_logger(__name__)
 
 INTERVAL_S: Final = 1.0
-LOG_LOW_LOOKS: Final = 3
-LOG_LOW_FREE_BYTES: Final = 256 << 20
 
 
 def free_bytes(directory: Path) -> int:
@@ -26,13 +26,36 @@ def free_bytes(directory: Path) -> int:
     return stat.f_bavail * stat.f_frsize
 
 
+def room_bytes(resources: ServerResources) -> int:
+    """The bytes by which the metadata can still grow."""
+    stat = resources.store.stat()
+    return free_bytes(resources.config.data_dir) + stat.file_bytes - stat.used_bytes
+
+
+async def make_room(resources: ServerResources) -> None:
+    """Manage the ballast, and shorten the changelog before it causes a shortage, until cancelled. Runs on every node."""
+    config, checkpointer = resources.config, resources.pressure
+    ballast = Ballast(config.data_dir, config.reserve_bytes)
+    while True:
+        if checkpointer.full:
+            ballast.release_for_checkpoint()
+        else:
+            ballast.refill()
+        await asyncio.sleep(INTERVAL_S)
+        async with checkpointer.paused():
+            try:
+                if resources.changelog is not None and (lacking := config.reserve_bytes * 3 // 2 - room_bytes(resources)) > 0:
+                    resources.changelog.shrink(lacking)
+            except OSError as error:
+                _log.warning("the changelog cannot be shortened", why=str(error))
+
+
 class SpaceWatch:
     """Detects a shortage of space. `reason`: readable; None while there is none."""
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
         self._reserve_bytes = resources.config.reserve_bytes
-        self._log_low_looks = 0
         self.reason: str | None = None
 
     def look(self) -> bool:
@@ -54,15 +77,8 @@ class SpaceWatch:
     def _find(self) -> str | None:
         if full := self._resources.pressure.full_reason:
             return f"the metadata store is full: {full}"
-        free = free_bytes(self._resources.config.data_dir)
-        needed = self._reserve_bytes if self.reason is None else self._reserve_bytes + self._reserve_bytes // 4
+        free = room_bytes(self._resources)
+        needed = self._reserve_bytes if self.reason is None else self._reserve_bytes + self._reserve_bytes // 64
         if free < needed:
             return f"the metadata server's disk is nearly full: {free >> 20} MiB free, {needed >> 20} MiB kept in reserve"
-        replicator = self._resources.replicator
-        self._log_low_looks = self._log_low_looks + 1 if replicator.space_low else 0
-        if self._log_low_looks:
-            replicator.reserve()  # the log tries again only as it grows, and it does not grow while writes are refused
-        # The log also lacks a spare segment while it prepares the next one. Space is short only if none appears for some time.
-        if self._log_low_looks > LOG_LOW_LOOKS and free < LOG_LOW_FREE_BYTES:
-            return "the metadata server's disk has no space for the log"
         return None

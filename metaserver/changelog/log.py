@@ -33,6 +33,8 @@ from keelfs.protos import changelog_pb2
 from keelfs.raft.log.disk import Disk
 
 SEGMENT_MAX: Final = 64 << 20
+#: `shrink` keeps the records of this time, so that working backups and mirrors miss none.
+RECENT_S: Final = 30.0
 _PIECE_BYTES: Final = 1 << 20
 _PIECE_RECORDS: Final = 1 << 13
 
@@ -207,6 +209,10 @@ class Changelog:
             segments.pack()
         except OSError as error:
             raise StoreError(f"the changelog cannot be written: {error}") from error
+
+    def shrink(self, size: int) -> None:
+        """Try to free so many bytes of the disk. No `write` may be running. Raises OSError."""
+        self._segments.shrink(size, self._clock_ns() - int(RECENT_S * 1e9))
 
     def written(self) -> None:
         """Read the written records from the files from now on. Call this after `write` has returned."""

@@ -8,11 +8,13 @@ Rules
    do not lead exactly to that position (damage, an installed state image, a time without changelog), a new file begins there.
  - The history never stops the state. On a full disk the oldest files are removed first, and in the end all of them.
 
-One worker thread calls `append`, `trim` and `pack`. Any thread may use the rest: `all` is replaced as a whole.
+One worker thread calls `append`, `trim` and `pack`, and `shrink` runs between them. Any thread may use the rest: `all` is
+replaced as a whole.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 from bisect import bisect_right
@@ -36,6 +38,8 @@ _DIGITS: Final = 20
 #: The limit on blocks of the file being written; more are merged (`pack`).
 BLOCKS_MAX: Final = 4096
 _PACKED_MIN: Final = 4
+#: A smaller changelog is not worth shrinking.
+SHRUNK_BYTES: Final = 1 << 20
 
 
 class Trimmed(MetaserverError):
@@ -150,6 +154,15 @@ class Segments:
             if self.size <= bytes_max and not old:
                 return
             self._remove_oldest()
+
+    def shrink(self, size: int, before_ns: int) -> None:
+        """Remove the oldest files until `size` bytes are freed, but only those whose records are older than `before_ns`."""
+        if self.all and self.all[-1].size > SHRUNK_BYTES:
+            with contextlib.suppress(OSError):
+                self.begin(self.last)  # or new records would keep the last file young
+        bytes_max = max(self.size - size, SHRUNK_BYTES)
+        while self.size > bytes_max and all(placed.block.last_ns < before_ns for placed in self.all[0].blocks[-1:]):
+            self._free_space()
 
     def pack(self) -> None:
         """Merge the small blocks of the last full file into large ones, which saves memory and startup time: an almost idle

@@ -8,6 +8,7 @@ from typing import Final, Protocol
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core.cluster import formats
 from keelfs.metaserver.config import ServerConfig, ServerError
+from keelfs.metaserver.store.ballast import Ballast
 from keelfs.raft.api import ClusterControl, Replicator, StateMachine
 from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator, require_base_if_used
 from keelfs.raft.errors import ReplicationError
@@ -28,12 +29,7 @@ class NodeReplicator(Replicator, ClusterControl, Protocol):
     identity: NodeIdentity
     failed: asyncio.Future[ReplicationError]
 
-    @property
-    def space_low(self) -> bool: ...
-
     async def replayed(self) -> None: ...
-
-    def reserve(self) -> None: ...
 
     @property
     def counters(self) -> SyncCounters: ...
@@ -44,7 +40,7 @@ def replication_for(config: ServerConfig, state: StateMachine) -> NodeReplicator
     directory = config.data_dir
     if directory.is_dir():
         require_base_if_used(RealDisk(), str(directory))
-    wal = WalOptions(segment_bytes=config.log_segment_bytes)
+    wal = WalOptions(segment_bytes=config.log_segment_bytes, room=Ballast(directory, config.reserve_bytes))
     if not is_of_node(RealDisk(), str(directory)):
         if config.peer_listen is not None:
             raise ServerError(

@@ -302,15 +302,6 @@ class ClusterReplicator:
             log_bytes=raft_log.size_bytes,
         )
 
-    @property
-    def space_low(self) -> bool:
-        """Whether the disk has no room for the next log segment."""
-        return self._raft_log.space_low
-
-    def reserve(self) -> None:
-        """See Wal.reserve."""
-        self._raft_log.reserve()
-
     # -- api.ClusterControl ----------------------------------------------------------------------------------------------------
 
     @property

@@ -224,15 +224,6 @@ class RaftLog:
     def size_bytes(self) -> int:
         return self._wal.size_bytes
 
-    @property
-    def space_low(self) -> bool:
-        """Whether there is no room for the next segment. If so, refuse operations that do not free space."""
-        return self._wal.space_low
-
-    def reserve(self) -> None:
-        """See Wal.reserve."""
-        self._wal.reserve()
-
     def append(self, entries: Sequence[LogEntry]) -> None:
         """Append entries that continue the log, all or none; `sync` makes them durable. Raises Refused, Stopped.
 
@@ -298,8 +289,8 @@ class RaftLog:
 
     def trim(self, index: int) -> None:
         """Remove entries older than the retained tail. The state durably holds everything up to `index`, which is committed.
-        O(number of segments). Raises Stopped."""
-        point = self._wal.trim_point(min(index, self.durable_index), self._options.retain_bytes)
+        A nearly full disk retains no tail. O(number of segments). Raises Stopped."""
+        point = self._wal.trim_point(min(index, self.durable_index), 0 if self._wal.space_low else self._options.retain_bytes)
         if point <= self.base_index:
             return
         membership = self.membership_at(point) if self._memberships[0].index <= point else self._memberships[0]

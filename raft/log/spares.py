@@ -3,7 +3,7 @@
 Overwriting allocated, written space is the fastest durable write. A trimmed segment of the right size becomes the spare as it
 is. If there is none when a quarter of the current segment is used, a new file is allocated and filled with zeros in small
 steps. The rest of the current segment and the spare are also the reserve for a full disk: they take the entries that must still
-be logged.
+be logged. Without room for a whole segment, the log goes on in small ones, because only then can it trim the large one.
 
 All of it runs on one housekeeping thread. A failure here loses nothing: the log then makes its next segment itself, or refuses
 entries. Only `take` and the properties are called from other threads.
@@ -12,6 +12,7 @@ entries. Only `take` and the properties are called from other threads.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import threading
 from collections.abc import Callable
@@ -21,9 +22,11 @@ from typing import NamedTuple, Protocol
 from keelfs.base.log import get_logger
 from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.recovery import SPARE_SUFFIX
+from keelfs.raft.log.reserve import BLOCK, NO_SPACE
 
 Job = Callable[[], None]
 _ZERO_STEP = 1 << 20
+_SMALL_SEGMENT_BYTES = 256 << 10
 
 log = get_logger(__name__)
 
@@ -35,6 +38,16 @@ class Housekeeper(Protocol):
 
     def close(self) -> None:
         """Return when everything submitted has run."""
+
+
+class DiskRoom(Protocol):
+    """Shares the disk between the log and its other users. Called from any thread."""
+
+    def can_spare(self, size: int) -> bool:
+        """Whether the log may take so many bytes before it needs them. Raises OSError."""
+
+    def release_for_log(self, size: int) -> None:
+        """Try to free so many bytes."""
 
 
 class HousekeepingThread:
@@ -61,12 +74,15 @@ class Spare(NamedTuple):
 
 
 class SparePool:
-    def __init__(self, disk: Disk, directory: str, segment_bytes: int, housekeeper: Housekeeper, found: list[str]) -> None:
+    def __init__(
+        self, disk: Disk, directory: str, segment_bytes: int, housekeeper: Housekeeper, found: list[str], room: DiskRoom | None
+    ) -> None:
         """Reuse one of the spare files that an earlier process has left (`found`), and remove the others. Raises OSError."""
         self._disk = disk
         self._directory = directory
         self._segment_bytes = segment_bytes
         self._housekeeper = housekeeper
+        self._room = room
         self._lock = threading.Lock()  # held for one step of disk work at a time, so `take` waits for at most one
         self._spare: Spare | None = None
         self._zeroed_to = 0
@@ -101,7 +117,16 @@ class SparePool:
             if spare is not None and spare.size >= size_min:
                 self._spare = None
                 return spare
-            return self._create(max(self._segment_bytes, size_min))
+            try:
+                return self._create_large(max(self._segment_bytes, size_min))
+            except OSError as error:
+                if error.errno not in NO_SPACE or self._room is None:
+                    raise
+            size = max(min(self._segment_bytes, _SMALL_SEGMENT_BYTES), size_min)
+            with contextlib.suppress(OSError):
+                return self._create(size)
+            self._room.release_for_log(size + BLOCK)
+            return self._create(size)
 
     def give_back(self, spare: Spare) -> None:
         """Undo a `take`."""
@@ -140,6 +165,11 @@ class SparePool:
         self._made += 1
         return os.path.join(self._directory, f"{self._made:010d}{SPARE_SUFFIX}")
 
+    def _create_large(self, size: int) -> Spare:
+        if self._room is not None and not self._room.can_spare(size):
+            raise OSError(errno.ENOSPC, "the disk is nearly full")
+        return self._create(size)
+
     def _create(self, size: int) -> Spare:
         path = self._next_path()
         fd = self._disk.open(path, create=True)
@@ -156,7 +186,7 @@ class SparePool:
         with self._lock:
             if self._spare is None and not self._closing:
                 try:
-                    self._spare, self._zeroed_to = self._create(self._segment_bytes), 0
+                    self._spare, self._zeroed_to = self._create_large(self._segment_bytes), 0
                     self._short = False
                 except OSError as error:
                     if not self._short:

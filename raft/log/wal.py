@@ -29,7 +29,7 @@ from keelfs.raft.log.disk import Disk, RealDisk
 from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, POSITION_MAX, LogEntry, encode_batch, record_size
 from keelfs.raft.log.recovery import Recovered, recover
 from keelfs.raft.log.segment import FIRST_RECORD, OWNER_SIZE, Segment, SegmentHeader
-from keelfs.raft.log.spares import Housekeeper, HousekeepingThread, Spare, SparePool
+from keelfs.raft.log.spares import DiskRoom, Housekeeper, HousekeepingThread, Spare, SparePool
 
 _NO_SPACE = frozenset((errno.ENOSPC, errno.EDQUOT))
 _NO_LIMIT = 1 << 62
@@ -39,6 +39,7 @@ _NO_LIMIT = 1 << 62
 class WalOptions:
     segment_bytes: int = 64 << 20
     first_segment_bytes: int = 4 << 20  # a new log starts small: its first segment is filled with zeros before use
+    room: DiskRoom | None = None  # None: it takes whole segments for as long as they fit
 
 
 class Wal:
@@ -97,7 +98,9 @@ class Wal:
             found = recover(disk, path, owner)
             try:
                 disk.sync_directory(path)
-                pool = SparePool(disk, path, options.segment_bytes, housekeeper or HousekeepingThread(), found.spares)
+                pool = SparePool(
+                    disk, path, options.segment_bytes, housekeeper or HousekeepingThread(), found.spares, options.room
+                )
                 wal = cls(disk, path, owner, lock_fd, found, pool)
                 wal._begin(found, options)
             except BaseException:
@@ -142,12 +145,8 @@ class Wal:
 
     @property
     def space_low(self) -> bool:
-        """Whether there is no room for the next segment. If so, refuse operations that do not free space."""
+        """Whether there is no room for the next whole segment."""
         return self._pool.short
-
-    def reserve(self) -> None:
-        """Try again, in the background, to reserve space for the next segment."""
-        self._pool.prepare()
 
     def append(self, entries: Sequence[LogEntry | tuple[int, int, bytes]]) -> int:
         """Append entries that continue the log; returns the bytes that now wait for `sync`. Raises Refused, Stopped."""

@@ -97,7 +97,6 @@ class FakeReplicator:
         self.on_leading = lambda leading: None
         self.failed = asyncio.get_running_loop().create_future()
         self.identity = SimpleNamespace(cluster_id=CLUSTER_ID, node_id=f"{name}-disk")
-        self.space_low = False
         self.counters = SyncCounters()
         self.barriers = 0
         self.transfers_to: str | None = None
@@ -109,8 +108,6 @@ class FakeReplicator:
         self.log.nodes.pop(self.name, None)
 
     def trim(self, index) -> None: ...
-
-    def reserve(self) -> None: ...
 
     def submit(self, payload, hint, done):
         if self.log.leader != self.name:

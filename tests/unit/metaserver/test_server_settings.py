@@ -9,7 +9,7 @@ import pytest
 
 from keelfs.core.ops.set_volume import CHANGEABLE, NOTED
 from keelfs.metaserver.admin.dumps import beginning
-from keelfs.metaserver.background.space import LOG_LOW_LOOKS, SpaceWatch
+from keelfs.metaserver.background.space import SpaceWatch
 from keelfs.metaserver.settings import SettingsError, check_volume_name, fill
 from keelfs.protos import dump_pb2
 
@@ -78,15 +78,15 @@ def test_volume_names_are_simple(name):
 
 
 class WatchedDisk:
-    """It is the server's `pressure` and `replicator` too."""
+    """It is the server's `pressure` and `store` too."""
 
     def __init__(self):
-        self.free, self.full_reason, self.space_low = 10**12, "", False
+        self.free, self.full_reason, self.used_bytes = 10**12, "", 1000
         self.said = []
-        self.watch = SpaceWatch(Mock(config=Mock(reserve_bytes=100), pressure=self, replicator=self))
+        self.watch = SpaceWatch(Mock(config=Mock(reserve_bytes=640), pressure=self, store=self))
 
-    def reserve(self):
-        pass
+    def stat(self):
+        return Mock(file_bytes=1000, used_bytes=self.used_bytes)
 
     def look(self):
         with patch("keelfs.metaserver.background.space.free_bytes", return_value=self.free):
@@ -96,7 +96,7 @@ class WatchedDisk:
 
 def test_space_is_short_below_the_reserve_and_over_only_well_above_it():
     disk = WatchedDisk()
-    for free, short in [(100, False), (99, True), (110, True), (124, True), (125, False), (101, False)]:
+    for free, short in [(640, False), (639, True), (641, True), (649, True), (650, False), (641, False)]:
         disk.free = free
         disk.look()
         assert (disk.watch.reason is not None) == short, free
@@ -110,15 +110,10 @@ def test_a_full_store_is_short_of_space():
     assert "map full" in disk.said[0]
 
 
-def test_a_log_without_spare_segment_is_short_only_when_it_stays_so_and_the_disk_is_small():
+def test_deletions_end_a_shortage_although_the_file_of_the_state_does_not_shrink():
     disk = WatchedDisk()
-    disk.space_low = True
-    for _ in range(2 * LOG_LOW_LOOKS):
-        disk.look()
-    assert disk.watch.reason is None
-    disk.free = 200 << 20
+    disk.free = 600
     disk.look()
-    assert "log" in disk.watch.reason
-    disk.space_low = False
+    disk.used_bytes -= 50
     disk.look()
-    assert disk.watch.reason is None
+    assert [reason is None for reason in disk.said] == [False, True]

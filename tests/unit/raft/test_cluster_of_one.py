@@ -7,6 +7,7 @@ import errno
 import random
 import threading
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -440,12 +441,12 @@ async def test_a_directory_in_use_is_refused_and_free_after_stop() -> None:
     await again.stop()
 
 
-async def test_low_space_is_reported_and_looked_at_again() -> None:
+async def test_without_room_for_a_whole_segment_the_log_goes_on_in_small_ones() -> None:
     disk = FaultyDisk()
     replicator = ClusterReplicator(
         DIRECTORY,
         Counter(),
-        options_with(WalOptions(segment_bytes=512 << 10, first_segment_bytes=256 << 10)),
+        options_with(WalOptions(segment_bytes=512 << 10, first_segment_bytes=256 << 10, room=Mock())),
         disk=disk,
         policy=FixedPolicy(inline=True),
         housekeeper=InlineHousekeeper(),
@@ -454,19 +455,12 @@ async def test_low_space_is_reported_and_looked_at_again() -> None:
     def no_space(fd: int, size: int) -> None:
         if size == 512 << 10:
             raise OSError(errno.ENOSPC, "no space left on device")
+        allocate(fd, size)
 
     allocate, disk.allocate = disk.allocate, no_space  # type: ignore[method-assign]
     await replicator.start()
     await replicator.replayed()
-    assert not replicator.space_low
-    assert await replicator.propose(bytes(100 << 10)) == 1
-    seen = [replicator.space_low]
-    replicator.reserve()
-    seen.append(replicator.space_low)
-    disk.allocate = allocate  # type: ignore[method-assign]
-    replicator.reserve()
-    seen.append(replicator.space_low)
-    assert seen == [True, True, False]
+    assert [await replicator.propose(bytes(100 << 10)) for _ in range(6)] == [1, 2, 3, 4, 5, 6]
     await replicator.stop()
 
 

@@ -16,7 +16,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from keelfs.metaserver.background import space
 from keelfs.raft import membership as members
 from keelfs.raft.cluster.replicator import ClusterReplicator
 from keelfs.raft.consensus.timing import Timing
@@ -25,7 +24,7 @@ from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
 from tests.kit.servers.fixed_policy import FixedPolicy
 from tests.kit.waiting import DEADLINE_S, let_pass, let_pass_async, until
-from tests.unit.raft.cluster_in_process import PATIENT, RAFT_LOG, TIMING, Cluster, Node
+from tests.unit.raft.cluster_in_process import PATIENT, TIMING, Cluster, Node
 
 needs_timeouts = pytest.mark.parametrize("cluster", [TIMING], indirect=True, ids=["timeouts"])
 
@@ -403,34 +402,6 @@ async def test_a_long_backlog_leaves_the_loop_to_others_whatever_arrives_meanwhi
             in_one_turn.append(len(node.machine.items) - before)
         assert max(in_one_turn) <= 2
         await asyncio.gather(*reads)
-    finally:
-        await cluster.stop()
-
-
-async def test_a_leader_accepts_writes_again_once_the_next_log_segment_fits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster, allocate, is_full = Cluster(tmp_path, timing=PATIENT), RealDisk.allocate, True
-
-    def allocate_unless_full(disk: RealDisk, fd: int, size: int) -> None:
-        if is_full and size == RAFT_LOG.wal.segment_bytes:
-            raise OSError(errno.ENOSPC, "no space left on device")
-        allocate(disk, fd, size)
-
-    def is_refusing() -> bool:
-        watch.look()
-        return watch.reason is not None
-
-    monkeypatch.setattr(RealDisk, "allocate", allocate_unless_full)
-    monkeypatch.setattr(space, "free_bytes", lambda _: space.LOG_LOW_FREE_BYTES - 1)
-    try:
-        await cluster.found(1)
-        node = cluster.leader().up
-        watch = space.SpaceWatch(Mock(config=Mock(reserve_bytes=64 << 20), pressure=Mock(full_reason=""), replicator=node))
-        await node.propose(b"x" * (RAFT_LOG.wal.first_segment_bytes // 4))
-        await until(is_refusing, "the refusal of writes")
-        is_full = False
-        await until(lambda: not is_refusing(), "the end of the refusal")
     finally:
         await cluster.stop()
 

@@ -287,7 +287,6 @@ def test_no_space_for_a_segment_refuses_and_says_so_before() -> None:
     assert 6 < warned_at < len(kept) - 3
     assert (wal.last_index, wal.durable_index) == (len(kept), len(kept))
     disk.allocate = allocate  # type: ignore[method-assign]
-    wal.reserve()
     kept += fill(wal, 10)
     wal.close()
     assert contents(opened(disk)) == kept

@@ -1,0 +1,85 @@
+"""A server on a disk that something else has filled, or its own changelog."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from keelfs.core import entry as ops
+from keelfs.metaserver.background import space
+from keelfs.metaserver.store.errors import StoreFull
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protos import meta_pb2 as pb
+from keelfs.raft.errors import Refused
+from tests.kit.real.small_disk import MIB, fill, small_disk
+from tests.kit.servers.stream_peer import Harness, ino_of, serving
+from tests.kit.waiting import until
+from tests.unit.metaserver.admin_calls import line
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(space, "INTERVAL_S", 0.05)
+
+
+async def log_deletion(site: Harness, slices: int) -> bool:
+    """Log an entry of about 8 bytes for each slice. Returns whether the log had room for it."""
+    try:
+        return not (await site.server.leader_state.writes.call(ops.FinishDeletes((1 << 55,) * slices))).errno
+    except Refused:
+        return False
+
+
+async def exhaust_log(site: Harness, disk: Path) -> None:
+    fill(disk, leave=0)
+    for slices in (4000, 100, 0):
+        while await log_deletion(site, slices):
+            pass
+
+
+@pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
+async def test_the_log_goes_on_without_a_free_byte(tmp_path: Path, kind: str) -> None:
+    with small_disk(tmp_path / "disk", 40, kind) as disk:
+        async with serving(disk / "data", reserve_bytes=MIB) as site:
+            fill(disk, leave=0)
+            for _ in range(14):  # a MiB each: more than the first segment and the ballast
+                assert all([await log_deletion(site, 4000) for _ in range(32)])
+                site.server.resources.pressure._due.set()  # noqa: SLF001
+                await until(lambda: site.server.store.is_clean, "a checkpoint")
+
+
+async def test_a_server_revokes_and_starts_when_the_log_has_used_its_share(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_space(_: LayeredStore) -> None:
+        raise StoreFull("no checkpoint fits, so the log is never trimmed")
+
+    monkeypatch.setattr(LayeredStore, "write_frozen", no_space)
+    with small_disk(tmp_path / "disk", 40) as disk:
+        async with serving(disk / "data", reserve_bytes=MIB, changelog_bytes=0) as site, line(site) as admin:
+            ino_of(await (await site.peer()).create(b"file"))
+            await admin.ok("Admin.AddGrant", grant_json='{"name": "eve", "role": "admin"}')
+            await exhaust_log(site, disk)
+            await admin.ok("Admin.RevokeGrant", name="eve")
+            await exhaust_log(site, disk)
+        fill(disk, leave=0)
+        async with serving(disk / "data", volume=False) as site:
+            assert not (await (await site.peer()).unlink(b"file")).errno
+
+
+async def test_the_changelog_gives_way_to_new_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with small_disk(tmp_path / "disk", 40) as disk:
+        async with serving(disk / "data", reserve_bytes=4 * MIB) as site:
+            peer, writes = await site.peer(), site.server.leader_state.writes
+            for _ in range(60):
+                ino_of(await peer.change(setxattr=pb.SetXattr(ino=peer.root, name=b"user.a", value=os.urandom(50_000))))
+            await site.server.resources.pressure.checkpoint_now()
+            fill(disk, leave=2 * MIB)
+            await until(lambda: writes.space_short)
+            monkeypatch.setattr("keelfs.metaserver.changelog.log.RECENT_S", 0)
+            await until(lambda: not writes.space_short)
+            ino_of(await peer.create(b"file"))
