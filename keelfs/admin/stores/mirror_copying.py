@@ -14,6 +14,8 @@ Rules
  - Each full scan checks the bucket's policies. While one of them would destroy objects, all volumes count as incomplete.
  - Garbage is removed as in `keelfs gc` (keelfs/objects/garbage.py), and only if it was garbage DELAY_S ago: readers may
    have seen it until then. After an error, it stays.
+ - When the store is full, its garbage goes sooner, and so does what the source has queued for deletion: the source keeps that
+   until this mirror has caught up. Then a new scan begins, because the slices that did not fit may have been removed too.
  - Each Raft group copies the data of its own volumes, to the same store. Only the first removes garbage, and asks all groups
    what they need: volumes move, and a later volume in another group may use the same prefix.
 
@@ -52,7 +54,7 @@ from keelfs.objects.copying import CopyOutcome, copy_block
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ObjectNames, block_size
-from keelfs.objects.object_store import ObjectStore, ObjectStoreError, StoreUrlError
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError, ObjectStoreFull, StoreUrlError
 from keelfs.objects.stores import open_volume
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, changelog_pb2
@@ -63,6 +65,8 @@ SLICES_MAX: Final = 500_000
 LOOK_S: Final = 3600.0
 DELAY_S: Final = 600.0
 YOUNG_S: Final = 3600.0
+#: The same two while the store is full.
+FULL_DELAY_S: Final = 30.0
 _POLL_S: Final = 1.0
 _REPORT_S: Final = 1.0
 _RETRY: Final = RetryPolicy(0.5, 30.0)
@@ -383,7 +387,7 @@ class MirrorCopier:
                 self._trouble = ""
                 return done
             except ObjectStoreError as error:
-                if not self._patient or isinstance(error, StoreUrlError):
+                if not self._patient or isinstance(error, StoreUrlError | ObjectStoreFull):
                     raise
                 self._require_same_stores()
                 if not self._trouble:
@@ -425,7 +429,23 @@ class MirrorCopier:
     def follow(self, connect: Callable[[], AbstractContextManager[AdminClient]]) -> None:
         """Copy new data until the mirror has another store, or the server that started this process has ended. `connect` opens
         further clients of the same mirror. Raises the same errors as `once`."""
-        parent = os.getppid()
+        parent, is_patient = os.getppid(), self._patient
+        while os.getppid() == parent:
+            try:
+                self._follow(connect, parent)
+            except ObjectStoreFull as error:
+                _log.warning("the mirror's store is full; removing its garbage", why=str(error))
+                self._patient, self._trouble = is_patient, f"{error}; enlarge the store, or remove files at the source"
+                self._report()
+                self._make_room()
+
+    def _make_room(self) -> None:
+        """Remove from a full store all that no file uses, now and after a pause for its readers."""
+        self._earlier = _Use(_needed_by_all(self._client, full_at=self._group)[0], self._clock())
+        self._sleep(FULL_DELAY_S)
+        self.remove_garbage(is_full=True)
+
+    def _follow(self, connect: Callable[[], AbstractContextManager[AdminClient]], parent: int) -> None:
         self.once()
         looked_s, again = self._clock(), threading.Thread()
         while os.getppid() == parent:
@@ -479,7 +499,7 @@ class MirrorCopier:
 
     # --- garbage ---
 
-    def remove_garbage(self) -> int:
+    def remove_garbage(self, *, is_full: bool = False) -> int:
         """Remove the objects that no Raft group needs, now or at an earlier call, and return their number. Their names are kept
         in a temporary file meanwhile. Raises ClientError, ObjectStoreError, OSError."""
         own = self._open(self._store)
@@ -487,9 +507,9 @@ class MirrorCopier:
         first, volumes = _needed_by_all(self._client)
         latest = _Use(first, self._clock())
         earlier = self._earlier = self._earlier or latest
-        if (age_s := latest.at_s - earlier.at_s) < DELAY_S:
+        if (age_s := latest.at_s - earlier.at_s) < (FULL_DELAY_S if is_full else DELAY_S):
             return 0
-        before_s = time.time() - age_s - YOUNG_S
+        before_s = time.time() - (0 if is_full else age_s + YOUNG_S)
         places = list(filter(None, map(self._place_of, volumes)))
         destroyed = {prefix: noted[prefix] for prefix in noted.keys() - _sources(places).keys()}
         removed = 0
@@ -502,7 +522,7 @@ class MirrorCopier:
                     _log.warning("garbage stays in the mirror's store: the source's fails", prefix=prefix, why=str(error))
                 else:
                     garbage.added_up(garbage.survey(own, prefix, earlier.needed, before_s, garbage.Keys()), leaked)
-            again = cache(lambda: _needed_by_all(self._client)[0])  # after all listings
+            again = cache(lambda: _needed_by_all(self._client, full_at=self._group if is_full else None)[0])  # after all listings
             for prefix, due in groupby(leaked, lambda info: info.key.partition("/")[0]):
                 removed += max((gone.objects for gone in garbage.remove(own, prefix, due, again)), default=0)
         self._earlier = latest
@@ -526,16 +546,22 @@ def _sources(places: Iterable[StorePair]) -> dict[str, str]:
     return {prefix: place.source for place in places for _, prefix in place.objects.prefixes()}
 
 
-def _needed_by_all(client: AdminClient) -> tuple[garbage.Needed, list[admin_pb2.Volume]]:
+def _needed_by_all(client: AdminClient, *, full_at: int | None = None) -> tuple[garbage.Needed, list[admin_pb2.Volume]]:
     """The slices and the volumes of all Raft groups. Raises ClientError if a group or a volume may be missing.
 
     An object comes into the store only after some group has applied the allocation of its number. So the highest counter is
-    safe, also for the numbers of a group that is behind."""
+    safe, also for the numbers of a group that is behind.
+
+    `full_at`: the group that has found the store full. Queued slices do not count then. Neither do its allocations, which
+    include deleted slices: its next scan copies whatever is committed meanwhile."""
     clients = client.each_group()
     before = census.take(clients)
     found = garbage.Needed(SliceSet(), SliceSet(), [], 0)
-    for one in clients.values():
-        found = found.joined(needed(one.slices_in_use(copies=True)))
+    for group, one in clients.items():
+        slices = needed(one.slices_in_use(copies=True))
+        if full_at is not None:
+            slices = slices._replace(pending_deletions=SliceSet(), allocated=[] if group == full_at else slices.allocated)
+        found = found.joined(slices)
     if why := census.unrest(before, after := census.take(clients)):
         raise ClientError(why)
     return found, after.volumes
