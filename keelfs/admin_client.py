@@ -289,18 +289,25 @@ class AdminClient(FileCalls):
         """Wait until the store has all changes of this Raft group. `whole_log`: also the entries that change no file."""
         self._call("RunBackup", admin_pb2.RunBackupRequest(whole_log=whole_log), timeout_s=_LONG_S, reads=True)
 
-    def delete_backup(self, backup: admin_pb2.Backup) -> None:
-        """Delete a backup, even if its volume no longer exists."""
+    def delete_backup(self, backup: admin_pb2.Backup) -> bool:
+        """Delete a backup, even if its volume no longer exists. Returns whether it had a snapshot."""
         try:
-            self._call("DeleteBackup", backup, reads=True)
+            return bool(self._call("DeleteBackup", backup, reads=True).had_snapshot)
         except ClientError as error:
             if error.errno != _errno.ENOENT:
                 raise
-            self._call("DeleteBackup", admin_pb2.Backup(uuid=backup.uuid, name=backup.name), reads=True)
+            return bool(
+                self._call("DeleteBackup", admin_pb2.Backup(uuid=backup.uuid, name=backup.name), reads=True).had_snapshot
+            )
 
     def kept_for_backups(self, volume: str) -> int:
         """The number below which the volume must delete no slice, because listed backups may need it."""
         return int(self._call("KeptForBackups", admin_pb2.RunBackupRequest(volume=volume), reads=True).slices_below)
+
+    def kept_data(self, volume: str) -> admin_pb2.KeptDataReply:
+        """What keeps removed data of the volume in its store."""
+        reply: admin_pb2.KeptDataReply = self._call("KeptData", admin_pb2.RunBackupRequest(volume=volume), reads=True)
+        return reply
 
     def note_rehearsal(self, archive: str, error: str, warning: str, *, needs_base: bool = False) -> None:
         """Record a rehearsal's result. `needs_base`: the stored state is damaged, so the leader writes it again."""

@@ -837,6 +837,7 @@ class StatusReply(_message.Message):
     REFUSALS_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
+    DELETIONS_HELD_FIELD_NUMBER: _builtins.int
     MIRRORS_LAPSED_FIELD_NUMBER: _builtins.int
     DIRECTORIES_LEASED_FIELD_NUMBER: _builtins.int
     LEASES_RECALLED_FIELD_NUMBER: _builtins.int
@@ -934,6 +935,10 @@ class StatusReply(_message.Message):
     @_builtins.property
     def backups(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeBackup]: ...
     @_builtins.property
+    def deletions_held(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldData]:
+        """at the leader"""
+
+    @_builtins.property
     def mirrors_lapsed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """mirrors that are away or behind for too long, at the leader: deleted data is not kept for them"""
 
@@ -988,6 +993,7 @@ class StatusReply(_message.Message):
         refusals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         backup: Global___BackupStatus | None = ...,
         backups: _abc.Iterable[Global___VolumeBackup] | None = ...,
+        deletions_held: _abc.Iterable[Global___HeldData] | None = ...,
         mirrors_lapsed: _abc.Iterable[_builtins.str] | None = ...,
         directories_leased: _builtins.int = ...,
         leases_recalled: _builtins.int = ...,
@@ -1001,7 +1007,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "policies_failing", b"policies_failing", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_pending_deletion", b"slices_pending_deletion", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "deletions_held", b"deletions_held", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "policies_failing", b"policies_failing", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_pending_deletion", b"slices_pending_deletion", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2826,12 +2832,16 @@ Global___Backup: _TypeAlias = Backup  # noqa: Y015
 class DeleteBackupReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    HAD_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    had_snapshot: _builtins.bool
     def __init__(
         self,
+        *,
+        had_snapshot: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["had_snapshot", b"had_snapshot"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2855,6 +2865,54 @@ class KeptForBackupsReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___KeptForBackupsReply: _TypeAlias = KeptForBackupsReply  # noqa: Y015
+
+@_typing.final
+class HeldData(_message.Message):
+    """deleted data that stays in the store, because a mirror or the backups lack the deletion"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MIRROR_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    mirror: _builtins.str
+    """its cluster's ID; empty = the backups"""
+    bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        mirror: _builtins.str = ...,
+        bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "mirror", b"mirror"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HeldData: _TypeAlias = HeldData  # noqa: Y015
+
+@_typing.final
+class KeptDataReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HELD_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_BYTES_FIELD_NUMBER: _builtins.int
+    snapshot_bytes: _builtins.int
+    @_builtins.property
+    def held(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldData]: ...
+    def __init__(
+        self,
+        *,
+        held: _abc.Iterable[Global___HeldData] | None = ...,
+        snapshot_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "snapshot_bytes", b"snapshot_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeptDataReply: _TypeAlias = KeptDataReply  # noqa: Y015
 
 @_typing.final
 class NoteRehearsalRequest(_message.Message):

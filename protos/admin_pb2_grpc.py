@@ -267,6 +267,11 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.FromString,
                 _registered_method=True)
+        self.KeptData = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/KeptData',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptDataReply.FromString,
+                _registered_method=True)
         self.NoteRehearsal = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/NoteRehearsal',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.NoteRehearsalRequest.SerializeToString,
@@ -647,6 +652,12 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def KeptData(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def NoteRehearsal(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -986,6 +997,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.KeptForBackups,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.SerializeToString,
+            ),
+            'KeptData': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeptData,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.KeptDataReply.SerializeToString,
             ),
             'NoteRehearsal': grpc.unary_unary_rpc_method_handler(
                     servicer.NoteRehearsal,
@@ -2310,6 +2326,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/KeptForBackups',
             keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeptData(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/KeptData',
+            keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.KeptDataReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -103,6 +103,7 @@ class AdminStub:
     DeleteBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.Backup, _admin_pb2.DeleteBackupReply]
     """by `uuid` and `name`; with `volume` if the cluster has it"""
     KeptForBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptForBackupsReply]
+    KeptData: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptDataReply]
     NoteRehearsal: _grpc.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
     BeginLoad: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]
@@ -204,6 +205,7 @@ class AdminAsyncStub(AdminStub):
     DeleteBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.Backup, _admin_pb2.DeleteBackupReply]  # type: ignore[assignment]
     """by `uuid` and `name`; with `volume` if the cluster has it"""
     KeptForBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptForBackupsReply]  # type: ignore[assignment]
+    KeptData: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptDataReply]  # type: ignore[assignment]
     NoteRehearsal: _aio.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]  # type: ignore[assignment]
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
     BeginLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
@@ -578,6 +580,13 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RunBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.KeptForBackupsReply, _abc.Awaitable[_admin_pb2.KeptForBackupsReply]]: ...
+
+    @_abc_1.abstractmethod
+    def KeptData(
+        self,
+        request: _admin_pb2.RunBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.KeptDataReply, _abc.Awaitable[_admin_pb2.KeptDataReply]]: ...
 
     @_abc_1.abstractmethod
     def NoteRehearsal(

@@ -451,6 +451,7 @@ def _back_up(w: Inputs) -> Iterator[None]:
     w.leader.keelfs("backup", "setup", w.leader.node.listen, "--store", w.store, "--recovery-key", str(key))
     [made] = w.admin.call("Admin.RunBackup", volume=VOLUME)
     w.admin.call("Admin.KeptForBackups", volume=VOLUME)
+    w.admin.call("Admin.KeptData", volume=VOLUME)
     w.admin.call("Admin.DeleteBackup", volume=VOLUME, uuid=made.uuid, name=made.name)
 
 
@@ -551,7 +552,7 @@ WORST: Final[dict[str, Row]] = {
     "Changelog.Watch": _in_volume("Changelog.Watch", path=_WIDE, once=True),
     "Changelog.Follow": _follow,
     **_rows("Admin.Repair Repair", _repair),
-    **_rows("Admin.SetBackups SetBackups Admin.RunBackup Admin.KeptForBackups Admin.DeleteBackup", _back_up),
+    **_rows("Admin.SetBackups SetBackups Admin.RunBackup Admin.KeptForBackups Admin.KeptData Admin.DeleteBackup", _back_up),
     **_rows("Admin.BeginLoad BeginLoad Admin.LoadNodes LoadNodes Admin.FinishLoad FinishLoad", _load),
     **_rows("Admin.DestroyVolume DestroyVolume", _destroy),
 }

@@ -59,7 +59,7 @@ from keelfs.objects import ownership
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.codec import Codec
 from keelfs.objects.key_source import KeySource
-from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStoreError, store_errors
+from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStoreError, ObjectStoreFull, store_errors
 from keelfs.objects.ownership import NotOwner, OwnerId
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import Durability, VolumeSettings
@@ -294,7 +294,8 @@ def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writ
     with store_errors("the volume's object store does not work", if_transient=ExitCode.UNAVAILABLE):
         try:
             store = VolumeStore(settings, urls)
-            store.probe(ownership.record_key(prefix) if writer is None else "")
+            with contextlib.suppress(ObjectStoreFull):  # it takes a mount to delete files
+                store.probe(ownership.record_key(prefix) if writer is None else "")
         except NoCredentials:
             raise  # it has its own advice
         except ObjectDenied as error:

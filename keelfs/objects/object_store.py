@@ -243,3 +243,14 @@ def probe(store: ObjectStore, reading: str) -> None:
             raise ObjectStoreError(f"{store.url} returns other data than was written", transient=False)
     finally:
         store.delete([key])
+
+
+def is_full(store: ObjectStore, size: int) -> bool:
+    """Find out whether the store lacks the space for an object of this size, by writing one. Raises ObjectStoreError."""
+    key = f"probe-{secrets.token_hex(8)}"
+    try:
+        store.put(key, [secrets.token_bytes(size)])  # a file system may compress zeros
+    except ObjectStoreFull:
+        return True
+    store.delete([key])
+    return False

@@ -18,6 +18,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.metaserver.backup.archiver import FAILURES, in_thread
 from keelfs.metaserver.backup.volume_backups import WAIT_S, plan_of
@@ -109,8 +110,8 @@ class BackupAdmin(AdminPortService):
             raise AdminError(errno.EINVAL, "invalid", "the call must name a volume by its uuid")
         if request.volume:
             self._find(request.volume)  # refers to the Raft group that has the snapshot
-        await self._owner_state().volume_backups.delete(request.uuid[:64], request.name)
-        return admin_pb2.DeleteBackupReply()
+        had_snapshot = await self._owner_state().volume_backups.delete(request.uuid[:64], request.name)
+        return admin_pb2.DeleteBackupReply(had_snapshot=had_snapshot)
 
     @answering
     async def KeptForBackups(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.KeptForBackupsReply:
@@ -119,6 +120,14 @@ class BackupAdmin(AdminPortService):
         volume = self._find(request.volume)
         below = await leader_state.volume_backups.current_kept_below(volume) if isinstance(leader_state, LeaderState) else 0
         return admin_pb2.KeptForBackupsReply(slices_below=below)
+
+    @answering
+    async def KeptData(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.KeptDataReply:
+        leader_state = self._owner_state()
+        await self._current()
+        volume = self._find(request.volume)
+        held, kept = await leader_state.held_deletions.of_volume(volume.id), await snapshot_space.kept(self._txn, volume.id)
+        return admin_pb2.KeptDataReply(held=held, snapshot_bytes=kept.bytes)
 
     @answering
     async def NoteRehearsal(self, request: admin_pb2.NoteRehearsalRequest, call: Call) -> admin_pb2.NoteRehearsalReply:
@@ -187,5 +196,6 @@ async def add_status(
 ) -> None:
     """Add the backups to a leader's status. A cluster that a mirror has replaced has none."""
     if leader_state.owns_data():
+        told.deletions_held.extend(leader_state.held_deletions.of_all_volumes())
         told.backup.CopyFrom(status_of(resources, leader_state))
         told.backups.extend([of_volume(leader_state, one) async for one in paced(volumes) if one.is_live])

@@ -16,7 +16,7 @@ from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import buckets
 from keelfs.metaserver.admin import status
-from keelfs.metaserver.backup.volume_backups import WAIT_S
+from keelfs.metaserver.backup.volume_backups import WAIT_S, plan_of
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.resources import ServerResources
@@ -73,7 +73,7 @@ async def destroy(
             await leader_state.sessions.close(session, expired=True)
         if request.begin_only:
             if leader_state.archiver.is_on:  # or a restore could bring the volume back without its objects
-                await leader_state.archiver.flush(WAIT_S)
+                await leader_state.archiver.wait_until_deletable(plan_of(volume).store, WAIT_S)
             return admin_pb2.DestroyVolumeReply()
         while inodes:
             inodes = await _destroy_step(leader_state, volume, by, _DESTROY_STEP)

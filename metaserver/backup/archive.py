@@ -3,6 +3,7 @@
     _backups/clusters/ID                                    exists as long as the archive
     _backups/ID/timelines/GROUP/TIMELINE                    a timeline has begun. These are never deleted
     _backups/ID/writers/GROUP/TIMELINE                      names the leadership that has last begun or continued it
+    _backups/ID/complete/GROUP                              no data of the group's latest state has been deleted
     _backups/ID/ended/TIMELINE                              the cluster of this timeline no longer writes here, and why
     _backups/ID/bases/GROUP/TIMELINE/INDEX_NONCE            describes a base: a state image. Written after its parts
     _backups/ID/parts/GROUP/TIMELINE/INDEX_NONCE/NUMBER     the chunks of that image
@@ -39,7 +40,7 @@ from keelfs.base.errors import ClientError
 from keelfs.objects import cipher
 from keelfs.objects.compression import Compression, compress, decompress
 from keelfs.objects.key_source import key_id
-from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, Seekable
+from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, ObjectStoreFull, Seekable
 from keelfs.protos import admin_pb2, changelog_pb2
 
 _M = TypeVar("_M", bound=Message)
@@ -188,8 +189,11 @@ class Archive:
 
     def exists(self) -> bool:
         """Whether the store has this archive, with this recovery key."""
+        return self._has_note(self._record)
+
+    def _has_note(self, name: str) -> bool:
         try:
-            self._get(self._record, changelog_pb2.ArchiveNote)
+            self._get(name, changelog_pb2.ArchiveNote)
         except ArchiveDamaged:
             return False
         return True
@@ -199,7 +203,11 @@ class Archive:
         nothing, if another cluster has replaced it."""
         own = [one for one in self.timelines(1)[-1:] if is_timeline_of(one, cluster_id)]
         for timeline in own:
-            self._put(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote(text=why))
+            try:
+                self._put(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote(text=why))
+            except ObjectStoreFull:
+                self._delete([info.key for info in self.store.list(f"{self._root}complete/")])
+                raise
         return bool(own)
 
     def ending(self) -> str:
@@ -214,6 +222,17 @@ class Archive:
         for folder in ("volumes/", "bases/", ""):
             self._delete([info.key for info in self.store.list(self._root + folder)])
         self._delete([self._record])
+
+    def mark_complete(self, group: int) -> None:
+        """Promise that the cluster deletes no data of the group's latest state."""
+        self._put(f"{self._root}complete/{group}", changelog_pb2.ArchiveNote())
+
+    def unmark_complete(self, group: int) -> None:
+        """Withdraw that promise. This is a deletion, so it works in a store that refuses every write."""
+        self._delete([f"{self._root}complete/{group}"])
+
+    def is_marked_complete(self, group: int) -> bool:
+        return self._has_note(f"{self._root}complete/{group}")
 
     # --- timelines ---
 
@@ -254,10 +273,15 @@ class Archive:
     def add_base(self, group: int, timeline: str, at: int, about: changelog_pb2.ArchivedBase, chunks: Iterable[bytes]) -> Base:
         """Upload a state image. Sets the size and the number of parts in `about`. Also raises what `chunks` raises."""
         base = Base(group, timeline, at, secrets.token_hex(4))
-        for part in _parts(chunks):
-            about.stored_bytes += self._put_patiently(f"{self._root}parts/{base.path}/{about.parts}", part)
-            about.parts += 1
-        self._put(self._signed(f"bases/{base.path}"), about)
+        record, folder = self._signed(f"bases/{base.path}"), f"{self._root}parts/{base.path}"
+        try:
+            for part in _parts(chunks):
+                about.stored_bytes += self._put_patiently(f"{folder}/{about.parts}", part)
+                about.parts += 1
+            self._put(record, about)
+        except ObjectStoreFull:  # or the parts of repeated attempts would take all space that becomes free
+            self._delete([record, *[f"{folder}/{number}" for number in range(about.parts)]])
+            raise
         return base
 
     def chunks(self, base: Base, about: changelog_pb2.ArchivedBase) -> Iterator[bytes]:

@@ -9,7 +9,10 @@ Rules
  - A cluster that finds a newer timeline than its own has been replaced, and writes nothing more.
  - A copy of a single server's directory has the same ID, and may continue the same timeline. So each leader names itself as
    the writer. One that later finds another name there begins a new timeline, which replaces the other server.
- - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is always complete.
+ - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is complete, and
+   the archive has a mark that says so.
+ - If the archive's store and a volume's are both full, that would wait forever. The leader then removes the mark, and lets the
+   volume delete. It puts the mark back when the archive has caught up. Without the mark, a restore checks the data.
  - Only threads wait for the store. No request of a client does.
 """
 
@@ -46,13 +49,13 @@ from keelfs.metaserver.backup.archive import (
     chain,
     is_timeline_of,
 )
-from keelfs.metaserver.changelog.block import Damaged, Point
+from keelfs.metaserver.changelog.block import START, Damaged, Point
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
-from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.object_store import ObjectStoreError, ObjectStoreFull, is_full
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.raft.errors import ReplicationError
@@ -92,7 +95,7 @@ class _End(NamedTuple):
 @dataclass(slots=True)
 class Timeline:
     """The timeline that this leader writes. `base`: its newest, which has `base_bytes` in the store. `log_bytes`: the size of
-    the log behind that. `end`: the last record in the store."""
+    the log behind that. `end`: the last record in the store. Until the first base is written, `base` has no nonce."""
 
     archive: Archive
     base: Base
@@ -103,13 +106,15 @@ class Timeline:
     def require_own(self) -> None:
         """Raise an error if the timeline is gone, or is no longer the newest. Blocks."""
         archive, base = self.archive, self.base
-        if archive.timelines(base.group)[-1:] != [base.timeline] or base not in archive.bases(base.group):
+        newest = max(archive.timelines(base.group), default="")
+        if newest != base.timeline or (base.nonce and base not in archive.bases(base.group)):
             raise ArchiveDamaged(f"somebody else has changed the backups in {archive.store.url}")
 
 
 class Archiver:
     """For one leadership. `timeline`: None until the archive has a complete state of this group. `error`: why the last attempt
-    has failed. Indexes are those of the log."""
+    has failed. `stalled`: the newest timeline while the store is full, for reading and deleting only. Indexes are those of the
+    log."""
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
@@ -128,7 +133,12 @@ class Archiver:
         self._named_in = ("", "")  # the archive and the timeline in which it has named itself as the writer
         self._wants_base = self._wants_pruning = False
         self._log_error = self._base_error = ""
+        self._is_marked = False  # this leadership has marked the latest state as complete
+        self._waiting_stores: set[str] = set()  # the URLs of the stores in which deletions wait for the archive
+        self._had_room_s: dict[str, float] = {}  # when such a store was last found not to be full
+        self._released: dict[str, tuple[int, int]] = {}  # by URL: the index and steady time up to which deletions do not wait
         self.timeline: Timeline | None = None
+        self.stalled: Timeline | None = None
         self.unlisted: Final[set[Earlier]] = set()  # backups that are about to be listed, and need their bases
 
     # --- for the rest of the leader ---
@@ -162,6 +172,24 @@ class Archiver:
         """The steady time up to which slices that were queued for deletion may be deleted; None: there is no limit."""
         return None if self.has(self._needed) else self._archived_ns
 
+    def deletable_ns(self, store: str) -> int | None:
+        """Like `needed_ns`, for the slices in the store at this URL. Asks for their release if that store is full."""
+        if (needed_ns := self.needed_ns()) is None:
+            return None
+        self._waiting_stores.add(store)
+        index, released_ns = self._released.get(store, (-1, -1))
+        return None if index >= self._needed else max(needed_ns, released_ns)
+
+    async def wait_until_deletable(self, store: str, limit_s: float) -> None:
+        """Wait until the data that has been removed so far may be deleted from this store. Raises FsError, like `flush`."""
+        wanted = self._needed
+        try:
+            if self.deletable_ns(store) is not None:
+                await self.flush(limit_s)
+        except FsError:
+            if store not in self._released or self._released[store][0] < wanted:
+                raise
+
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Follow an applied entry. What the leader logs by itself while nothing happens goes along with the next change."""
         if not all(map(_is_idle, items)):
@@ -178,6 +206,7 @@ class Archiver:
         """Leave the archive at once if the settings name another one."""
         if (backups.settings(self._txn) or BackupSettings()) != self._settings:
             self._leave()
+            self.stalled = None
             self._log_error = self._base_error = ""
             self._behind_since_s = self._clock()
         self._news.tell()
@@ -218,6 +247,8 @@ class Archiver:
             except _Outdated:
                 continue
             except (*FAILURES, ReplicationError) as error:
+                if not isinstance(error, ObjectStoreFull):
+                    self.stalled = None
                 if str(error) != self._log_error:
                     _log.error("the metadata cannot be backed up; retrying", why=str(error))
                 self._log_error, self._failures = str(error), self._failures + 1
@@ -242,7 +273,11 @@ class Archiver:
                 await self._name_writer(timeline)
                 checked_s = began_s
             if self._needed > self._archived or self._log_error:
-                await self._upload(timeline, changelog)
+                try:
+                    await self._upload(timeline, changelog)
+                except ObjectStoreFull:
+                    await self._stall(timeline, settings)
+                    raise
                 pause_s = began_s + INTERVAL_S - self._clock()
                 await self._news.until(lambda: self.timeline is None or self._flushed > self._archived, pause_s)
             await self._news.until(lambda: self.timeline is None or self._needed > self._archived, CHECK_S)
@@ -280,6 +315,8 @@ class Archiver:
             stored = await in_thread(timeline.archive.add_segment, timeline.base, timeline.end.index, segment)
             timeline.log_bytes += max(stored, retention.SEGMENT_BYTES_MIN)
             timeline.end = end
+        if self.timeline is timeline:
+            await self._mark_complete(timeline)
         if self.timeline is timeline:
             # Later entries may have the same time as the last one here.
             self._archived, self._archived_ns, self._behind_since_s = max(wanted, timeline.end.index), wanted_ns - 1, began_s
@@ -321,9 +358,13 @@ class Archiver:
                 await in_thread(_list_end, archive, end)
         self._leave()
         has_base = end is not None and end.base.timeline == newest
-        if has_base or self._own_timeline != (archive.id, newest):  # otherwise its first base has failed, and is repeated
-            newest = await self._add_timeline(archive)
-        return await self._begin_timeline(archive, changelog, newest)
+        try:
+            if has_base or self._own_timeline != (archive.id, newest):  # otherwise its first base has failed, and is repeated
+                newest = await self._add_timeline(archive)
+            return await self._begin_timeline(archive, changelog, newest)
+        except ObjectStoreFull:
+            await self._stall(Timeline(archive, Base(self._resources.config.group, newest, 0, ""), 0, 0, START), settings)
+            raise
 
     async def _newest_timeline(self, archive: Archive) -> str:
         """The group's newest timeline, or "". Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
@@ -367,6 +408,44 @@ class Archiver:
 
     def _leave(self) -> None:
         self.timeline, self._archived, self._archived_ns = None, -1, -1
+        self._is_marked = False
+
+    # --- a full store ---
+
+    async def _stall(self, timeline: Timeline, settings: BackupSettings) -> None:
+        """Release the deletions that wait in full stores, after the archive's store has refused a write."""
+        full = await self._full_stores(settings)
+        if full:
+            self._is_marked = False
+            await in_thread(timeline.archive.unmark_complete, timeline.base.group)
+        if backups.settings(self._txn) != settings:
+            raise _Outdated
+        self._released |= dict.fromkeys(full, (self._txn.index_applied, machine.last_time(self._txn) - 1))
+        if self.stalled is None or self.stalled.base != timeline.base:
+            self.stalled = timeline
+
+    async def _full_stores(self, settings: BackupSettings) -> set[str]:
+        """Find the full stores among those in which deletions wait. Another bucket may share a disk or a quota with the
+        archive's. One that has room keeps its data, because deleting it would only damage the latest state."""
+        full, now_s = {settings.store, *self._released}, self._clock()
+        due = [
+            url for url in self._waiting_stores - full if url not in self._had_room_s or now_s - self._had_room_s[url] > CHECK_S
+        ]
+        for url in sorted(due, key=lambda url: self._had_room_s.get(url, 0))[:1]:  # each test delays the next attempt
+            self._had_room_s[url] = now_s
+            with contextlib.suppress(*FAILURES):
+                async with asyncio.timeout(CHECK_S):
+                    if await in_thread(_is_full, url):
+                        full.add(url)
+        return full & self._waiting_stores
+
+    async def _mark_complete(self, timeline: Timeline) -> None:
+        """Mark the latest state as complete. The archive must have all deletions that were released."""
+        self.stalled, self._released, self._had_room_s, self._waiting_stores = None, {}, {}, set()
+        if not self._is_marked:
+            with contextlib.suppress(ObjectStoreError):  # the next upload repeats it
+                await in_thread(timeline.archive.mark_complete, timeline.base.group)
+                self._is_marked = self.timeline is timeline
 
     # --- bases ---
 
@@ -385,7 +464,7 @@ class Archiver:
                         timeline.base, timeline.base_bytes = await writing
                     timeline.log_bytes -= covered
                     self._wants_base, self._wants_pruning = False, True
-                await in_thread(_prune, timeline, list(self.unlisted))
+                await in_thread(prune, timeline, list(self.unlisted))
                 self._wants_pruning, self._base_error = False, ""
             except FAILURES as error:
                 self._base_error = f"the bases cannot be renewed: {error}" if self.timeline is timeline else ""
@@ -491,6 +570,11 @@ def _opened(settings: BackupSettings) -> Archive:
     return Archive(open_store(settings.store, create=False), settings.archive, settings.secret)
 
 
+def _is_full(url: str) -> bool:
+    with contextlib.closing(open_store(url, create=False)) as store:
+        return is_full(store, OBJECT_BYTES)
+
+
 def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch: int) -> bool:
     """Whether a cluster with this epoch was promoted after these timelines began, as a source that takes its data back is."""
     try:
@@ -561,8 +645,11 @@ def _description(archive: Archive, latest: Latest, earlier: list[Earlier]) -> ad
     return admin_pb2.Backup(volume=latest.uuid, uuid=latest.uuid)
 
 
-def _prune(timeline: Timeline, unlisted: list[Earlier]) -> None:
+def prune(timeline: Timeline, unlisted: list[Earlier]) -> None:
+    """Delete the bases and the log that no backup needs."""
     archive, current = timeline.archive, timeline.base
     timeline.require_own()
     _, earlier = archive.volumes()
-    archive.remove_bases(current.group, retention.needed_bases(archive.bases(current.group), current, [*earlier, *unlisted]))
+    if bases := archive.bases(current.group):
+        newest = current if current.nonce else bases[-1]
+        archive.remove_bases(current.group, retention.needed_bases(bases, newest, [*earlier, *unlisted]))

@@ -36,7 +36,7 @@ from keelfs.core.space import budgets, quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Archive, Earlier, Latest
-from keelfs.metaserver.backup.archiver import FAILURES, INTERVAL_S, Archiver, Timeline, in_thread
+from keelfs.metaserver.backup.archiver import FAILURES, INTERVAL_S, Archiver, Timeline, in_thread, prune
 from keelfs.metaserver.backup.retention import Kept
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.lease.table import LeaseTable
@@ -139,17 +139,26 @@ class VolumeBackups:
             return 0
         try:
             volume = reads.volume(self._txn, number)
-            listed = self._listed.get(plan_of(volume).uuid) if self._is_read(self._archiver.timeline) else None
+            is_read = self._is_read(self._archiver.timeline or self._archiver.stalled)
+            listed = self._listed.get(plan_of(volume).uuid) if is_read else None
             if listed is not None:
                 return max([one.next_slice for one in listed.earlier if not _snapshot(self._txn, volume, one.name)], default=0)
         except (FsError, CorruptState):
             pass
         return EVERYTHING
 
+    def deletable_ns(self, number: int) -> float:
+        """The steady time up to which the archive lets the volume delete its queued slices."""
+        try:
+            limit_ns = self._archiver.deletable_ns(plan_of(reads.volume(self._txn, number)).store)
+        except (FsError, CorruptState):
+            limit_ns = self._archiver.needed_ns()
+        return math.inf if limit_ns is None else limit_ns
+
     async def current_kept_below(self, volume: Volume) -> int:
         """Read what the store lists now, and return `kept_below`. Raises FsError if the store does not answer."""
         if self._archiver.is_on:
-            async with self._listing(WAIT_S) as timeline:
+            async with self._listing(WAIT_S, adds=False) as timeline:
                 await self._read(timeline.archive, plan_of(volume).uuid)
         return self.kept_below(volume.id)
 
@@ -173,15 +182,21 @@ class VolumeBackups:
         self.errors.pop(volume.id, None)
         return made.about
 
-    async def delete(self, uuid: str, name: str) -> None:
-        """Delete an earlier backup of any volume, and its snapshot if this group has one. Raises FsError, ReplicationError."""
-        async with self._listing(WAIT_S) as timeline:
+    async def delete(self, uuid: str, name: str) -> bool:
+        """Delete an earlier backup of any volume, and its snapshot, which may be all that is left of a former archive's backup.
+        Returns whether this group had that snapshot. Raises FsError, ReplicationError."""
+        volume = next((one for one in self._own_volumes() if plan_of(one).uuid == uuid), None)
+        if self._is_off():
+            return volume is not None and await self._delete_snapshot(volume, name)
+        async with self._listing(WAIT_S, adds=False) as timeline:
             await in_thread(timeline.require_own)
             _, listed = await in_thread(timeline.archive.volumes, uuid)
             await in_thread(timeline.archive.remove, [one for one in listed if one.name == name])
-            for volume in [one for one in self._own_volumes() if plan_of(one).uuid == uuid]:
-                await self._read(timeline.archive, uuid)
-                await self._delete_snapshot(volume, name)
+            if volume is None or not self._is_own(volume.id):
+                return False
+            await self._read(timeline.archive, uuid)
+            self._forget_unlisted(volume.id, [made for made in self._unlisted.get(volume.id, ()) if made.entry.name == name])
+            return await self._delete_snapshot(volume, name)
 
     @contextlib.asynccontextmanager
     async def destroying(self, volume: Volume) -> AsyncIterator[None]:
@@ -190,7 +205,7 @@ class VolumeBackups:
         self._being_destroyed.add(volume.id)
         try:
             if is_listed:
-                async with self._listing(WAIT_S) as timeline:
+                async with self._listing(WAIT_S, adds=False) as timeline:
                     uuid = plan_of(volume).uuid
                     await in_thread(timeline.require_own)
                     latest, earlier = await in_thread(timeline.archive.volumes, uuid)
@@ -199,8 +214,8 @@ class VolumeBackups:
                     listed: list[_Entry] = [*latest, *earlier]
                     await in_thread(timeline.archive.remove, listed)
             yield
-            with contextlib.suppress(FsError):  # the caller deletes the objects next, which the latest state should not need
-                await self._archiver.flush(WAIT_S)
+            with contextlib.suppress(FsError, CorruptState):  # the caller deletes the objects next
+                await self._archiver.wait_until_deletable(plan_of(volume).store, WAIT_S)
         finally:
             self._being_destroyed.discard(volume.id)
             self._volumes_changed.set()
@@ -219,6 +234,9 @@ class VolumeBackups:
             except (FsError, ReplicationError) as error:
                 self.errors = {} if self._archiver.error else dict.fromkeys([one.id for one in volumes], _why(error))
                 wait_s = INTERVAL_S
+                if self._archiver.stalled is not None:
+                    with contextlib.suppress(FsError, ReplicationError):  # the status already says that the backups fail
+                        await self._round_while_full(volumes)
             await asyncio.sleep(min(self._resources.clock() - began_s, wait_s))  # thousands of volumes may be created in a row
             await wait_at_most(self._volumes_changed, wait_s)
 
@@ -250,6 +268,17 @@ class VolumeBackups:
                     await self._reconcile(timeline, volume)
         return errors
 
+    async def _round_while_full(self, volumes: list[Volume]) -> None:
+        """Do the part of a round that frees space. A backup that could not be listed is given up, because its snapshot keeps
+        data, and nobody can delete it."""
+        async for volume in paced(volumes):
+            async with self._listing(adds=False) as timeline, self._recording_error({}, volume):
+                if await self._read_if_own(timeline, volume) and self._archiver.stalled is not None:
+                    self._forget_unlisted(volume.id)
+                    await self._reconcile(timeline, volume)
+        async with self._listing(adds=False) as timeline:
+            await in_thread(prune, timeline, list(self._archiver.unlisted))
+
     async def _round_while_off(self, volumes: list[Volume]) -> dict[int, str]:
         errors: dict[int, str] = {}
         async for volume in paced(volumes):
@@ -280,12 +309,14 @@ class VolumeBackups:
     # --- what the archive lists ---
 
     @contextlib.asynccontextmanager
-    async def _listing(self, limit_s: float | None = None, *, of: Volume | None = None) -> AsyncIterator[Timeline]:
-        """Lock `_listed`, and read it if the timeline is new. `of`: a volume that must be this leader's. Turns the
-        failures of the store into FsError."""
+    async def _listing(
+        self, limit_s: float | None = None, *, of: Volume | None = None, adds: bool = True
+    ) -> AsyncIterator[Timeline]:
+        """Lock `_listed`, and read it if the timeline is new. `of`: a volume that must be this leader's. Without `adds`,
+        a stalled timeline will do. Turns the failures of the store into FsError."""
         try:
             async with asyncio.timeout(limit_s), self._working:
-                timeline = self._archiver.timeline or await self._archiver.flush()
+                timeline = self._archiver.timeline or (None if adds else self._archiver.stalled) or await self._archiver.flush()
                 if not self._is_read(timeline):
                     latest, earlier = await in_thread(timeline.archive.volumes, "")
                     self._listed = _by_volume([plan_of(one).uuid for one in self._own_volumes()], latest, earlier)
@@ -413,9 +444,10 @@ class VolumeBackups:
             if one.name not in names and (is_old or one.created_ns // 10**9 > since_s):
                 require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT)))
 
-    async def _delete_snapshot(self, volume: Volume, backup: str) -> None:
+    async def _delete_snapshot(self, volume: Volume, backup: str) -> bool:
         if (one := _snapshot(self._txn, volume, backup)) is not None:
             require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT)))
+        return one is not None
 
 
 def _snapshot_name(backup: str) -> bytes:

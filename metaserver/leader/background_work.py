@@ -47,7 +47,6 @@ class DataOwner(Protocol):
     """The part of LeaderState that decides which objects may be deleted."""
 
     def owns_data(self) -> bool: ...
-    def copied_ns(self) -> int | None: ...
 
 
 class BackgroundWork:
@@ -70,6 +69,7 @@ class BackgroundWork:
         self._stores = stores
         self._backups = backups
         self._leader = leader
+        self._mirrors = mirrors
         self.orphans: Final = Orphans(store, writes, tables.open_files)
         self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, resources.pressure)
         self.deletes: Final = Deletes(self, resources.clock, delay_s=resources.config.delete_delay_s)
@@ -124,7 +124,7 @@ class BackgroundWork:
         return machine.last_time(self._resources.store)
 
     def needed_ns(self) -> int | None:
-        return self._leader.copied_ns()
+        return self._mirrors.needed_ns()
 
     def to_delete(self, after: int) -> Iterator[PendingDeletion]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
@@ -137,8 +137,9 @@ class BackgroundWork:
         is_barred = cache(self._stores.why_barred)
         is_moving = cache(lambda volume: not moves.may_delete(store, volume) or catalog.is_outdated(store, volume))
         found = (one for one in reads.pending_deletions(store, after) if one.volume not in held and not is_barred(one.volume))
-        kept_below = cache(self._backups.kept_below)
-        return (
-            one._replace(queued_ns=_NEVER) if is_moving(one.volume) or is_kept(one.slice, kept_below(one.volume)) else one
-            for one in found
-        )
+        kept_below, deletable_ns = cache(self._backups.kept_below), cache(self._backups.deletable_ns)
+
+        def is_backed_up(deletion: PendingDeletion) -> bool:
+            return deletion.queued_ns > deletable_ns(deletion.volume) or is_kept(deletion.slice, kept_below(deletion.volume))
+
+        return (one._replace(queued_ns=_NEVER) if is_moving(one.volume) or is_backed_up(one) else one for one in found)

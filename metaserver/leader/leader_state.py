@@ -27,6 +27,7 @@ from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.leader.background_work import BackgroundWork
 from keelfs.metaserver.leader.elected_state import ElectedState
+from keelfs.metaserver.leader.held_deletions import HeldDeletions
 from keelfs.metaserver.leader.leader_role import LeaderAuthority, LeaderRole
 from keelfs.metaserver.leader.leasing import Leasing
 from keelfs.metaserver.leader.moving import Moving
@@ -71,6 +72,7 @@ class LeaderState(ElectedState, WriteConditions):
         self.downlinks: Final = Downlinks(resources, self.stream_handler, tables, self.leases, self.barrier)
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
         self.rehearsals: Final = Rehearsals(resources, self.archiver)
+        self.held_deletions: Final = HeldDeletions(resources, self.followed_by, self.volume_backups)
         self.setting_backups: Final = asyncio.Lock()
 
     async def wait_for_proxies(self) -> None:
@@ -167,6 +169,7 @@ class LeaderState(ElectedState, WriteConditions):
         tasks.start("bases of backups", self.archiver.renew_bases)
         tasks.start("earlier backups", self.volume_backups.run)
         tasks.start("rehearsals", self.rehearsals.run)
+        tasks.start("held deletions", self.held_deletions.run)
         tasks.every(_MIRRORS_INTERVAL_S, "mirrors", self.followed_by.look)
         if self.predecessor is not None:
             tasks.start("predecessor", self.predecessor.run)

@@ -73,7 +73,7 @@ class DeleteQueue(Protocol):
         """The newest timestamp in the state."""
 
     def needed_ns(self) -> int | None:
-        """The time after which queued slices may still be needed by a mirror or a backup; None if there is no limit."""
+        """The time after which queued slices may still be needed by a mirror; None if there is no limit."""
 
 
 class Deletes:

@@ -25,9 +25,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from keelfs.admin.backup.rehearsal import run_fsck
 from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, LogEndsEarly, RecoveryTarget
 from keelfs.admin.backup.source import OpenedArchive, last_writer, why_outdated
 from keelfs.admin.backup.volume_restore import moved_store
+from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.node import group_directory, node_directory
 from keelfs.admin.node.node_directory import explained
 from keelfs.admin.node.node_settings import NodeSettings
@@ -60,6 +62,7 @@ _INSTEAD: Final = (
     "Stop it for good first. To rehearse, use `keelfs backup verify`; to get files back, restore one volume into a running "
     "cluster. --force goes on anyway, and makes the other cluster read-only"
 )
+_NAMED_MAX: Final = 20
 _OF_OTHERS: Final = frozenset({group_directory.GROUPS, group_directory.STARTED, *node_directory.NO_DATA})
 
 
@@ -153,6 +156,8 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
             if group == FIRST and not wanted.group:
                 changes += _register_groups(wanted, replay, further)
             asyncio.run(_log(directories[group], replay, changes, done))
+            if not archive.is_marked_complete(group):
+                done.problems += _missing_data(replay, progress)
         for group, replay in replays.items():
             about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
             archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
@@ -174,6 +179,24 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
                 copy_guard.protect(directories[group])
         node_directory.finish_restore(directories[group], node)
     return done
+
+
+def _missing_data(replay: ArchiveReplay, progress: Progress) -> list[str]:
+    """Check the objects of a state whose cluster may have deleted some, and return the problems."""
+    try:
+        findings = run_fsck(replay.store, None, progress)
+    except ClientError as error:
+        findings = Findings(trouble=[str(error)])
+    problems = [
+        f"files may lack their data, and the check has failed: {why}; run `keelfs fsck`" for why in findings.trouble[:1]
+    ]
+    if findings.counts:
+        examples = sorted({path for finding in findings.found for path in finding.paths or [finding.text]})[:_NAMED_MAX]
+        problems.append(
+            "data is missing, as after deletions from a store that was too full for the backups. These files give EIO: "
+            f"{', '.join(examples)}. `keelfs fsck URL` lists them all; remove them, or take them from an earlier backup"
+        )
+    return problems
 
 
 def _require_abandoned(source: OpenedArchive, wanted: ClusterRestoreOptions) -> None:

@@ -171,9 +171,14 @@ class _Restored:
         raise ClientError("a backup cannot be repaired")
 
 
+def run_fsck(store: LayeredStore, live: AdminClient | None, progress: Progress) -> Findings:
+    """Run fsck on a restored state and its objects. Raises ClientError."""
+    return fsck.run(_Restored(store, live), fsck.FsckOptions(), progress, lambda _: None)
+
+
 def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progress, found: Rehearsed) -> None:
     """Check a restored state and its objects. Raises ClientError."""
-    findings = fsck.run(_Restored(store, live), fsck.FsckOptions(), progress, lambda _: None)
+    findings = run_fsck(store, live, progress)
     found.volumes, found.inodes, found.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
     found.warnings += findings.trouble[:_NAMED_MAX]
     _check_policies(store, found)

@@ -279,7 +279,7 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
     wrong = clocks.wrong({status.name: status.time_ns / 1e9 - at_s for status, at_s in timed if status.time_ns})
     warnings += clocks.jumps(ours) + stall_warnings(ours)
     if asked is not None and backups is not None:
-        warnings += protection.warnings(backups, asked.mirrors)
+        warnings += protection.warnings(backups, asked.mirrors) + tuple(map(protection.held_deletions, asked.deletions_held))
     view = ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
     view = replace(view, moved=tuple(moved), expiring=certificate_use.urgent(ours))
     if asked is None:

@@ -27,6 +27,7 @@ class ProblemKind(enum.StrEnum):
     CLOCK_JUMPED = "clock-jumped"
     LEADER_STALLED = "leader-stalled"
     CATALOG_BEHIND = "catalog-behind"
+    DELETIONS_HELD = "deletions-held"
     MIRROR_BEHIND = "mirror-behind"
     MIRROR_LACKS_GROUP = "mirror-lacks-group"
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from keelfs.admin.node.problems import Problem, ProblemKind
-from keelfs.base.console import age_text, counted
+from keelfs.base.console import age_text, counted, size_text
 from keelfs.core.cluster import backups
 from keelfs.metaserver.mirror import site_loss
 from keelfs.protos import admin_pb2, changelog_pb2
@@ -138,8 +138,8 @@ def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
     if status.error or lag_s > LAG_MAX_S:
         why = status.error or f"{status.store} is too slow, or does not answer"
         advice = (
-            "the leader keeps trying, and deletes no data meanwhile. Every server needs the store and its credentials "
-            "(under systemd: in /etc/keelfs/meta-NAME.env)"
+            "the leader keeps trying, and meanwhile deletes data only from stores that are full. Every server needs the "
+            "store and its credentials (under systemd: in /etc/keelfs/meta-NAME.env)"
         )
         what = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
         text = f"{what if status.has_state else 'the backups lack a current state'}: {why}"
@@ -171,3 +171,16 @@ def warnings(group: GroupBackups, mirrors: Iterable[changelog_pb2.KnownMirror]) 
             advice = "run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget`"
             found.append(Problem(ProblemKind.MIRROR_BEHIND, one.site, text, advice))
     return tuple(found)
+
+
+def held_deletions(held: admin_pb2.HeldData) -> Problem:
+    """Say who keeps deleted data in the store, and how to free it."""
+    text, mirror = f"{size_text(held.bytes)} of deleted data stay in the store", held.mirror[:8]
+    if not mirror:
+        advice = "repair or enlarge their store, or choose another with `keelfs backup setup SERVER --store STORE`"
+        return Problem(ProblemKind.DELETIONS_HELD, "", f"{text} for the backups, which are behind", advice)
+    advice = (
+        "let it catch up; `keelfs mirror status` there says what it waits for. To free the space without it, stop it and run "
+        f"`keelfs mirror forget {mirror} SERVER`"
+    )
+    return Problem(ProblemKind.DELETIONS_HELD, held.mirror, f"{text} for the mirror {mirror}, which is away or behind", advice)

@@ -32,7 +32,7 @@ from keelfs.core.cluster.forks import APART
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.settings import store_lost
 from keelfs.objects import ownership, sharing
-from keelfs.objects.object_store import ObjectStore, ObjectStoreError, store_errors
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError, ObjectStoreFull, store_errors
 from keelfs.objects.ownership import NotOwner, Owner, OwnerId
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -111,7 +111,11 @@ def take_ownership(
         if found is None or prefix in foreign:
             ownership.write(store, prefix, owner)
         elif (found.admins, found.archive) != (owner.admins, owner.archive) or owner.next_slice > found.next_slice + APART // 4:
-            ownership.write(store, prefix, replace(owner, since_s=found.since_s))
+            try:
+                ownership.write(store, prefix, replace(owner, since_s=found.since_s))
+            except ObjectStoreFull:
+                if effort is not Effort.BY_ITSELF:  # an outdated record must not stop the commands that free space
+                    raise
     if store_lost((client.volume(volume.name) if used else volume).settings_json):
         client.set_volume(volume.name, json.dumps({"store_lost": ""}))
 

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from keelfs.admin.backup.rehearsal import Rehearsed
     from keelfs.admin.backup.source import OpenedArchive
 
+_SNAPSHOT_PREFIX = "backup-"
 _SOURCE_HELP = "A volume, a path on a mount, or a server. Without a running cluster: the object store that has the backups."
 SourceArgument = Annotated[str, typer.Argument(metavar="SOURCE", help=_SOURCE_HELP)]
 KeyOption = Annotated[
@@ -333,7 +334,9 @@ def _restore_cluster(
 
 def delete(
     source: SourceArgument,
-    name: Annotated[str, typer.Argument(metavar="[BACKUP]", help="As `keelfs backup list` shows it.")] = "",
+    name: Annotated[
+        str, typer.Argument(metavar="[BACKUP]", help="As `keelfs backup list` or `keelfs snapshot list` shows it.")
+    ] = "",
     volume: VolumeOption = "",
     cluster: Annotated[str, typer.Option(metavar="ID", help="Delete all backups of this cluster from the store SOURCE.")] = "",
     recovery_key: KeyOption = None,
@@ -349,6 +352,9 @@ def delete(
     if bool(cluster) == bool(name) or is_store(source) != bool(cluster) or name == LATEST:
         why = "give a volume and one of its earlier backups, or else a store and --cluster"
         raise ClientError(why, exit_code=ExitCode.USAGE)
+    if name.startswith(_SNAPSHOT_PREFIX):
+        _delete_by_snapshot(source, volume or volume_of(source).volume, name, admin_at, yes=yes)
+        return
     with _opened(source, admin_at, cluster, recovery_key) as (opened, client, uuid):
         if client is None:
             if doubt := removal.require_unused(opened.archive):
@@ -369,3 +375,15 @@ def delete(
             confirm(f"Delete backup {name} of volume {found.volume}?")
         client.delete_backup(found)
     say(f"deleted backup {name} of volume {found.volume}")
+
+
+def _delete_by_snapshot(source: str, volume: str, snapshot: str, admin_at: str, *, yes: bool) -> None:
+    """Delete a backup by the name of its snapshot. After the backups were moved or turned off, nothing else lists it."""
+    name = snapshot.removeprefix(_SNAPSHOT_PREFIX)
+    with asked(source, admin_at) as client:
+        uuid = VolumeSettings.parse(client.volume(volume).settings_json).uuid
+        if not yes:
+            confirm(f"Delete backup {name} of volume {volume}?")
+        if not client.delete_backup(admin_pb2.Backup(volume=volume, uuid=uuid, name=name)):
+            raise ClientError(f"volume {volume} has no snapshot {snapshot} of a backup; see `keelfs snapshot list`")
+    say(f"deleted backup {name} of volume {volume}")

@@ -13,8 +13,9 @@ import typer
 
 from keelfs.admin_client import asked
 from keelfs.base import grpc_engine
-from keelfs.base.console import emit_fields, emit_json, emit_table, say, size_text
+from keelfs.base.console import emit_fields, emit_json, emit_table, fail, say, size_text
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import Processes
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_long_duration
@@ -44,7 +45,10 @@ _MEANING = {
 
 def gc(
     target: Annotated[str, typer.Argument(metavar="TARGET", help="A path on a mount, or keel://host[:port]/volume.")],
-    delete: Annotated[bool, typer.Option("--delete", help="Delete leaked objects. Without it, only report them.")] = False,
+    delete: Annotated[
+        bool,
+        typer.Option("--delete", help="Delete leaked objects. Exit code 3: space is still not free."),
+    ] = False,
     older_than: Annotated[str, typer.Option(help="Ignore objects that are younger.")] = "1h",
     processes: Annotated[
         int, typer.Option("-j", "--jobs", min=0, help="How many processes list at once; 0 = one for each core, up to 8.")
@@ -54,7 +58,7 @@ def gc(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Find unused objects in a volume's store. Crashed clients leave them behind."""
-    from keelfs.admin.stores.garbage import FAILED, find, needed
+    from keelfs.admin.stores.garbage import FAILED, find, needed, unfreed_space
     from keelfs.admin.stores.store_owner import take_ownership
     from keelfs.objects import garbage
     from keelfs.objects.object_store import store_errors
@@ -85,6 +89,7 @@ def gc(
             kept, before_s = metadata(origin), min(time.time(), client.now_s()) - older_than_s
             leaked = stack.enter_context(tempfile.TemporaryFile("w+"))
             findings[origin] = find(store_url, prefix, kept, before_s, workers, leaked, steps)
+        report, unfreed = garbage.joined([*findings.values()]), list[str]()
         if delete:
             with store_errors(*FAILED), closing(open_store(store_url)) as store:
                 take_ownership(client, volume, store)  # this cluster's metadata do not show which objects another owner needs
@@ -92,12 +97,17 @@ def gc(
                     if found.leaked:
                         gone = _remove(store, prefixes[origin], found, partial(metadata, origin))
                         removed = garbage.ObjectCount(removed.objects + gone.objects, removed.bytes + gone.bytes)
+                unfreed = unfreed_space(client, volume, store, report)
         steps.finish()
-    facts = describe(volume.name, garbage.joined([*findings.values()]), removed)
+    facts = describe(volume.name, report, removed)
     if as_json:
         emit_json(facts)
     else:
         _show(facts, delete)
+    for text in unfreed:
+        fail(text)
+    if unfreed:
+        raise typer.Exit(ExitCode.PARTIAL)
 
 
 def _shown(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:

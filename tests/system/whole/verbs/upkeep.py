@@ -46,7 +46,7 @@ def rotate_key(step: Step) -> None:
 
 @verb(Kind.UPKEEP, weight=2)
 def collect_garbage(step: Step) -> None:
-    step.command("gc", _some_volume(step), "--delete", "--older-than", "0s", "--jobs", 1)
+    step.command("gc", _some_volume(step), "--delete", "--older-than", "0s", "--jobs", 1, done="of deleted data stay")
 
 
 @verb(Kind.UPKEEP, weight=1)

@@ -67,6 +67,7 @@ EXPECTED = {
     "Admin.SetBackups": ("", {}),
     "Admin.GetBackups": ("", {}),
     "Admin.DeleteBackup": ("", {"uuid": "a", "name": "none"}),
+    "Admin.KeptData": ("", VOL),
     "Admin.KeptForBackups": ("", VOL),
     "Admin.NoteRehearsal": ("", {}),
     "Admin.BeginLoad": ("", {"name": "loaded"}),

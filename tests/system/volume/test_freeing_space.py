@@ -1,0 +1,156 @@
+"""Freeing space needs none: the runbook's steps lead out of a full store, a full disk, a quota, and the wait for a mirror."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from keelfs.base.exit_codes import ExitCode
+from tests.kit.outcomes import refused
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.small_disk import MIB, fill, free_bytes, small_disk, write_and_sync
+from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.full
+
+
+def empty_trash(top: Path) -> None:
+    subprocess.run(["sync", top], check=True)
+    subprocess.run(["find", top / ".trash", "-ignore_readdir_race", "-mindepth", "3", "-delete"], check=True)
+
+
+def write_until_refused(directory: Path, size: int) -> int | None:
+    """Write files of this size, and return the errno that ends it."""
+    try:
+        for number in range(10_000):
+            write_and_sync(directory / f"f{number}", os.urandom(size))
+    except OSError as error:
+        return error.errno
+    return None
+
+
+@pytest.mark.parametrize("has_backups", [True, False])
+def test_a_full_store(home: Path, has_backups: bool) -> None:
+    with small_disk(home / "objects", 24) as disk, Cluster(home) as cluster:
+        cluster.start("--trash-days", 1)
+        top = cluster.mount("mnt")
+        write_and_sync(top / "old", os.urandom(12 * MIB))
+        cluster.keelfs("snapshot", "create", top, "before")
+        cluster.keelfs("backup", "run", cluster.url)
+        fill(disk, leave=0)
+        cluster.unmount("mnt")
+        cluster.server.kill()
+        cluster.server.start()
+        if not has_backups:
+            cluster.keelfs("backup", "setup", cluster.address, "--off")
+        cluster.mount("mnt")
+        assert refused(lambda: write_and_sync(top / "new", os.urandom(MIB))) == errno.ENOSPC
+        (top / "old").unlink()
+        collected = cluster.keelfs("gc", cluster.url, "--delete", check=False)
+        assert collected.returncode == ExitCode.PARTIAL
+        assert "12 MiB are in the trash" in collected.stderr
+        empty_trash(top)
+        cluster.keelfs("snapshot", "delete", top, "before")
+        [backup] = re.findall(r"backup-\w+", cluster.keelfs("snapshot", "list", top).stdout)
+        cluster.keelfs("backup", "delete", cluster.url, backup, "--yes")
+        wait_for(lambda: free_bytes(disk) > 11 * MIB, "the objects to be deleted")
+        write_and_sync(top / "new", os.urandom(4 * MIB))
+        cluster.keelfs("gc", cluster.url, "--delete")
+        fill(disk, leave=0)
+        cluster.unmount("mnt")
+        cluster.keelfs("volume", "destroy", cluster.url, "--yes", "--force")
+        assert free_bytes(disk) > 3 * MIB
+
+
+def test_a_disk_that_the_metadata_have_filled(home: Path) -> None:
+    """The disk has no room for a whole segment of the log either."""
+    with small_disk(home / "n1", 84), Cluster(home, options=("--changelog-size", "1MiB")) as cluster:
+        cluster.start("--trash-days", 1)
+        top = cluster.mount("mnt")
+        assert write_until_refused(top, 4000) == errno.ENOSPC
+        wait_for(lambda: cluster.status()["read_only"], "the shortage to be reported")
+        for path in top.iterdir():
+            path.unlink()
+        empty_trash(top)
+        wait_for(lambda: not cluster.status()["read_only"], "the deletions to end the shortage")
+        write_and_sync(top / "new", b"data")
+
+
+LIMITS = {
+    "capacity": ("volume", "", "--capacity", "1MiB"),
+    "volume inodes": ("volume", "", "--inodes", 12),
+    "bytes": ("quota", "/dir", "--bytes", "1MiB"),
+    "inodes": ("quota", "/dir", "--inodes", 4),
+    "user": ("quota", "", "--user", 0, "--bytes", "1MiB", "--inodes", 12),
+    "trash": ("quota", "/dir", "--bytes", "1MiB", "--trash-bytes", "4KiB", "--trash-inodes", 1),
+}
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_a_limit_that_is_exceeded(home: Path, limit: str) -> None:
+    command, path, *options = LIMITS[limit]
+    with Cluster(home) as cluster:
+        cluster.start("--trash-days", 1)
+        top = cluster.mount("mnt")
+        (directory := top / "dir").mkdir()
+        (directory / "tree").mkdir()
+        for name in ("tree/file", *map(str, range(16))):
+            write_and_sync(directory / name, bytes(MIB // 4))
+        cluster.keelfs("snapshot", "create", directory, "before")
+        cluster.keelfs("backup", "run", cluster.url)
+        cluster.keelfs(command, "set", cluster.url + path, *options)
+        assert write_until_refused(directory, MIB // 4) in (errno.ENOSPC, errno.EDQUOT)
+        os.truncate(directory / "0", 5000)
+        (directory / "1").write_bytes(b"")
+        subprocess.run(["fallocate", "--punch-hole", "--offset", "4096", "--length", "8192", directory / "2"], check=True)
+        os.rename(directory / "3", directory / "4")
+        cluster.keelfs("file", "remove", directory / "tree")
+        for file in directory.iterdir():
+            file.unlink()
+        empty_trash(top)
+        cluster.keelfs("snapshot", "delete", directory, "before")
+        write = ["dd", "if=/dev/zero", f"of={directory}/new", "bs=512K", "count=1", "conv=fsync", "status=none"]
+        wait_for(lambda: not subprocess.run(write, check=False).returncode, "room for a new file")
+
+
+def test_a_mirror_that_is_away(home: Path) -> None:
+    with Cluster(home) as cluster:
+        top = cluster.start_mounted()
+        write_and_sync(top / "old", os.urandom(2 * MIB))
+        with cluster.mirror("m1") as mirror, cluster.admin() as client:
+            mirror.server.start()
+            wait_for(lambda: [known for known in client.status().mirrors if not known.announced], "the mirror's report")
+            mirror.server.stop()
+            (top / "old").unlink()
+            wait_for(lambda: client.status().deletions_held, "the deletion to be overdue")
+        collected = cluster.keelfs("gc", cluster.url, "--delete", check=False)
+        assert collected.returncode == ExitCode.PARTIAL
+        status = cluster.keelfs("status", "--check", cluster.address)
+        assert "2 MiB of deleted data stay in the store for the mirror" in status.stdout + status.stderr
+        [name] = re.findall(r"keelfs mirror forget (\w+)", collected.stderr)
+        cluster.keelfs("mirror", "forget", name, cluster.address)
+        wait_for(lambda: not cluster.objects("*_*"), "the objects to be deleted")
+        cluster.keelfs("gc", cluster.url, "--delete")
+
+
+def test_a_mirror_whose_own_store_is_full(home: Path) -> None:
+    with small_disk(home / "own", 6) as own, Cluster(home) as cluster:
+        top = cluster.start_mounted()
+        write_and_sync(top / "copied", os.urandom(4 * MIB))
+        with cluster.mirror("m1", "--store", f"file://{own}") as mirror, ExitStack() as stack:
+            mirror.server.start()
+            client = stack.enter_context(mirror.admin())
+            wait_for(lambda: client.mirror_status().data_index, "the first copy")
+            write_and_sync(top / "too large", os.urandom(8 * MIB))
+            write_and_sync(top / "kept", os.urandom(3 * MIB))
+            wait_for(lambda: "enlarge the store" in client.mirror_status().data_trouble, "the mirror to report its store")
+            (top / "copied").unlink()
+            (top / "too large").unlink()
+            wait_for(lambda: len(cluster.objects("*_*")) == 1, "the source to delete", 150)
+            assert [path.name for path in own.glob("*/chunks/**/*_*")] == [path.name for path in cluster.objects("*_*")]

@@ -1,0 +1,134 @@
+"""A store that refuses every write can be emptied, and a restore says which data that has cost (invariant B2)."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.admin.stores import store_owner
+from keelfs.base.errors import ClientError
+from keelfs.metaserver.backup.archive import Archive
+from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectStoreFull
+from keelfs.protos import admin_pb2, changelog_pb2
+from tests.kit.waiting import let_pass_async, until
+from tests.unit.metaserver.archived import KEY, Bucket, ask, back_up, deletable, flush, remove
+
+
+@pytest.fixture
+def refused(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """There is no space for an object whose URL contains one of these texts."""
+    texts, put = set[str](), LocalDir.put
+
+    def put_unless_full(store: LocalDir, key: str, parts: Any) -> None:
+        if any(text in f"{store.url}/{key}" for text in list(texts)):
+            raise ObjectStoreFull("the quota is reached")
+        put(store, key, parts)
+
+    monkeypatch.setattr(LocalDir, "put", put_unless_full)
+    return texts
+
+
+async def test_deletions_go_on_and_the_backups_recover(bucket: Bucket, tmp_path: Path, refused: set[str]) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(peer := await site.peer(), 1)
+        await back_up(site)
+        second = await bucket.write(peer, 2)
+        refused.add("/")
+        await remove(peer, 1)
+        await remove(peer, 2)
+        assert await until(lambda: deletable(peer)) == [second], "the earlier backup keeps the first"
+        assert not bucket.archive.is_marked_complete(1)
+        refused.clear()
+        await until(lambda: bucket.archive.is_marked_complete(1))
+        await bucket.has_all(site)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("turns_off", [False, True])
+async def test_a_restore_names_the_files_whose_data_is_gone(
+    bucket: Bucket, tmp_path: Path, refused: set[str], turns_off: bool
+) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        number = await bucket.write(peer := await site.peer(), 1)
+        await bucket.write(peer, 2)
+        await flush(site)
+        refused.add("/")
+        if turns_off:
+            await ask(site, lambda client: client.set_backups("", b""))
+        await remove(peer, 1)
+        assert await until(lambda: deletable(peer)) == [number]
+        bucket.store.delete([info.key for info in bucket.store.list("vol/chunks/") if f"/{number}_" in info.key])
+    refused.clear()
+    [problem] = (await bucket.restore(tmp_path / "data")).problems
+    assert ("file-1" in problem, "file-2" in problem) == (True, False)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_changelog", [True, False])
+async def test_a_new_leader_deletes_backups_and_volumes(
+    bucket: Bucket, tmp_path: Path, refused: set[str], has_changelog: bool
+) -> None:
+    """Without its changelog, it would have to begin a timeline first."""
+    async with bucket.served(tmp_path / "data") as site:
+        number = await bucket.write(peer := await site.peer(), 1)
+        name = await back_up(site)
+        refused.add("/")
+        await remove(peer, 1)
+    if not has_changelog:
+        shutil.rmtree(tmp_path / "data" / "changelog")
+    async with bucket.served(tmp_path / "data", session_ttl_s=2.0) as site:
+        await until(lambda: site.server.leader_state.archiver.stalled)
+        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))  # it has new addresses
+        await ask(site, lambda client: client.delete_backup(admin_pb2.Backup(uuid=bucket.earlier()[0].uuid, name=name)))
+        peer = await site.peer()
+        assert await until(lambda: deletable(peer)) == [number]
+        await ask(site, lambda client: client.destroy_volume("vol", force=True, begin_only=True))
+        await ask(site, lambda client: client.destroy_volume("vol", force=True))
+        assert bucket.archive.volumes() == ([], [])
+
+
+@pytest.mark.full
+async def test_a_backup_that_could_not_be_listed_keeps_no_data(bucket: Bucket, tmp_path: Path, refused: set[str]) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        number = await bucket.write(peer := await site.peer(), 1)
+        await let_pass_async(1, "a snapshot from the second of the set-up counts as a former archive's")
+        refused.add("Z_1_")
+        with pytest.raises(ClientError, match="quota"):
+            await back_up(site)
+        refused.add("/")
+        await remove(peer, 1)
+        assert await until(lambda: deletable(peer)) == [number]
+
+
+@pytest.mark.full
+async def test_another_store_keeps_its_data_until_it_is_full_too(
+    bucket: Bucket, tmp_path: Path, refused: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.metaserver.leader.held_deletions.USUAL_LAG_S", 0)
+    other = Bucket(tmp_path / "other")
+    async with bucket.served(tmp_path / "data") as site:
+        await ask(site, lambda client: client.set_backups(other.store.url, KEY))
+        number = await bucket.write(peer := await site.peer(), 1)
+        refused.add(other.store.url)
+        await remove(peer, 1)
+        assert await until(lambda: ask(site, lambda client: list(client.kept_data("vol").held))) == [
+            admin_pb2.HeldData(bytes=5000)
+        ]
+        for _ in range(2):
+            with pytest.raises(ClientError, match="quota"):
+                await flush(site)
+        assert (await deletable(peer), other.archive.is_marked_complete(1)) == ([], True)
+        refused.add("/")
+        monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 1.0)
+        assert await until(lambda: deletable(peer)) == [number]
+
+
+def test_a_base_that_does_not_fit_leaves_no_parts(bucket: Bucket, refused: set[str]) -> None:
+    refused.add("/bases/")
+    with pytest.raises(ObjectStoreFull):
+        Archive(bucket.store, "0" * 16, KEY).add_base(1, "000001-00000000", 1, changelog_pb2.ArchivedBase(), [b"state"])
+    assert bucket.keys() == []
