@@ -522,7 +522,8 @@ class MirrorCopier:
                     _log.warning("garbage stays in the mirror's store: the source's fails", prefix=prefix, why=str(error))
                 else:
                     garbage.added_up(garbage.survey(own, prefix, earlier.needed, before_s, garbage.Keys()), leaked)
-            again = cache(lambda: _needed_by_all(self._client, full_at=self._group if is_full else None)[0])  # after all listings
+            full_at = self._group if is_full else None
+            again = cache(lambda: _needed_by_all(self._client, full_at=full_at)[0])  # after all listings
             for prefix, due in groupby(leaked, lambda info: info.key.partition("/")[0]):
                 removed += max((gone.objects for gone in garbage.remove(own, prefix, due, again)), default=0)
         self._earlier = latest
