@@ -8,7 +8,6 @@ from functools import partial
 from itertools import pairwise
 from typing import IO, TYPE_CHECKING, Final
 
-from keelfs.admin.node.protection import held_deletions
 from keelfs.base.console import size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.saved_steps import UNSAVED, SavedSteps
@@ -68,24 +67,24 @@ def find(
     return garbage.added_up(processes.map("listing", step, range(len(parts))), LeakedFile(file))
 
 
-def unfreed_space(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, report: GarbageReport) -> list[str]:
-    """Explain why space is not free after a collection: deletions are held back, or the store is still full. Empty if neither
-    is the case. Raises ClientError."""
-    kept, settings = client.kept_data(volume.name), VolumeSettings.parse(volume.settings_json)
-    reasons, is_still_full = [str(held_deletions(held)) for held in kept.held], False
+def why_still_full(
+    client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, report: GarbageReport, snapshot_bytes: int
+) -> list[str]:
+    """Say what takes the space of a store that is still full after a collection; empty if it is not. Raises ClientError."""
+    settings, is_still_full = VolumeSettings.parse(volume.settings_json), False
     with suppress(ObjectStoreError):  # the keys may allow only deletions
         is_still_full = is_full(store, settings.block_bytes)
     if not is_still_full:
-        return reasons
+        return []
     sizes = {
         "in files; remove some": volume.bytes_used,
         "in the trash; empty it with `find MOUNT/.trash -mindepth 3 -delete`": volume.trash_bytes,
-        "in snapshots and earlier backups; see `keelfs snapshot list`, and delete some": kept.snapshot_bytes,
+        "in snapshots and earlier backups; see `keelfs snapshot list`, and delete some": snapshot_bytes,
         "queued for deletion; keep the volume mounted for writing, and wait": report.counts[ObjectKind.QUEUED].bytes,
         "not committed; close those files, or unmount": report.counts[ObjectKind.WRITING].bytes,
         "unused but young; repeat this with --older-than 0s": report.counts[ObjectKind.YOUNG].bytes,
     }
-    reasons.append(f"{store.url} is still full; enlarge it, or free space in this volume or in others that share it")
+    reasons = [f"{store.url} is still full; enlarge it, or free space in this volume or in others that share it"]
     reasons += [f"{size_text(size)} are {where}" for where, size in sizes.items() if size]
     if any(sharing.last_shared(store, prefix) for prefix in settings.objects(volume.name).owned()):
         reasons.append("old data stays for a copy of the volume, or for the backups of a lost cluster; delete those")

@@ -29,9 +29,10 @@ from keelfs.objects.volume_settings import VolumeSettings
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from keelfs.admin_client import AdminClient
     from keelfs.objects.garbage import GarbageReport, Needed, ObjectCount
     from keelfs.objects.object_store import ObjectStore
-    from keelfs.protos.admin_pb2 import SlicesInUsePiece
+    from keelfs.protos.admin_pb2 import SlicesInUsePiece, Volume
 
 _MEANING = {
     "live": "used by a file, a snapshot or a backup",
@@ -58,7 +59,7 @@ def gc(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Find unused objects in a volume's store. Crashed clients leave them behind."""
-    from keelfs.admin.stores.garbage import FAILED, find, needed, unfreed_space
+    from keelfs.admin.stores.garbage import FAILED, find, needed
     from keelfs.admin.stores.store_owner import take_ownership
     from keelfs.objects import garbage
     from keelfs.objects.object_store import store_errors
@@ -97,7 +98,7 @@ def gc(
                     if found.leaked:
                         gone = _remove(store, prefixes[origin], found, partial(metadata, origin))
                         removed = garbage.ObjectCount(removed.objects + gone.objects, removed.bytes + gone.bytes)
-                unfreed = unfreed_space(client, volume, store, report)
+                unfreed = _why_unfreed(client, volume, store, report)
         steps.finish()
     facts = describe(volume.name, report, removed)
     if as_json:
@@ -108,6 +109,15 @@ def gc(
         fail(text)
     if unfreed:
         raise typer.Exit(ExitCode.PARTIAL)
+
+
+def _why_unfreed(client: AdminClient, volume: Volume, store: ObjectStore, report: GarbageReport) -> list[str]:
+    """Say which deletions are held back, and what fills the store if it is still full."""
+    from keelfs.admin.node.protection import held_deletions
+    from keelfs.admin.stores.garbage import why_still_full
+
+    kept = client.kept_data(volume.name)
+    return [*map(str, map(held_deletions, kept.held)), *why_still_full(client, volume, store, report, kept.snapshot_bytes)]
 
 
 def _shown(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:
