@@ -1967,13 +1967,18 @@ Global___Link: _TypeAlias = Link  # noqa: Y015
 
 @_typing.final
 class Unlink(_message.Message):
+    """-> attr (as left), parent_attr"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    IN_TRASH_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
+    in_trash: _builtins.bool
+    """made under a lease in the trash: EIO if the directory has been restored"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -1982,10 +1987,11 @@ class Unlink(_message.Message):
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
+        in_trash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "in_trash", b"in_trash", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2002,11 +2008,14 @@ class RmDir(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     MARK_FIELD_NUMBER: _builtins.int
     MARK_VALUE_FIELD_NUMBER: _builtins.int
+    IN_TRASH_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     mark: _builtins.bytes
     mark_value: _builtins.bytes
     """if set: ENODATA unless the directory has this "user." attribute with this value"""
+    in_trash: _builtins.bool
+    """as in Unlink"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2017,10 +2026,11 @@ class RmDir(_message.Message):
         cred: Global___Cred | None = ...,
         mark: _builtins.bytes = ...,
         mark_value: _builtins.bytes = ...,
+        in_trash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "mark", b"mark", "mark_value", b"mark_value", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "in_trash", b"in_trash", "mark", b"mark", "mark_value", b"mark_value", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3597,6 +3607,7 @@ class Lease(_message.Message):
     PARTIAL_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     LIST_AFTER_FIELD_NUMBER: _builtins.int
+    IN_TRASH_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     format: _builtins.int
     """of the records (docs/internals/keyspace.md); a client that has another one returns the lease"""
@@ -3608,6 +3619,8 @@ class Lease(_message.Message):
     """the records are only those of the directory itself"""
     list_after: _builtins.int
     """the cookie of the last of them; absent: no more follow"""
+    in_trash: _builtins.bool
+    """it allows only removals, and ends with any InvalEntry for the directory"""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """the records of the directory, its listing, and the files that the lease covers"""
@@ -3630,10 +3643,11 @@ class Lease(_message.Message):
         partial: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.bytes] | None = ...,
         list_after: _builtins.int | None = ...,
+        in_trash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "list_after", b"list_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "in_trash", b"in_trash", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
     _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015
