@@ -239,6 +239,7 @@ class LastPass(_message.Message):
     SKIPPED_FIELD_NUMBER: _builtins.int
     MOVED_BYTES_FIELD_NUMBER: _builtins.int
     NOT_MOVED_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
     ended_ns: _builtins.int
     failure: _builtins.str
     has_counts: _builtins.bool
@@ -255,6 +256,10 @@ class LastPass(_message.Message):
     def not_moved(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """bytes by reason"""
 
+    @_builtins.property
+    def refused(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedEntry]:
+        """examples"""
+
     def __init__(
         self,
         *,
@@ -267,14 +272,37 @@ class LastPass(_message.Message):
         skipped: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         moved_bytes: _builtins.int = ...,
         not_moved: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        refused: _abc.Iterable[Global___RefusedEntry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_to_move", b"due_to_move", "ended_ns", b"ended_ns", "failure", b"failure", "has_counts", b"has_counts", "moved_bytes", b"moved_bytes", "not_moved", b"not_moved", "removed", b"removed", "removed_bytes", b"removed_bytes", "skipped", b"skipped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_to_move", b"due_to_move", "ended_ns", b"ended_ns", "failure", b"failure", "has_counts", b"has_counts", "moved_bytes", b"moved_bytes", "not_moved", b"not_moved", "refused", b"refused", "removed", b"removed", "removed_bytes", b"removed_bytes", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LastPass: _TypeAlias = LastPass  # noqa: Y015
+
+@_typing.final
+class RefusedEntry(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    path: _builtins.bytes
+    why: _builtins.str
+    def __init__(
+        self,
+        *,
+        path: _builtins.bytes = ...,
+        why: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefusedEntry: _TypeAlias = RefusedEntry  # noqa: Y015
 
 @_typing.final
 class PreviewRequest(_message.Message):
@@ -325,6 +353,7 @@ class PreviewPage(_message.Message):
     NEARER_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
     UNREADABLE_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
     nearer: _builtins.int
     """directories below the path that have their own policies"""
     ino: _builtins.int
@@ -337,6 +366,10 @@ class PreviewPage(_message.Message):
     def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___RuleTotal]:
         """from here on: in the last page"""
 
+    @_builtins.property
+    def refused(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedEntry]:
+        """examples"""
+
     def __init__(
         self,
         *,
@@ -345,10 +378,11 @@ class PreviewPage(_message.Message):
         nearer: _builtins.int = ...,
         ino: _builtins.int = ...,
         unreadable: _builtins.int = ...,
+        refused: _abc.Iterable[Global___RefusedEntry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "ino", b"ino", "nearer", b"nearer", "totals", b"totals", "unreadable", b"unreadable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "ino", b"ino", "nearer", b"nearer", "refused", b"refused", "totals", b"totals", "unreadable", b"unreadable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -728,14 +728,21 @@ class Expire(_message.Message):
     WAY_FIELD_NUMBER: _builtins.int
     NEWER_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
+    UNIT_DIGEST_FIELD_NUMBER: _builtins.int
+    UNIT_ENTRIES_FIELD_NUMBER: _builtins.int
+    NEXT_COOKIES_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     rule: _builtins.str
     digest: _builtins.bytes
+    unit_digest: _builtins.bytes
+    unit_entries: _builtins.int
     @_builtins.property
     def way(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def newer(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def next_cookies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -745,10 +752,13 @@ class Expire(_message.Message):
         way: _abc.Iterable[_builtins.int] | None = ...,
         newer: _abc.Iterable[_builtins.int] | None = ...,
         digest: _builtins.bytes = ...,
+        unit_digest: _builtins.bytes = ...,
+        unit_entries: _builtins.int = ...,
+        next_cookies: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name", "newer", b"newer", "parent", b"parent", "rule", b"rule", "way", b"way"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name", "newer", b"newer", "next_cookies", b"next_cookies", "parent", b"parent", "rule", b"rule", "unit_digest", b"unit_digest", "unit_entries", b"unit_entries", "way", b"way"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

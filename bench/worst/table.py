@@ -122,10 +122,11 @@ def _junctions(w: Inputs) -> Iterator[None]:
 def _policies(w: Inputs) -> Iterator[None]:
     """Expire checkpoints at the bottom of a chain, below a policy at its top."""
     top = {"volume": VOLUME, "path": b"%s/%s" % (TENANT.encode(), long_name(w.chains[0][0]))}
-    for _ in range(4):
-        w.tenant.do("fallocate", ino=w.file(name=b"ckpt" + w.name()[4:]), length=1)
+    suffix = w.name()[6:]
+    for step in range(4):
+        w.tenant.do("fallocate", ino=w.file(name=b"ckpt%d-" % step + suffix), length=1)
     yield
-    w.admin.call("Admin.SetPolicy", **top, policy="; ".join(["remove name=ckpt* keep=1"] * RULES_MAX))
+    w.admin.call("Admin.SetPolicy", **top, policy="; ".join(["remove name=ckpt* keep=1 unmodified=0s"] * RULES_MAX))
     for method in ("PreviewPolicy", "RunPolicies", "ListPolicies", "SetPolicy"):
         w.admin.call(f"Admin.{method}", **top)
 

@@ -18,7 +18,7 @@ class SetPolicy(Op):
 @operation("expire", "ops.expire.apply", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.REGRANT, DiskUse.SAVES,
     Despite.NOTHING, visible=True, since=0, volume="of_parent", sent=None)  # fmt: skip
 class Expire(Op):
-    """Move a file or an empty directory to the trash, if a rule is still due for it."""
+    """Move a file, or a directory with everything in it, to the trash, if a rule is still due for it."""
 
     parent: Ino
     name: bytes
@@ -26,6 +26,9 @@ class Expire(Op):
     way: tuple[int, ...]  # the cookies of the entries from the policy's directory down to this one
     newer: tuple[int, ...]  # for keep=N: the level on that way and the cookie of each entry that supersedes it
     digest: bytes  # of the policy and all these entries, as the leader saw them
+    unit_digest: bytes = b""  # from here on: for a rule with keep=N (lifecycle/units.py)
+    unit_entries: int = 0
+    next_cookies: tuple[int, ...] = ()  # of the unit's directory and the one above, when the leader read their links
 
 
 @operation("change_classes", "ops.change_classes.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=False, since=0,

@@ -46,6 +46,7 @@ from keelfs.metaserver.admin.recall_admin import RecallAdmin
 from keelfs.metaserver.admin.scan_admin import ScanAdmin
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.admin.volume_descriptions import VolumeDescriber
+from keelfs.metaserver.background.trashed_trees import free_owners
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.elected_state import ElectedState
@@ -158,7 +159,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         remove = partial(trash_admin.remove_tree, self._txn, leader_state.writes, volume, request, call)
         reply = await leader_state.leasing.change_names(volume.id, call.require_grants, remove, call.tops(volume.name))
         if reply.kept and reply.directories and volume.id not in leader_state.tables.reservations.owners_unlimited:
-            await trash_admin.free_owners(self._txn, leader_state.writes, volume.id, reply.ino)
+            await free_owners(self._txn, leader_state.writes, volume.id, reply.ino)
         return reply
 
     @streaming

@@ -111,7 +111,11 @@ class PolicyAdmin(AdminPortService):
                 async for page in preview.pages(*one):
                     yield page
         yield policy_pb2.PreviewPage(
-            totals=preview.totals.values(), nearer=len(nearer), ino=inode.ino, unreadable=preview.unreadable
+            totals=preview.totals.values(),
+            nearer=len(nearer),
+            ino=inode.ino,
+            unreadable=preview.unreadable,
+            refused=preview.refused.messages(),
         )
 
     async def _require_room(self, volume: int, scope: GrantScope | None) -> None:
@@ -198,6 +202,7 @@ class PolicyAdmin(AdminPortService):
             if scope is None or (not scope.limits_users and scope.subtree.contains(top)):
                 last.has_counts, last.due_to_move = True, report.due_to_move
                 last.removed, last.removed_bytes = report.removed, report.removed_bytes
+                last.refused.extend(report.refused.messages(found.path.rstrip(b"/") + b"/"))
                 last.moved_bytes = report.moves.moved_bytes
                 last.not_moved.update({reason.value: size for reason, size in report.moves.not_moved.items()})
                 last.skipped.update({reason.value: count for reason, count in report.skipped.items()})

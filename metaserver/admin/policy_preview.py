@@ -15,10 +15,13 @@ from keelfs.core.lifecycle import due, selection
 from keelfs.core.lifecycle.clock import Cutoffs
 from keelfs.core.lifecycle.due import DueEntry
 from keelfs.core.lifecycle.rules import DirectoryPolicy, PolicyRule
+from keelfs.core.lifecycle.series import Refusal
 from keelfs.core.lifecycle.uses import UseMap
+from keelfs.core.lifecycle.walk import WalkedEntry
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
+from keelfs.metaserver.lifecycle.report import RefusalExamples
 from keelfs.protos import policy_pb2
 
 _PAGE_BYTES: Final = 64 << 10
@@ -40,6 +43,7 @@ class PolicyPreview:
         self._turns = turns
         self._listed = 0
         self.unreadable = 0  # directories
+        self.refused: Final = RefusalExamples()
         self.totals: Final[dict[str, policy_pb2.RuleTotal]] = {}
 
     async def pages(
@@ -61,24 +65,30 @@ class PolicyPreview:
     def _files(
         self, top: Inode, prefix: bytes, policy: DirectoryPolicy, below: tuple[bytes, ...]
     ) -> Iterator[policy_pb2.DueFile | None]:
-        request = self._request
+        def note_refusal(entry: WalkedEntry, why: Refusal) -> None:
+            is_asked = all(name == asked for name, asked in zip(entry.path.split(b"/"), below, strict=False))
+            if is_asked and (self._scope is None or self._scope.lists(prefix + entry.path)):
+                self.refused.add(entry, why, prefix)
+
+        request, cutoffs = self._request, self._cutoffs.later(self._request.within_s * 10**9)
         for rule in policy.rules if request.HasField("policy") else ():
             self.totals[rule.text] = policy_pb2.RuleTotal(rule=rule.text)
-        for found in due.due(self._txn, top, policy, self._cutoffs.later(request.within_s * 10**9), below, self._enters):
+        for found in due.due(self._txn, top, policy, cutoffs, below, self._enters, note_refusal):
             yield None
             if found is None or not self._is_wanted(found):
                 continue
             inode, path = found.entry.inode, prefix + found.entry.path
             if self._scope is not None and not self._scope.lists(path):
                 continue
+            size = found.unit.size if found.unit and inode.is_dir else inode.size
             if (total := self.totals.get(found.rule.text)) is not None:
                 total.files += 1
-                total.bytes += inode.size
+                total.bytes += size
             if not request.HasField("files_max") or self._listed < request.files_max:
                 self._listed += 1
                 candidates = [found.rule, *[rule for rule in found.outranked if rule.removes]]
                 in_s, text = min([(self._in_s(found, rule), rule.text) for rule in candidates], key=lambda pair: pair[0])
-                yield policy_pb2.DueFile(path=path, uid=inode.uid, size=inode.size, rule=text, in_s=in_s)
+                yield policy_pb2.DueFile(path=path, uid=inode.uid, size=size, rule=text, in_s=in_s)
 
     def _enters(self, directory: Inode) -> bool:
         """Whether the caller may read a directory. Counts it if not."""
@@ -93,7 +103,9 @@ class PolicyPreview:
             permission.require_removal(self._txn, found.entry.directory.inode, found.entry.inode, ROOT)
         except FsError:
             return False
-        return not found.entry.inode.is_dir
+        if found.entry.inode.is_dir and self._scope is not None and not self._scope.shows_usage(found.entry.inode):
+            return False
+        return found.unit is None or not found.unit.is_protected
 
     def _in_s(self, found: DueEntry, rule: PolicyRule) -> int:
         """The seconds until the rule is due. Steps of the clock make the cutoffs jump, so this searches for the moment."""
@@ -105,6 +117,8 @@ class PolicyPreview:
 
         def is_due(in_s: int) -> bool:
             then = self._cutoffs.later(in_s * 10**9)
+            if found.unit is not None:
+                return found.unit.is_old(wanted, then)
             return all(age_ns is None or stamp_ns < then.before(age_ns) for age_ns, stamp_ns in stamps)
 
         return bisect_left(range(self._request.within_s), True, key=is_due)

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator
 from typing import Final
 
 from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.errors import FsError
-from keelfs.core.footprint import find
-from keelfs.core.inode.inode_flags import TRASH, TRASHED
+from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import NAME_MAX, Ino, Volume
 from keelfs.core.reads import ListingEntry
 from keelfs.core.space import quotas
@@ -23,6 +22,7 @@ from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin import junction_admin
 from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.background.trashed_trees import MOVES_STEP, listing_page, moves_per_entry
 from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.lease.claims import Claims
 from keelfs.metaserver.replica.writes import Writes
@@ -30,10 +30,7 @@ from keelfs.protocol import wire
 from keelfs.protos import admin_pb2
 
 PAGE: Final = 500
-_SPLIT_PAGE: Final = 50
 MOVES_MAX: Final = 1000
-_MOVES_STEP: Final = 100
-_LEVELS_STEP: Final = 1000
 
 
 def remover(request: admin_pb2.RemoveTreeRequest, call: Call) -> ops.Cred:
@@ -71,44 +68,6 @@ async def remove_tree(
     )
 
 
-async def free_owners(txn: ReadTxn, writes: Writes, volume: int, top: int) -> None:
-    """Free the quotas of those who own the contents of a tree that has moved to the trash: each inode of a user or group with
-    limits becomes an entry of its own, deepest first. What is left after a change of leader stays charged to its owner."""
-    levels: list[tuple[int, int, ops.RemoveTree | None]] = [(top, 0, None)]  # directory, cookie, its own removal
-    steps: list[ops.RemoveTree] = []
-    while levels and (inode := find(txn, top)) is not None and inode.flags & TRASHED:
-        directory, after, own = levels.pop()
-        entries, after = _page(txn, directory, after, _SPLIT_PAGE) if after >= 0 else ([], -1)
-        if entries:
-            levels.append((directory, after, own))
-        elif own is not None:
-            steps.append(own)
-        for one in entries:
-            assert one.inode is not None
-            owners = ((keys.USER, one.inode.uid), (keys.GROUP, one.inode.gid))
-            is_limited = any(quotas.of_owner(txn, volume, *owner).limits is not None for owner in owners)
-            step = ops.RemoveTree(Ino(directory), one.name, False, ops.ROOT, split=True) if is_limited else None
-            if one.inode.is_dir:
-                levels.append((one.inode.ino, 0, step))
-            elif step is not None:
-                steps.append(step)
-        while steps and (len(steps) >= _SPLIT_PAGE or not levels):
-            count = _step(txn, [one.parent for one in steps])
-            await asyncio.gather(*map(writes.call, steps[:count]))
-            del steps[:count]
-        await asyncio.sleep(0)
-
-
-def _step(txn: ReadTxn, directories: Sequence[int]) -> int:
-    """How many of the first moves from or to these directories may share an entry. Each changes the accounts above it."""
-    levels = 0
-    for count, ino in enumerate(directories[:_MOVES_STEP], 1):
-        levels += 0 if txn.get(keys.tree(ino)) is None else sum(1 for _ in quotas.above(txn, ino))
-        if levels >= _LEVELS_STEP:
-            return count
-    return min(len(directories), _MOVES_STEP)
-
-
 async def pages(txn: ReadTxn, volume: Volume) -> AsyncGenerator[admin_pb2.TrashPage, None]:
     """Everything in the trash, oldest hour first. Files added or removed meanwhile may be missing."""
     kept = trash.of_volume(txn, volume.id)
@@ -116,7 +75,7 @@ async def pages(txn: ReadTxn, volume: Volume) -> AsyncGenerator[admin_pb2.TrashP
         for owner in _entries(txn, hour.dentry.ino):
             after = 0
             while after >= 0:
-                entries, after = _page(txn, owner.dentry.ino, after)
+                entries, after = listing_page(txn, owner.dentry.ino, after, PAGE)
                 found = [_trashed(txn, one) for one in entries]
                 yield admin_pb2.TrashPage(
                     hour=hour.name.decode(), uid=int(owner.name), directory=owner.dentry.ino, entries=found
@@ -128,17 +87,8 @@ def _entries(txn: ReadTxn, directory: int) -> Iterator[ListingEntry]:
     """Yield the entries of one of the trash's own directories, page by page. The state may change between two entries."""
     after = 0
     while after >= 0:
-        entries, after = _page(txn, directory, after)
+        entries, after = listing_page(txn, directory, after, PAGE)
         yield from entries
-
-
-def _page(txn: ReadTxn, directory: int, after: int, limit: int = PAGE) -> tuple[list[ListingEntry], int]:
-    """One page of a directory's entries, and the cookie to continue after; -1 at the end."""
-    try:
-        page = reads.readdir(txn, directory, after, limit, attrs=True)
-    except FsError:
-        return [], -1
-    return page.entries, -1 if page.eof else page.entries[-1].cookie
 
 
 def _trashed(txn: ReadTxn, entry: ListingEntry) -> admin_pb2.Trashed:
@@ -158,8 +108,8 @@ async def restore(
         raise AdminError(errno.E2BIG, "too-many", f"{len(request.moves)} moves at a time; the limit is {MOVES_MAX}")
     claims.require_settled(volume.id, [move.parent for move in request.moves])
     outcomes: list[ops.Result] = []
-    while moves := request.moves[len(outcomes) : len(outcomes) + _MOVES_STEP]:
-        count = _step(txn, [one.parent for one in moves])
+    while moves := request.moves[len(outcomes) : len(outcomes) + MOVES_STEP]:
+        count = moves_per_entry(txn, [one.parent for one in moves])
         outcomes += await asyncio.gather(*[_move(txn, writes, volume, one, by) for one in moves[:count]])
     return admin_pb2.RestoreReply(moved=[admin_pb2.Moved(errno=one.errno, detail=one.detail) for one in outcomes])
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from keelfs.base.paced import paced
+from keelfs.core import footprint
 from keelfs.core.cluster import positions
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle.clock import Cutoffs
 from keelfs.core.lifecycle.move_plan import DueFile, NotMoved, PlannedMove
+from keelfs.core.lifecycle.units import Unit
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.lifecycle.walk import WalkedEntry
 from keelfs.core.model import Volume
@@ -52,6 +54,7 @@ class MoveChecks:
     users: FileUsers
     slots: list[int]
     needed: list[Snapshot]
+    _units_in_use: dict[Unit, bool] = field(default_factory=dict)
 
     @classmethod
     async def of(cls, txn: ReadTxn, users: FileUsers, volume: int) -> MoveChecks:
@@ -69,9 +72,19 @@ class MoveChecks:
         async for chunk in paced(move.chunks.values()):
             if self._may_be_open(chunk.file.entry) or not self._is_still_due(chunk.file, cutoffs):
                 return NotMoved.IN_USE
+            if (unit := chunk.file.due.unit) is not None and await self._is_in_use(unit, cutoffs):
+                return NotMoved.IN_USE
             if archives and self.needed and self._is_needed(chunk.file):
                 return NotMoved.SNAPSHOT
         return None
+
+    async def _is_in_use(self, judged: Unit, cutoffs: Cutoffs) -> bool:
+        """Whether any part of a unit is open, or was changed or read since the walk."""
+        if judged not in self._units_in_use:
+            unit = Unit(judged.top._replace(inode=footprint.find(self.txn, judged.top.inode.ino) or judged.top.inode))
+            are_open = [self._may_be_open(part) async for part in paced(unit.survey(self.txn, cutoffs.wall_ns, judged.entries))]
+            self._units_in_use[judged] = any(are_open) or unit.digest != judged.digest
+        return self._units_in_use[judged]
 
     def _may_be_open(self, entry: WalkedEntry) -> bool:
         if self.users.leases.claims.blocker(entry.inode.volume, (entry.directory.inode.ino,)):
@@ -82,7 +95,7 @@ class MoveChecks:
         """Whether the file passes the checks of a removal, and nobody has changed or read it."""
         found = file.entry.inode
         try:
-            entry = expire.require_due(self.txn, expire.proposal(file.policy, file.due), found.volume, cutoffs)
+            entry, _ = expire.require_due(self.txn, expire.proposal(file.policy, file.due), found.volume, cutoffs)
         except FsError:
             return False
         return entry.inode.version == found.version and UseMap(self.txn, found.volume).read_ns(found.ino) == file.read_ns

@@ -10,8 +10,14 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.core.errors import CorruptState
 from keelfs.core.lifecycle.move_plan import MoveTally
+from keelfs.core.lifecycle.series import Refusal
+from keelfs.core.lifecycle.walk import WalkedEntry
+from keelfs.protos import policy_pb2
 
 _log = get_logger(__name__)
+
+_EXAMPLES_MAX: Final = 5
+_EXAMPLE_BYTES_MAX: Final = 1024
 
 
 class SkipReason(enum.StrEnum):
@@ -20,7 +26,7 @@ class SkipReason(enum.StrEnum):
     OPEN = "open"
     CHANGED = "changed"
     PROTECTED = "protected"
-    NOT_EMPTY = "not_empty"
+    REFUSED = "refused"
     LINKED = "linked"
     NO_TRASH = "no_trash"
     TRASH_FULL = "trash_full"
@@ -36,6 +42,20 @@ _ADVICE: Final = {
 }
 
 
+class RefusalExamples:
+    """The first refused path for each directory and reason, up to a limit."""
+
+    def __init__(self) -> None:
+        self._paths: dict[tuple[int, Refusal], bytes] = {}
+
+    def add(self, entry: WalkedEntry, why: Refusal, prefix: bytes = b"") -> None:
+        if len(self._paths) < _EXAMPLES_MAX:
+            self._paths.setdefault((entry.directory.inode.ino, why), (prefix + entry.path)[:_EXAMPLE_BYTES_MAX])
+
+    def messages(self, prefix: bytes = b"") -> list[policy_pb2.RefusedEntry]:
+        return [policy_pb2.RefusedEntry(path=prefix + path, why=why.value) for (_, why), path in self._paths.items()]
+
+
 @dataclass(slots=True)
 class PassReport:
     """Counts during a pass. `error`: what has ended it early. `ended_ns` is a steady time."""
@@ -48,11 +68,22 @@ class PassReport:
     skipped: Counter[SkipReason] = field(default_factory=Counter)
     error: str = ""
     ended_ns: int = 0
+    refused: RefusalExamples = field(default_factory=RefusalExamples)
+
+    def note_refusal(self, entry: WalkedEntry, why: Refusal) -> None:
+        self.skipped[SkipReason.REFUSED] += 1
+        self.refused.add(entry, why)
 
     @property
     def failure(self) -> str:
         """Why the pass has done less than the policy asks for; empty if it has not."""
         return self.error or next((advice for reason, advice in _ADVICE.items() if self.skipped[reason]), self.moves.failure)
+
+    @property
+    def warning(self) -> str:
+        """What `keelfs status` says of the pass. It names no files, which its readers might not be allowed to see."""
+        refusal = "entries stay, because keep= cannot treat them as whole checkpoints; `keelfs policy show` says why"
+        return self.failure or (refusal if self.skipped[SkipReason.REFUSED] else "")
 
 
 def note_damage(damage: CorruptState) -> str:

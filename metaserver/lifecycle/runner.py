@@ -104,9 +104,9 @@ class PolicyRunner:
         return report if report is not None and report.policy == self._text(directory) else None
 
     def failures(self, volume: int) -> dict[int, str]:
-        """Why the last passes in a volume have failed, by directory."""
+        """Why the last passes in a volume have failed or refused entries, by directory."""
         reports = self.reports.get(volume, {}).items()
-        return {ino: why for ino, one in reports if (why := one.failure) and one.policy == self._text(ino)}
+        return {ino: why for ino, one in reports if (why := one.warning) and one.policy == self._text(ino)}
 
     async def _start(self, job: _Job, directories: list[int], slots: asyncio.Semaphore) -> None:
         """Wait for a slot, and start the job unless it is running. It keeps the slot even if its command is interrupted."""
@@ -158,7 +158,7 @@ class PolicyRunner:
         top = footprint.find(txn, ino)
         if top is None or not policy_index.live_above(txn, volume, ino) or (policy := rules.of(txn, top)) is None:
             return
-        findings = due.due(txn, top, policy, self._mover.resources.cutoffs(volume))
+        findings = due.due(txn, top, policy, self._mover.resources.cutoffs(volume), on_refusal=report.note_refusal)
         batch, work = list[DueEntry](), 0
         async for found in self._share.paced(findings if moving is None else moving.adding(findings, policy, report.moves)):
             if found is None:
@@ -168,7 +168,7 @@ class PolicyRunner:
             if not found.rule.removes:
                 report.due_to_move += 1
                 continue
-            if work >= BATCH_WORK or found.entry.inode.is_dir:  # a directory must be empty first
+            if work >= BATCH_WORK or found.entry.inode.is_dir:  # the last tree must be in its owners' budgets first
                 await self._expirer.remove(policy, batch, report)
                 batch, work = [], 0
             batch.append(found)

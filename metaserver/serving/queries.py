@@ -6,6 +6,7 @@ its own volume; for any other number it gets ENOENT.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 from collections.abc import Callable
@@ -259,6 +260,7 @@ def _open(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Requ
     query.authority.require_openable(inode)
     slices = reads.read_slices(query.txn, inode.ino, 0, 1) if m.want_slices and inode.is_reg else None
     _hold(query, session, inode.ino)
+    query.open_files.opened_s.put(inode.ino, asyncio.get_running_loop().time())
     query.interest.saw_open(stream, inode)
     removed = not is_read_only and reads.is_removed(query.txn, inode)
     response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), removed=removed)

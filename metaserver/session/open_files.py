@@ -18,12 +18,14 @@ from functools import partial
 from itertools import chain, count
 from typing import Final
 
+from keelfs.base.bounded import Recent
 from keelfs.core.errors import FsError
 from keelfs.protos.session_limits import HELD_MAX
 
 #: What a session may still have while its identity is at its limit.
 RESTRICTED_MAX: Final = 1024
 _STEP: Final = 4096  # inodes
+_RECENT_MAX: Final = 1 << 16
 
 
 def too_many_open() -> FsError:
@@ -35,6 +37,8 @@ class OpenFiles:
 
     def __init__(self) -> None:
         self.on_free: Callable[[int], None] = lambda ino: None
+        #: inode -> when it was last opened, by the loop's clock. Policies need this until the mounts have reported their reads.
+        self.opened_s: Final = Recent[int, float](_RECENT_MAX)
         self._by_session: dict[int, set[int]] = {}
         self._restricted: set[int] = set()
         self._doubted: dict[int, set[int]] = {}  # by session: held inodes that its last attach has not listed

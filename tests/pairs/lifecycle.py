@@ -25,19 +25,22 @@ def expiry(place: Place) -> Check:
     cluster, numbers = place.stage.cluster, itertools.count()
     (place.here / "exempt").mkdir()
     (place.here / "exempt" / "file.due").write_bytes(b"exempt")
-    (place.here / "ckpt-0").write_bytes(b"ckpt-0" * 1500)
+    (place.here / "ckpt-0").mkdir()
+    (place.here / "ckpt-0" / "shard").write_bytes(b"ckpt-0" * 1500)
     (place.here / "spared").mkdir()
     os.fsync(place.open(place.here / "spared" / "open.due", os.O_RDWR | os.O_CREAT))
     place.stage.due_when_closed.append(spared := _in_volume(place, "spared"))
     place.held.callback(place.stage.due_when_closed.remove, spared)
     with cluster.admin() as admin:
         admin.set_policy(VOLUME, _in_volume(place, "exempt"), "exempt")
-        admin.set_policy(VOLUME, _in_volume(place), "remove unmodified=0s name=*.due; remove name=ckpt-* keep=1")
+        admin.set_policy(VOLUME, _in_volume(place), "remove unmodified=0s name=*.due; remove name=ckpt-* keep=1 unmodified=0s")
 
     def check(place: Place) -> None:
         last, new = f"ckpt-{(number := next(numbers))}", f"ckpt-{number + 1}"
         due = {last: (place.here / last).stat().st_ino}
-        (place.here / new).write_bytes(new.encode() * 1500)
+        shard = (place.here / last / "shard").stat().st_ino
+        (place.here / new).mkdir()
+        (place.here / new / "shard").write_bytes(new.encode() * 1500)
         with (place.here / "new.due").open("wb") as file:
             file.write(b"new.due" * 1500)
             due["new.due"] = os.fstat(file.fileno()).st_ino
@@ -54,6 +57,8 @@ def expiry(place: Place) -> Check:
         assert (place.there / "exempt" / "file.due").read_bytes() == b"exempt"
         for name, ino in due.items():
             (kept,) = (place.stage.root / ".trash").glob(f"*/0/*-{ino}-{name}")
+            if name == last:  # a file whose owner has a quota becomes an entry of its own
+                (kept,) = *kept.iterdir(), *(place.stage.root / ".trash").glob(f"*/0/{ino}-{shard}-shard")
             assert kept.read_bytes() == name.encode() * 1500
 
     return check

@@ -95,7 +95,7 @@ def list_policies(target: _PathArgument = ".", admin_at: AdminOption = "", as_js
     if as_json:
         emit_json([_described(one) for one in found])
         return
-    rows = [(_path(one.path), one.policy, "failed" if one.last_pass.failure else _ended(one)) for one in found]
+    rows = [(_path(one.path), one.policy, _outcome(one)) for one in found]
     emit_table("", ("directory", "policy", "last pass"), rows)
 
 
@@ -143,6 +143,7 @@ def expiring(
                     listed.append(_file(file))
                 else:
                     show(_line(file))
+            _say_refusals(page)
             if page.unreadable:
                 say(f"this leaves out {counted(page.unreadable, 'directory', 'directories')} that you may not read")
         _say_junctions(client, url.volume, path)
@@ -181,6 +182,7 @@ def _change(target: str, text: str, admin_at: str, *, yes: bool, dry_run: bool, 
                 else:
                     show(_line(file))
         _say_totals(last, is_cut=not dry_run)
+        _say_refusals(last)
         for old in client.policies(url.volume, path, nearest=True):
             _say_ended_rules(old, text)
         _say_junctions(client, url.volume, path)
@@ -201,6 +203,11 @@ def _say_totals(last: policy_pb2.PreviewPage, *, is_cut: bool) -> None:
         say(f"{one.rule}: due now for {counted(one.files, 'file', 'files')} ({size_text(one.bytes)})")
     if last.nearer:
         say(f"this leaves out {counted(last.nearer, 'directory', 'directories')} with other policies; see `keelfs policy list`")
+
+
+def _say_refusals(page: policy_pb2.PreviewPage) -> None:
+    for entry in page.refused:
+        say(f"keep= refuses {_path(entry.path)}: {entry.why}")
 
 
 def _say_ended_rules(old: policy_pb2.PolicyInfo, text: str) -> None:
@@ -232,6 +239,10 @@ def _ended(info: policy_pb2.PolicyInfo) -> str:
     return f"{ended}; one is running" if info.running else ended
 
 
+def _outcome(info: policy_pb2.PolicyInfo) -> str:
+    return "failed" if info.last_pass.failure else _ended(info) + "; refused entries" * bool(info.last_pass.refused)
+
+
 def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
     last = info.last_pass
     delay = f"by up to {age_text(info.delay_s)}, because the cluster was down or its clock has jumped"
@@ -247,7 +258,8 @@ def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
         "skipped": ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(last.skipped.items())),
         "failure": last.failure,
     }
-    return [(name, value) for name, value in fields.items() if value]
+    refused = [("refused", f"{_path(entry.path)}: {entry.why}") for entry in last.refused]
+    return [(name, value) for name, value in fields.items() if value] + refused
 
 
 def _described(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
@@ -256,6 +268,7 @@ def _described(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
     counts = {name: getattr(last, name) for name in ("removed", "removed_bytes", "due_to_move", "moved_bytes")}
     counts["not_moved"] = dict(sorted(last.not_moved.items()))
     counts["skipped"] = dict(sorted(last.skipped.items()))
+    counts["refused"] = [{"path": entry.path, "why": entry.why} for entry in last.refused]
     passed = {"ended_ns": last.ended_ns, "failure": last.failure} | (counts if last.has_counts else dict.fromkeys(counts))
     return {
         "path": info.path,

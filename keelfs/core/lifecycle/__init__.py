@@ -3,6 +3,7 @@
 Read selection.py and rules.py first. due.py applies them to the files that walk.py finds. The others:
 
     clock.py, uses.py     which times are certainly old; when files were last read
+    units.py, series.py   what a rule with keep=N treats as one checkpoint; which of these it keeps
     policy_index.py       the directories that have policies
     classes.py            the storage classes of a store, and their prices
     slice_classes.py      the class of each slice

@@ -278,7 +278,7 @@ def _written_ns(move: PlannedMove) -> int:
 
 
 def _days_to_removals(entry: WalkedEntry, policy: DirectoryPolicy, cutoffs: Cutoffs, uses: UseMap) -> Iterator[float]:
-    """For each rule that will remove the file by its age, the days until then. Nobody knows when keep=N alone will."""
+    """For each rule that will remove the file by its age, the days until then."""
     inode, moved_ns = entry.inode, entry.directory.moved_ns
     for rule in policy.rules:
         if not rule.removes:
@@ -287,7 +287,7 @@ def _days_to_removals(entry: WalkedEntry, policy: DirectoryPolicy, cutoffs: Cuto
         ages = (modified_ns(inode, moved_ns), wanted.unmodified_ns), (used_ns(inode, moved_ns, uses), wanted.unused_ns)
         left_ns = [stamp_ns - cutoffs.before(age_ns) for stamp_ns, age_ns in ages if age_ns is not None]
         at_any_age = FileMatcher(wanted.at_any_age(), cutoffs, uses)
-        names = entry.path.split(b"/") if rule.keep else [entry.name]
+        names = [entry.name] if rule.keep is None else entry.path.split(b"/")
         # If its time has passed, keep=N spares the file: otherwise it would not be due for a move.
         if (
             max(left_ns, default=0) > 0

@@ -27,6 +27,8 @@ TEXT_MAX: Final = 1024
 RULES_MAX: Final = 8
 #: For all rules of a policy together, because each removal checks the newer entries again.
 KEEP_MAX: Final = 1000
+#: A rule with keep=N that names no age has this as its unused=.
+UNIT_AGE_NS: Final = 3600 * 10**9
 
 _ID_MAX: Final = 2**32 - 2
 _CONDITIONS: Final = ("unused", "unmodified", "keep", "name", "larger", "smaller", "user", "group")
@@ -34,13 +36,13 @@ _CONDITIONS: Final = ("unused", "unmodified", "keep", "name", "larger", "smaller
 
 @dataclass(frozen=True, slots=True)
 class PolicyRule:
-    """Removes the selected files, or moves their data to `storage_class`. With `keep`, the names select entries, which may be
-    directories, and the other conditions apply to the files of all but the newest entries (due.py)."""
+    """Removes the selected files, or moves their data to `storage_class`. With `keep`, all conditions apply to whole
+    units, which may be directories (units.py)."""
 
     text: str
     selection: FileSelection
     storage_class: str = ""
-    keep: int = 0
+    keep: int | None = None
 
     @property
     def removes(self) -> bool:
@@ -82,9 +84,9 @@ def parse(text: str) -> DirectoryPolicy:
     if len(written) > 1:
         raise _invalid("write=CLASS applies to all new data; give it once, without conditions")
     rules = tuple(_rule(words) for words in clauses if words != written)
-    if sum(rule.keep for rule in rules) > KEEP_MAX:
+    if sum(rule.keep or 0 for rule in rules) > KEEP_MAX:
         raise _invalid(f"the values of keep= in a policy may add up to {KEEP_MAX}; choose lower ones")
-    for first, later in combinations((rule for rule in rules if not rule.removes and not rule.keep), 2):
+    for first, later in combinations((rule for rule in rules if not rule.removes and rule.keep is None), 2):
         if later.selection.includes(first.selection):
             why = f"{first.text!r} would never apply, because the last move that is due wins"
             raise _invalid(f"{why}; put it after {later.text!r}")
@@ -110,7 +112,8 @@ def _rule(words: list[str]) -> PolicyRule:
             names.append(value.encode())
         else:
             given[condition] = value
-    if not given.keys() & {"unused", "unmodified", "keep"}:
+    keep, has_age = _number(given, "keep", 0, KEEP_MAX), "unused" in given or "unmodified" in given
+    if not keep and not has_age:
         raise _invalid(f"{' '.join(words)!r} would apply to new files too; add unused=, unmodified= or keep=")
     selection = FileSelection(
         tuple(names),
@@ -119,10 +122,10 @@ def _rule(words: list[str]) -> PolicyRule:
         uid=_number(given, "user", 0, _ID_MAX),
         gid=_number(given, "group", 0, _ID_MAX),
         unmodified_ns=_age_ns(given, "unmodified"),
-        unused_ns=_age_ns(given, "unused"),
+        unused_ns=_age_ns(given, "unused") if has_age else UNIT_AGE_NS,
     )
     storage_class = "" if action == "remove" else _class(action)
-    return PolicyRule(" ".join(words), selection, storage_class, _number(given, "keep", 1, KEEP_MAX) or 0)
+    return PolicyRule(" ".join(words), selection, storage_class, keep)
 
 
 def _age_ns(given: dict[str, str], condition: str) -> int | None:

@@ -624,6 +624,19 @@ def test_a_user_sees_its_own_quotas_and_no_others(cluster: Cluster, alice: Path)
     assert run(ALICE, f"quota get @ --user {BOB.uid}", alice)[0] == ExitCode.DENIED
 
 
+@pytest.mark.full
+def test_one_command_restores_an_expired_checkpoint(cluster: Cluster, here: Path) -> None:
+    for step in "12":
+        (here / f"c{step}/sub").mkdir(parents=True)
+        for shard in ("a", "sub/b"):
+            (here / f"c{step}" / shard).write_text(shard)
+    cluster.keelfs("policy", "set", here, "remove name=c* keep=1 unmodified=0s", "--yes")
+    wait_for(lambda: cluster.keelfs("policy", "run", here) and os.listdir(here) == ["c2"], "c1 to expire")
+    cluster.keelfs("policy", "remove", here, "--yes")
+    cluster.keelfs("trash", "restore", here, "c1")
+    assert [(here / "c1" / shard).read_text() for shard in ("a", "sub/b")] == ["a", "sub/b"]
+
+
 def test_a_policy_is_previewed_and_users_see_only_their_expiring_files(cluster: Cluster, here: Path) -> None:
     def policy(*arguments: object) -> Any:
         return json.loads(cluster.keelfs("policy", *arguments, "--json").stdout)
@@ -632,10 +645,14 @@ def test_a_policy_is_previewed_and_users_see_only_their_expiring_files(cluster: 
     alice, _ = make_home(here / "alice", ALICE), make_home(here / "bob", BOB)
     for name in ("c1", "c2"):
         (alice / name).write_bytes(b"x")
-    rules = ["remove", "unmodified=3d", "remove", "name=c*", "keep=1", "user=root"]
+    rules = ["remove", "unmodified=3d", "remove", "name=c*", "keep=1", "unmodified=0s", "user=root"]
     unconfirmed = cluster.keelfs("policy", "set", here, *rules, check=False)
     assert (unconfirmed.returncode, "alice/c1" in unconfirmed.stdout, policy("show", here)) == (1, True, None)
-    assert policy("set", here, *rules, "--yes")["due"][1] == {"rule": "remove name=c* keep=1 user=0", "files": 1, "bytes": 1}
+    assert policy("set", here, *rules, "--yes")["due"][1] == {
+        "rule": "remove name=c* keep=1 unmodified=0s user=0",
+        "files": 1,
+        "bytes": 1,
+    }
     assert "unmodified=3d" in ok(ALICE, "policy show @/set/secret", alice)
     listed = keelfs_as(BOB, "policy", "expiring", str(here), "--json")
     assert "leaves out 1 directory that you may not read" in listed.stderr

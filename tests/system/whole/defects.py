@@ -73,11 +73,11 @@ def ignores_reads() -> None:
 
 def keeps_one_more() -> None:
     """Rules with `keep=N` keep N + 1 entries."""
-    from keelfs.core.lifecycle import due
+    from keelfs.core.lifecycle import series
 
-    original = due._Newest
+    original = series._Newest
 
-    defects.patch(due, _Newest=lambda keep: original(keep + 1))
+    defects.patch(series, _Newest=lambda keep: original(keep + 1))
 
 
 OWN: Final = {

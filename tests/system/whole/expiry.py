@@ -62,7 +62,7 @@ class Policy:
 
     def words(self, ages: Ages) -> list[str]:
         by_age = ["remove", *self.aged.words(ages)] if self.aged else []
-        return by_age + ["remove", f"name={CHECKPOINTS}", f"keep={self.keep}"] * bool(self.keep)
+        return by_age + ["remove", f"name={CHECKPOINTS}", f"keep={self.keep}", "unmodified=0s"] * bool(self.keep)
 
 
 def is_real_directory(path: Path) -> bool:
@@ -82,6 +82,11 @@ def arrival(checkpoint: Path | Place) -> int:
     return int(checkpoint.name.rpartition("-")[2])
 
 
+def saving_order(checkpoint: Path | Place) -> tuple[int, int]:
+    """When the verbs save a checkpoint again before a pass. Some come late, as those of a job that has rewound."""
+    return arrival(checkpoint) + 3 * (arrival(checkpoint) % 5 == 4), arrival(checkpoint)
+
+
 def eras_of(model: Model, file: Place) -> list[int]:
     """The era of a file's last change, followed by those in which directories above it have moved."""
     ages = model.ages
@@ -94,9 +99,6 @@ def verdicts(model: Model, policies: Sequence[Policy]) -> dict[Place, str]:
     found: dict[Place, str] = {}
     for policy in policies:
         found |= _verdicts(model, policy, {one.directory for one in policies})
-    for place in (one for one, verdict in found.items() if verdict in EXPIRING):
-        if any(other.parent == place and verdict not in EXPIRING for other, verdict in found.items()):
-            found[place] = "not empty"
     return found
 
 
@@ -105,11 +107,10 @@ def _verdicts(model: Model, policy: Policy, with_policies: set[Place]) -> Iterat
     for place in entries(model, policy.directory):
         way = [one for one in (*reversed(place.parents), place) if policy.directory in one.parents]
         checkpoint = next((one for one in way if policy.keep and one.match(CHECKPOINTS)), None)
-        owners = {0, *((model.top / one).lstat().st_uid for one in (place, place.parent))}
         if checkpoint and not _is_superseded(model, checkpoint, policy.keep):
             verdict = "among the newest"
-        elif checkpoint and (model.top / checkpoint).lstat().st_uid in owners:
-            verdict = SUPERSEDED
+        elif checkpoint:
+            verdict = _obstacle_in(model, checkpoint, held) or SUPERSEDED
         elif policy.aged and not is_real_directory(model.top / place) and policy.aged.select(model.top / place):
             verdict = _by_age(model, place, policy.aged)
         else:
@@ -134,20 +135,37 @@ def _by_age(model: Model, file: Place, rule: Conditions) -> str:
     return UNUSED if rule.unused else OLD
 
 
-def _is_superseded(model: Model, place: Place, keep: int) -> bool:
-    """The verbs set mtimes that are before any creation, so the order by creation is that by mtime."""
+def unit_of(model: Model, checkpoint: Place) -> list[Place]:
+    return [*(entries(model, checkpoint) if is_real_directory(model.top / checkpoint) else ()), checkpoint]
 
-    def by_mtime(one: Path) -> tuple[int, int]:
-        return one.lstat().st_mtime_ns, arrival(one)
+
+def _obstacle_in(model: Model, checkpoint: Place, held: set[int]) -> str:
+    """Why a superseded checkpoint stays whole; empty if it does not."""
+    for path in (model.top / place for place in unit_of(model, checkpoint)):
+        if (model.top / checkpoint).lstat().st_uid not in (0, path.lstat().st_uid, path.parent.lstat().st_uid):
+            return "a neighbour's files"
+        if model.ages.of(path).policy:
+            return "a nearer policy"
+        if path.lstat().st_ino in held:
+            return "open"
+    return ""
+
+
+def _is_superseded(model: Model, place: Place, keep: int) -> bool:
+    """The verbs have saved all checkpoints again, so all orders agree. Their links name none."""
+
+    def data_files(checkpoint: Path) -> list[Path]:
+        paths = (model.top / part for part in unit_of(model, place.parent / checkpoint.name))
+        return [part for part in paths if is_regular(part) and part.stat().st_size]
+
+    def parts(checkpoint: Path) -> int:
+        return len({file.stat().st_ino for file in data_files(checkpoint) if len(file.relative_to(checkpoint).parts) <= 2})
 
     path = model.top / place
-    siblings = [one for one in path.parent.iterdir() if one.match(CHECKPOINTS)]
-    rivals = [one for one in siblings if one.lstat().st_uid == path.lstat().st_uid and _has_data(one)]
-    return not path.is_symlink() and all(sum(rank(one) > rank(path) for one in rivals) >= keep for rank in (by_mtime, arrival))
-
-
-def _has_data(path: Path) -> bool:
-    return any(map(_has_data, path.iterdir())) if is_real_directory(path) else is_regular(path) and path.stat().st_size > 0
+    siblings = path.parent.glob(path.name.rpartition("-")[0] + "-*")
+    series = [other for other in siblings if other.lstat().st_uid == path.lstat().st_uid and data_files(other)]
+    newer = [other for other in series if saving_order(other) > saving_order(path) and parts(other) >= parts(path)]
+    return (is_regular(path) or is_real_directory(path)) and len(newer) >= keep and path != max(series, key=arrival)
 
 
 def remove(model: Model, place: Place) -> None:

@@ -1,4 +1,4 @@
-"""The verbs must keep what the model of keep=N assumes: the numbers in the names tell the arrival, and all mtimes are set."""
+"""The verbs must keep what the model of keep=N assumes: the numbers in the names tell the order of the last changes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def an_earlier_entry_of_the_directory_becomes_one(step: Step) -> None:
 
 
 def both_have_shards_with_two_names(step: Step) -> None:
-    old, *_, new = (policies.checkpoint_name(step, AREA) for _ in range(11))  # further apart than their mtimes stray
+    old, *_, new = (policies.checkpoint_name(step, AREA) for _ in range(11))  # further apart than the order of saving strays
     step.call(os.mkdir, old, user=ROOT)
     step.call(os.chown, created_first := AREAS[1] / "start", ROOT, ROOT, user=ROOT)
     files.move(step, created_first, new, ROOT)
@@ -48,6 +48,8 @@ def both_have_shards_with_two_names(step: Step) -> None:
 
 
 def keep_one(step: Step) -> None:
+    for path in list((step.model.top / AREA).glob("ckpt-y-*")):  # one series
+        files.move(step, AREA / path.name, AREA / path.name.replace("y", "x"), ROOT)
     policies.enforce(step, [Policy(AREA, keep=1)])
     assert len(list((step.top / AREA).glob(CHECKPOINTS))) == 1
 

@@ -22,7 +22,7 @@ from tests.system.whole.expiry import CHECKPOINTS, EXPIRING, Conditions, Policy,
 from tests.system.whole.model import AREAS, VOLUMES, Model, Place, is_directory, volume_of
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, USER, Skip, Step
-from tests.system.whole.tree import SET_TIMES_END_NS, require_equal
+from tests.system.whole.tree import require_equal
 from tests.system.whole.verbs import faults, files, upkeep
 from tests.system.whole.world import MOUNTS, RECOVERY_S
 
@@ -36,8 +36,8 @@ _JUMP_NS: Final = 30 * DAY_NS
 
 
 def checkpoint_name(step: Step, directory: Place) -> Place:
-    """The letter keeps the order of the names apart from that of their arrival."""
-    return directory / f"ckpt-{step.pick('xyz')}-{next(step.model.arrivals)}"
+    """The letter tells two series apart."""
+    return directory / f"ckpt-{step.pick('xxxxxy')}-{next(step.model.arrivals)}"
 
 
 def _checkpoints(model: Model, directory: Place) -> list[Place]:
@@ -189,18 +189,20 @@ def _policies(step: Step) -> list[Policy]:
     return policies
 
 
-def _make_comparable(step: Step, checkpoint: Place) -> None:
-    """Remove what the model cannot judge: which of a file's names counts, whether holes and attributes take space, and the
-    order of mtimes that came from a clock."""
-    path = step.model.top / checkpoint
-    if is_regular(path) and sum(is_regular(one) and one.samefile(path) for one in path.parent.glob(CHECKPOINTS)) > 1:
-        step.call(os.unlink, checkpoint, user=ROOT)
-        return
-    inside = [one for one in path.rglob("*") if not one.is_dir()] if path.is_dir() else []
-    if inside and not any(is_regular(one) and any(one.read_bytes()) for one in inside):
-        step.call(files.replace, checkpoint / f"data{step.number}", b"data", user=ROOT)
-    if path.lstat().st_mtime_ns >= SET_TIMES_END_NS:
-        step.call(files.utime, checkpoint, (expiry.arrival(checkpoint) + step.pick([0, 0, 3, 9])) * 10**9, user=ROOT)
+def _save_again(step: Step, checkpoint: Place) -> None:
+    """Write all files of a checkpoint in place, and renew all its times. Remove the names of files that have others, because
+    a write to them would count for several checkpoints."""
+
+    def rewrite(path: Path) -> None:
+        if is_regular(path) and path.stat().st_size:
+            with path.open("r+b", buffering=0) as file:
+                file.write(b"!")
+                os.fsync(file.fileno())
+        os.utime(path, follow_symlinks=False)
+
+    for place in expiry.unit_of(step.model, checkpoint):
+        is_linked = not is_real_directory(path := step.model.top / place) and path.lstat().st_nlink > 1
+        step.call(os.unlink if is_linked else rewrite, place, user=ROOT)
 
 
 @verb(Kind.COMMAND, weight=6)
@@ -246,8 +248,9 @@ def expire_unread(step: Step) -> None:
 def enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> None:
     """Set policies, run them, and remove them. Require that exactly the model's entries have gone to the trash."""
     model, outer = step.model, policies[0].directory
-    for place in _checkpoints(model, outer) if any(one.keep for one in policies) else ():
-        _make_comparable(step, place)
+    checkpoints = set(_checkpoints(model, outer) if any(one.keep for one in policies) else ())
+    for place in sorted((place for place in checkpoints if checkpoints.isdisjoint(place.parents)), key=expiry.saving_order):
+        _save_again(step, place)
     verdicts, volume = expiry.verdicts(model, policies), volume_of(outer)
     due = {place: (step.top / place).lstat().st_ino for place, verdict in verdicts.items() if verdict in EXPIRING}
     step.world.sync([step.mount])
@@ -264,10 +267,16 @@ def enforce(step: Step, policies: list[Policy], *, fails_over: bool = False) -> 
     assert not lost, f"these have expired, but had a reason to stay: {lost}"
     _count(step, verdicts)
     trash = {int(one.name.split("-")[1]): one for one in (step.top / VOLUMES[volume] / ".trash").glob("*/*/*")}
+    for place, ino in reversed(due.items()):  # a part of a checkpoint is an entry of its own only if its owner has a quota
+        if place.parent in due and due[place.parent] in trash:
+            trash.setdefault(ino, trash[due[place.parent]] / place.name)
     for place, ino in due.items():
         if (entry := model.tree(place)["."]).links == 1:
             assert ino in trash, f"{place} has expired, but is not in the trash"
-            require_equal(trash[ino], {".": entry if stat.S_ISDIR(entry.mode) else replace(entry, links=0)})
+            if stat.S_ISDIR(entry.mode):
+                assert trash[ino].lstat().st_ino == ino
+            else:
+                require_equal(trash[ino], {".": replace(entry, links=int(trash[ino].name == place.name))})
         expiry.remove(model, place)
     for top in VOLUMES.values():
         step.compare(top)

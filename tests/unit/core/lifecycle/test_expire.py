@@ -117,21 +117,52 @@ CHECKPOINT_CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
     "newer renamed": moving("s/c2", "s/broken"),
     "older renamed": moving("s/c1", "s/best"),
     "older added to": lambda w: e.MkDir(*w.place("s/c1/more"), 0o755, 0, ROOT),
+    "newer loses a shard": lambda w: e.Unlink(*w.place("s/c2/sub/g"), ROOT),
+    "older written deep inside": lambda w: e.Fallocate(w.resolve("s/c1/sub/g"), 0, 0, 9, ROOT),
+    "older read": lambda w: e.NoteReads((), 0, (w.resolve("s/c1/sub/g"),)),
+    "older accessed": lambda w: e.NoteReads((w.resolve("s/c1/sub/g"),), w.now_ns, ()),
+    "older made immutable": lambda w: e.SetFlags(w.resolve("s/c1/sub/g"), IMMUTABLE, ROOT),
+    "older linked to": lambda w: e.SymLink(*w.place("s/best"), b"c1", ROOT),
+    "moved with its policy": moving("s", "home/s"),
 }
+CHECKPOINTS = [f"s/c{step}/{name}" for step in "12" for name in ("", "f", "sub/", "sub/g")]
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("policy", [KEEP, f"{PURGE}; {KEEP}"])
+@pytest.mark.parametrize("policy", [KEEP, pytest.param(f"{PURGE}; {KEEP}", marks=pytest.mark.full)])
 @pytest.mark.parametrize("change", ["", *CHECKPOINT_CHANGES])
 def test_a_checkpoint_expires_only_while_it_is_superseded(world: Scratch, policy: str, change: str) -> None:
     world.errnos(*world.proposals())
-    world.make("s/c1/", "s/c1/f", "s/c2/", "s/c2/f")
+    world.make(*CHECKPOINTS)
     world.set("s", policy)
     world.wait(31)
     if change:
-        assert world.errnos(CHECKPOINT_CHANGES[change](world), *world.proposals()) == [0, errno.ESTALE, errno.ESTALE]
+        assert world.errnos(CHECKPOINT_CHANGES[change](world), *world.proposals()) == [0, errno.ESTALE]
     else:
-        assert world.errnos(*world.proposals()[1:], *world.proposals()) == [errno.ENOTEMPTY, 0, 0]
+        assert world.errnos(*world.proposals()) == [0]
+
+
+OBSTACLES: dict[str, tuple[Callable[[Scratch], e.Op], int]] = {
+    "immutable": (lambda w: e.SetFlags(w.resolve("s/c1/sub/g"), IMMUTABLE, ROOT), errno.EPERM),
+    "junction": (lambda w: e.SetJunction(*w.place("s/c1/sub/j"), "other"), errno.EPERM),
+    "policy": (lambda w: e.SetPolicy(w.resolve("s/c1/sub"), "exempt"), errno.EPERM),
+    "a neighbour's files": (moving("home/private", "s/c1/private"), errno.EPERM),
+    "no trash": (lambda w: e.SetVolume(w.volume, '{"trash_days": 0}'), errno.ENOTSUP),
+    "budget": (lambda w: e.SetQuota(w.volume, e.QUOTA_USER, 7, Limits(1 << 30, 0, 0, 0, 0, 4096, 0)), errno.EFBIG),
+    "a guest's budget": (lambda w: e.SetQuota(w.volume, e.QUOTA_USER, 8, Limits(1 << 30, 0, 0, 0, 0, 1, 0)), errno.EFBIG),
+    "a quota inside is none": (lambda w: e.SetQuota(w.volume, 0, w.resolve("s/c1/sub"), Limits(1 << 30, 0, 0, 0, 0, 0, 0)), 0),
+}
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+def test_an_obstacle_to_any_part_keeps_the_whole_checkpoint(world: Scratch, obstacle: str) -> None:
+    world.errnos(*world.proposals())
+    world.make(*CHECKPOINTS, uid=7)
+    world.make("home/private/", "home/private/thesis", "s/c1/note", uid=8)
+    world.set("s", f"{PURGE}; remove name=c1 keep=0 unused=1d; remove name=c2 keep=1")
+    change, refusal = OBSTACLES[obstacle]
+    assert world.errnos(change(world)) == [0]
+    world.wait(31)
+    assert world.errnos(*world.proposals()) == [refusal]
 
 
 @pytest.mark.parametrize("path", ["s/d", "s/d/f"])

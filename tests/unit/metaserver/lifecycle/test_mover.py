@@ -280,10 +280,24 @@ async def test_a_checkpoint_is_archived_only_while_it_is_superseded(
     tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, removed: str, copies: int
 ) -> None:
     async with running(tmp_path, s3) as site:
+        await site.files.rename("d/f", "d/f1")
         for path in ("d/f2", "d/log"):
             await site.files.write_bytes(path, b"x")
-        async with planned(site, "move=GLACIER name=f* keep=1", monkeypatch):
+        async with planned(site, "move=GLACIER name=f* keep=1 unmodified=0s", monkeypatch):
             await site.files.remove(removed)
+        assert len(s3.bucket.copies) == copies
+
+
+@pytest.mark.parametrize(("written", "copies"), [("d/c1/index", 0), ("d/log", 2)])
+async def test_no_shard_is_archived_after_another_has_changed(
+    tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch, written: str, copies: int
+) -> None:
+    async with running(tmp_path, s3) as site:
+        await site.files.mkdir("d/c1")
+        await site.files.rename("d/f", "d/c1/f")
+        await site.files.write_bytes("d/c1/index", b"x")
+        async with planned(site, "move=GLACIER name=c* keep=0 unmodified=0s", monkeypatch):
+            await site.files.write_bytes(written, b"again")
         assert len(s3.bucket.copies) == copies
 
 

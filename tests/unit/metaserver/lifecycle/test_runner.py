@@ -1,4 +1,4 @@
-"""The leader runs policies beside mounts. The rule keep=1 needs no clock."""
+"""The leader runs policies beside mounts. Their rule needs no clock."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ import pytest
 
 from keelfs.admin.volume import relocation
 from keelfs.base import paced
-from keelfs.core import invariants, reads
+from keelfs.core import entry as ops
+from keelfs.core import invariants, keys, reads
 from keelfs.core.inode.xattrs import POLICY
 from keelfs.core.lifecycle import due
+from keelfs.core.model import Limits
+from keelfs.core.space import quotas
 from keelfs.metaserver.lifecycle import expiry, runner
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import answer, close
@@ -26,7 +29,7 @@ from tests.unit.client.lease_scene import scene
 from tests.unit.metaserver.admin_calls import changes, line, outcome_of
 from tests.unit.metaserver.fake_cluster import cluster
 
-KEEP = "remove name=c* keep=1"
+KEEP = "remove name=c* keep=1 unmodified=0s"
 
 
 async def ask(harness, method, **fields):
@@ -66,13 +69,15 @@ def is_expired(harness, ino):
 
 @pytest.fixture
 async def both(tmp_path):
-    """Mount `one` has made d/c1/f and d/c2/f under its leases."""
+    """Mount `one` has made the checkpoints d/c1 and d/c2 under its leases."""
     async with scene(tmp_path, trash_days=1) as made:
         await set_policy(made.harness)
         await made.one.mkdir("d")
         for name in ("d/c1", "d/c2"):
             await made.one.mkdir(name)
             await made.one.write(f"{name}/f", b"data")
+            await made.one.mkdir(f"{name}/sub")
+            await made.one.write(f"{name}/sub/g", b"data")
         assert await made.one.holds("d/c1")
         yield made
 
@@ -80,30 +85,75 @@ async def both(tmp_path):
 async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both):
     ino = await both.one.ino("d/c1/f")
     opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
-    assert await run(both.harness) == (0, {"open": 1, "not_empty": 1})
+    assert await run(both.harness) == (0, {"open": 1})
     await close(both.one.fs, ino, opened.fh)
     await until(lambda: not both.harness.server.leader_state.tables.open_files.held(ino))
     assert await both.two.find("d/c1")
-    assert await run(both.harness) == (2, {})
+    assert await run(both.harness) == (1, {})
     await until(lambda: not both.harness.server.leader_state.tables.acknowledgements.unfinished)
     for mount in (both.one, both.two):
         await mount.meta.read(pb.Request(getattr=pb.GetAttr(ino=mount.fs.root)))  # it follows the invalidations
         assert await mount.find("d/c1") is None
     async with line(both.harness) as call:
         told = [(one.path, json.loads(one.details_json)) for one in await changes(call, volume="vol") if one.op == "expire"]
-    assert told == [(b"/d/c1/f", {"rule": KEEP}), (b"/d/c1", {"rule": KEEP})]
+    assert told == [(b"/d/c1", {"rule": KEEP})]
 
 
-async def test_a_change_that_is_still_in_a_journal_saves_a_checkpoint(both, monkeypatch):
+@pytest.mark.parametrize("path", ["d/c2/f", "d/c1/sub/g"])
+async def test_a_change_that_is_still_in_a_journal_saves_a_checkpoint(both, monkeypatch, path):
     remove = expiry.Expirer.remove
 
     async def after_a_change(*arguments):
         monkeypatch.undo()
-        await both.one.unlink("d/c2/f")
+        await both.one.unlink(path)
         await remove(*arguments)
 
     monkeypatch.setattr(expiry.Expirer, "remove", after_a_change)
-    assert await run(both.harness) == (0, {"changed": 1, "not_empty": 1})
+    assert await run(both.harness) == (0, {"changed": 1})
+
+
+async def test_a_cached_open_of_one_shard_saves_a_checkpoint(both):
+    ino, held = await both.two.ino("d/c1/sub/g"), both.harness.server.leader_state.tables.open_files.held
+    await both.two.read("d/c1/sub/g")
+    await until(lambda: not held(ino))
+    both.two.fs.cache.late_holds._after_s = 3600  # noqa: SLF001
+    await answer(both.two.fs.io.open(ino, os.O_RDONLY, USER))
+    assert not held(ino)
+    assert await run(both.harness) == (0, {"open": 1})
+
+
+async def test_a_reader_between_two_shards_saves_a_checkpoint_before_it_reports_its_read(tmp_path, monkeypatch):
+    async with serving(tmp_path) as harness:
+        read, _, _ = await checkpoints(harness, count=3)
+        await set_policy(harness, b"d", "remove name=c* keep=1")
+        assert await run(harness, b"d") == (0, {})
+        resources = type(harness.server.leader_state.background.mover.resources)
+        cutoffs, peer = resources.cutoffs, await harness.peer()
+        monkeypatch.setattr(resources, "cutoffs", lambda *arguments: cutoffs(*arguments).later(3601 * 10**9))
+        await peer.read(open=pb.Open(ino=read))
+        await peer.send(pb.ClientFrame(released=[read]))
+        await until(lambda: not harness.server.leader_state.tables.open_files.held(read))
+        assert await run(harness, b"d") == (1, {"open": 1})
+
+
+async def test_a_removed_checkpoint_frees_its_owners_quota(both):
+    store = both.harness.server.store
+    top = reads.getattr(store, await both.two.ino("d/c2/sub/g"))
+    await both.harness.server.leader_state.writes.call(
+        ops.SetQuota(top.volume, ops.QUOTA_USER, top.uid, Limits(1 << 30, 0, 0, 0, 0, 0, 0))
+    )
+    assert await run(both.harness) == (1, {})
+    assert quotas.of_owner(store, top.volume, keys.USER, top.uid).files == 2
+
+
+async def test_a_refusal_shows_in_the_preview_the_last_pass_and_the_status(both):
+    await both.one.write("d/c1.json", b"sidecar")
+    assert await run(both.harness) == (0, {"refused": 2})
+    (info,) = (await ask(both.harness, "ListPolicies", volume="vol")).policies
+    async with line(both.harness) as call:
+        pages = await outcome_of(call.start("Admin.PreviewPolicy", volume="vol", policy=KEEP))
+    assert [entry.path for entry in (*info.last_pass.refused, *pages[-1].refused)] == [b"/d/c1"] * 2
+    assert "whole checkpoints" in (await ask(both.harness, "Status")).policies_failing[0]
 
 
 async def test_files_stay_while_their_leaseholder_is_unreachable(both):
@@ -113,7 +163,7 @@ async def test_files_stay_while_their_leaseholder_is_unreachable(both):
     async with both.away():
         state.leases._revoke(lease.session, pb.Recall.EVERYTHING)  # noqa: SLF001
         await state.background.policies.run_now(lease.volume, {top})
-        assert state.background.policies.last_pass(lease.volume, top).skipped == {"open": 1, "not_empty": 1}
+        assert state.background.policies.last_pass(lease.volume, top).skipped == {"open": 1}
 
 
 @pytest.mark.full
@@ -126,7 +176,7 @@ async def test_mounts_learn_of_a_policy_and_remove_its_directory_under_a_lease(b
     await both.one.take("d")
     await both.one.take("d/e")
     await answer(both.one.fs.names.rmdir(*await both.one.place("d/e"), USER))
-    assert await run(both.harness) == (2, {})
+    assert await run(both.harness) == (1, {})
 
 
 @pytest.mark.full

@@ -1,0 +1,161 @@
+"""Finds the units of one directory that a rule with keep=N no longer keeps.
+
+Rules
+ - A *series* is the units of one owner whose names differ only in their *step*, a number. Each series keeps N. So neither a
+   neighbour, another job nor `ckpt-9.tmp` displaces a checkpoint.
+ - Units with the same step may be parts of one checkpoint. The rule refuses them.
+ - A unit is *superseded* if N others are newer in each of three orders: by the latest ctime in them, by the latest mtime, and
+   by the log's order of the writes to their largest files. A chmod or a restore misleads the first, a wrong clock or a note
+   that is added to an old checkpoint the first two, and `cp -a` all but the second.
+ - Only units with data, and with at least as many parts, count as newer: a job that crashes as it saves leaves fewer. One of
+   the newer units must have stopped changing.
+ - The highest step stays, because jobs resume from it, and `cp -r` misleads all three orders.
+"""
+
+from __future__ import annotations
+
+import enum
+import heapq
+import math
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from keelfs.core.inode import ancestors
+from keelfs.core.lifecycle import units
+from keelfs.core.lifecycle.clock import Cutoffs
+from keelfs.core.lifecycle.rules import UNIT_AGE_NS, PolicyRule
+from keelfs.core.lifecycle.units import Unit
+from keelfs.core.lifecycle.walk import WalkedEntry
+
+#: The units and link targets of a directory are compared in memory.
+NAMES_MAX: Final = 50_000
+
+_NAMED_STEP: Final = re.compile(rb"(?:step|iter|iteration)[=_-]?(\d+)", re.IGNORECASE)
+_DATE: Final = rb"20\d\d-?(?:0[1-9]|1[0-2])-?[0-3]\d(?:[T_-](?:\d{6}|\d\d(?:[-:]\d\d){1,2}))?(?!\d)"
+#: The group is empty for the number of a shard or a job.
+_NUMBER: Final = re.compile(rb"(?:rank|shard|part|job|seed|fold)[=_-]?\d+|\d+-of-\d+|(%b|\d+)" % _DATE, re.IGNORECASE)
+#: Numbers that change with the step.
+_PROGRESS: Final = re.compile(rb"(epoch|loss|acc|accuracy|samples)[=_-]?\d+(?:\.\d+)?", re.IGNORECASE)
+#: Marks another copy of a checkpoint, as opposed to a part of it.
+_COPY: Final = re.compile(rb"(?<![a-z])(?:best|last|latest|final|tmp|temp|partial|incomplete)(?![a-z])", re.IGNORECASE)
+
+
+class Refusal(enum.StrEnum):
+    """Why a rule cannot judge an entry. Commands print these values."""
+
+    SAME_STEP = (
+        "another entry has the same number, so both may be parts of one checkpoint; "
+        "give each checkpoint and each job its own directory, or narrow name="
+    )
+    NO_SERIES = (
+        "the matching names differ in more than one number, so they may be unrelated; number them alike, or narrow name="
+    )
+    TOO_LARGE = f"it has more than {units.ENTRIES_MAX} entries, too many to check at once; use `keelfs file remove`"
+    TOO_MANY = f"its directory has more than {NAMES_MAX} matching names and link targets; remove some, or narrow name="
+
+
+OnRefusal = Callable[[WalkedEntry, Refusal], None]
+
+
+class Superseded(NamedTuple):
+    """A unit, and the entries without which the rule would keep it."""
+
+    unit: Unit
+    newer: tuple[WalkedEntry, ...]  # many units share this tuple
+
+
+class _Name(NamedTuple):
+    series: bytes
+    step: int  # -1: it has none
+    copy: bytes
+
+
+def superseded(
+    candidates: Sequence[Unit], rule: PolicyRule, cutoffs: Cutoffs, on_refusal: OnRefusal
+) -> Iterator[Superseded | None]:
+    """Yield those of a directory's units that the rule does not keep, at any age. None is a place to pause."""
+    names, steps = dict[Unit, _Name](), Counter[tuple[int, int, bytes]]()
+    for unit in candidates:
+        name = names[unit] = _parse(unit.top.name, rule.selection.names)
+        steps[unit.top.inode.uid, name.step, name.copy] += name.step >= 0
+        yield None
+    all_series = defaultdict[tuple[int, bytes], list[Unit]](list)
+    for unit, name in names.items():
+        if unit.entries > units.ENTRIES_MAX:
+            on_refusal(unit.top, Refusal.TOO_LARGE)
+        elif steps[unit.top.inode.uid, name.step, name.copy] > 1:
+            on_refusal(unit.top, Refusal.SAME_STEP)
+        elif rule.keep:
+            all_series[unit.top.inode.uid, name.series].append(unit)
+        else:
+            yield Superseded(unit, ())
+        yield None
+    keep, unrelated = rule.keep or 0, defaultdict[int, list[Unit]](list)
+    age_ns = min(UNIT_AGE_NS, max(rule.selection.unused_ns or 0, rule.selection.unmodified_ns or 0))
+    settled_ns = cutoffs.before(age_ns) if age_ns else math.inf
+    for (uid, _), members in all_series.items():
+        if len(members) == 1 and not names[members[0]].copy:
+            unrelated[uid] += members
+        highest = max(members, key=lambda unit: (unit.size > 0, names[unit].step))
+        yield from _rank(members, highest, keep, settled_ns)
+    for unit in (unit for members in unrelated.values() if len(members) > keep for unit in members):
+        on_refusal(unit.top, Refusal.NO_SERIES)
+        yield None
+
+
+def _parse(name: bytes, patterns: Sequence[bytes]) -> _Name:
+    """Find the step in a name: the number that is called so, or else the first one after the fixed start of the pattern."""
+    starts = (re.split(rb"[*?\[]", pattern)[0].rstrip(b"0123456789") for pattern in patterns)
+    fixed = max((len(start) for start in starts if name.startswith(start)), default=0)
+    numbers = (number for kind in (_NAMED_STEP, _NUMBER) for number in kind.finditer(name) if number.end(1) > fixed)
+    copy = b"".join(_COPY.findall(name))
+    if (step := next(numbers, None)) is None:
+        return _Name(name, -1, copy)
+    series = _PROGRESS.sub(rb"\1", name[: step.start(1)] + b"/" + name[step.end(1) :])
+    return _Name(series, int(re.sub(rb"\D", b"", step[1])), copy)
+
+
+def _rank(members: list[Unit], highest: Unit, keep: int, settled_ns: float) -> Iterator[Superseded | None]:
+    """Yield the superseded units of a series. Those that last changed before `settled_ns` are no longer being written."""
+    by_parts = defaultdict[int, list[Unit]](list)
+    for unit in members:
+        by_parts[unit.parts].append(unit)
+    newest, settled = _Newest(keep), _Newest(1)
+    for parts in sorted(by_parts, reverse=True):
+        for unit in by_parts[parts]:
+            if unit.size:
+                newest.add(unit)
+                if unit.ctime_ns < settled_ns:
+                    settled.add(unit)
+            yield None
+        newer = tuple((newest.entries() | settled.entries()).values())
+        for unit in by_parts[parts]:
+            yield Superseded(unit, newer) if unit is not highest and newest.outrank(unit) and settled.outrank(unit) else None
+
+
+class _Newest:
+    """The newest units in each order. A file with several names counts once."""
+
+    def __init__(self, keep: int) -> None:
+        self._keep = keep
+        self._heaps: tuple[list[tuple[tuple[int, ...], WalkedEntry]], ...] = ([], [], [])
+
+    def add(self, unit: Unit) -> None:
+        inode = unit.top.inode
+        for heap, rank in zip(self._heaps, _ranks(unit), strict=True):
+            if not (ancestors.has_links(inode) and any(entry.inode.ino == inode.ino for _, entry in heap)):
+                (heapq.heappush if len(heap) < self._keep else heapq.heappushpop)(heap, (rank, unit.top))
+
+    def outrank(self, unit: Unit) -> bool:
+        return all(len(heap) == self._keep and rank < heap[0][0] for heap, rank in zip(self._heaps, _ranks(unit), strict=True))
+
+    def entries(self) -> dict[int, WalkedEntry]:
+        return {entry.cookie: entry for heap in self._heaps for _, entry in heap}
+
+
+def _ranks(unit: Unit) -> tuple[tuple[int, ...], ...]:
+    """A unit's rank in each order. The cookie breaks ties."""
+    cookie = unit.top.cookie
+    return (unit.ctime_ns, cookie), (unit.mtime_ns, cookie), (*unit.largest[1:], cookie)

@@ -1,0 +1,93 @@
+"""Measures a *unit*: an entry that a rule with keep=N matches, with everything below it. The rule takes all of it or none."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.inode.inode_flags import JUNCTION, PRIVILEGED
+from keelfs.core.lifecycle import walk
+from keelfs.core.lifecycle.clock import Cutoffs
+from keelfs.core.lifecycle.selection import FileSelection
+from keelfs.core.lifecycle.uses import UseMap
+from keelfs.core.lifecycle.walk import WalkedEntry
+from keelfs.core.model import Inode
+from keelfs.core.txn import ReadTxn
+
+#: One operation checks all entries of a unit again, and requests wait meanwhile.
+ENTRIES_MAX: Final = 10_000
+
+
+class Unit:
+    """What `survey` has found at and below the entry `top`."""
+
+    def __init__(self, top: WalkedEntry) -> None:
+        self.top: Final = top
+        self.entries = self.size = 0
+        #: The files with data in its first two levels. Further down, their number varies even among complete checkpoints.
+        self.parts = 0
+        self.ctime_ns, self.mtime_ns, self.read_ns = top.inode.ctime_ns, top.inode.mtime_ns, 0  # the latest ones
+        self.largest = (0, 0, 0)  # the size, data version and mtime of its largest file
+        self.owners: Final = set[tuple[int, int]]()
+        self.is_protected = False  # something in it must not be removed
+        self.digest = b""  # differs after any change or recorded read
+
+    def survey(self, txn: ReadTxn, wall_ns: int, entries_max: int) -> Iterator[WalkedEntry]:
+        """Measure the unit, and yield each entry, after which the caller may pause. Stops once it exceeds `entries_max`."""
+        top, uses = self.top.inode, UseMap(txn, self.top.inode.volume)
+        digest, parts = hashlib.sha256(b"%d" % self.top.directory.moved_ns), set[int]()
+        levels: list[Iterator[WalkedEntry]] = [iter([self.top])]
+        while levels and self.entries <= entries_max:
+            if (entry := next(levels[-1], None)) is None:
+                levels.pop()
+                continue
+            inode, read_ns = entry.inode, 0
+            if inode.is_dir:
+                self.is_protected |= txn.get(keys.policy(top.volume, inode.ino)) is not None
+                if (inside := walk.enter(txn, entry)) is not None:
+                    levels.append(walk.entries(txn, inside))
+            if inode.is_reg:
+                # An access time arrives within a second, and the use map can take a minute.
+                read_ns = max(uses.read_ns(inode.ino), inode.atime_ns if inode.atime_ns <= wall_ns else 0)
+                self.size += inode.size
+                self.largest = max(self.largest, (inode.size, inode.data_version, inode.mtime_ns))
+                if inode.size and len(levels) <= 3:
+                    parts.add(inode.ino)
+            self.entries += 1
+            self.ctime_ns, self.mtime_ns = max(self.ctime_ns, inode.ctime_ns), max(self.mtime_ns, inode.mtime_ns)
+            self.read_ns = max(self.read_ns, read_ns)
+            self.owners.add((inode.uid, inode.gid))
+            self.is_protected |= bool(inode.flags & (PRIVILEGED | JUNCTION)) or not belongs_to(entry, top.uid)
+            digest.update(b"%d %d %d %d %b/" % (inode.ino, inode.ctime_ns, inode.data_version, read_ns, entry.name))
+            yield entry
+        self.parts, self.digest = len(parts), digest.digest()[:16]
+
+    @property
+    def modified_ns(self) -> int:
+        return max(self.ctime_ns, self.top.directory.moved_ns)
+
+    def is_old(self, wanted: FileSelection, cutoffs: Cutoffs) -> bool:
+        """Whether everything in the unit has the ages that a rule asks for. unmodified=0s asks for none, whatever the clock."""
+        ages = (wanted.unmodified_ns or None, self.modified_ns), (wanted.unused_ns, max(self.modified_ns, self.read_ns))
+        return all(age_ns is None or stamp_ns < cutoffs.before(age_ns) for age_ns, stamp_ns in ages)
+
+
+def belongs_to(entry: WalkedEntry, uid: int) -> bool:
+    """Whether this user is root, or owns the entry or its directory. Users can supersede their own directories at will, which
+    must not remove what others keep further down."""
+    return uid in (0, entry.inode.uid, entry.directory.inode.uid)
+
+
+def holds_data(txn: ReadTxn, inode: Inode, files_min: int = 1) -> bool:
+    """Whether an entry has any data, and at least so many files."""
+    if not inode.is_dir:
+        return inode.is_reg and inode.size > 0
+    value = txn.get(keys.tree(inode.ino))
+    return value is not None and (account := codec.decode_account(value)).files >= max(files_min, 1) and account.bytes > 0
+
+
+def names_in_link(txn: ReadTxn, ino: int) -> list[bytes]:
+    """The names in the target of a symbolic link. The servers cannot resolve it, because they do not know the mountpoint."""
+    return [name for name in (txn.get(keys.symlink(ino)) or b"").split(b"/") if name not in (b"", b".")]

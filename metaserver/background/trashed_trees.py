@@ -1,0 +1,69 @@
+"""Frees the quotas of users and groups after a whole tree has moved to the trash."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final
+
+from keelfs.core import entry as ops
+from keelfs.core import keys, reads
+from keelfs.core.errors import FsError
+from keelfs.core.footprint import find
+from keelfs.core.inode.inode_flags import TRASHED
+from keelfs.core.model import Ino
+from keelfs.core.reads import ListingEntry
+from keelfs.core.space import quotas
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.writes import Writes
+
+_SPLIT_PAGE: Final = 50
+MOVES_STEP: Final = 100
+_LEVELS_STEP: Final = 1000
+
+
+async def free_owners(txn: ReadTxn, writes: Writes, volume: int, top: int) -> None:
+    """Free the quotas of those who own the contents of a tree that has moved to the trash: each inode of a user or group with
+    limits becomes an entry of its own, deepest first. What is left after a change of leader stays charged to its owner."""
+    levels: list[tuple[int, int, ops.RemoveTree | None]] = [(top, 0, None)]  # directory, cookie, its own removal
+    steps: list[ops.RemoveTree] = []
+    while levels and (inode := find(txn, top)) is not None and inode.flags & TRASHED:
+        directory, after, own = levels.pop()
+        entries, after = listing_page(txn, directory, after, _SPLIT_PAGE) if after >= 0 else ([], -1)
+        if entries:
+            levels.append((directory, after, own))
+        elif own is not None:
+            steps.append(own)
+        for one in entries:
+            assert one.inode is not None
+            owners = ((keys.USER, one.inode.uid), (keys.GROUP, one.inode.gid))
+            is_limited = any(quotas.of_owner(txn, volume, *owner).limits is not None for owner in owners)
+            step = ops.RemoveTree(Ino(directory), one.name, False, ops.ROOT, split=True) if is_limited else None
+            if one.inode.is_dir:
+                levels.append((one.inode.ino, 0, step))
+            elif step is not None:
+                steps.append(step)
+        while steps and (len(steps) >= _SPLIT_PAGE or not levels):
+            count = moves_per_entry(txn, [one.parent for one in steps])
+            await asyncio.gather(*map(writes.call, steps[:count]))
+            del steps[:count]
+        await asyncio.sleep(0)
+
+
+def moves_per_entry(txn: ReadTxn, directories: Sequence[int]) -> int:
+    """How many of the first moves from or to these directories may share an entry. Each changes the accounts above it."""
+    levels = 0
+    for count, ino in enumerate(directories[:MOVES_STEP], 1):
+        levels += 0 if txn.get(keys.tree(ino)) is None else sum(1 for _ in quotas.above(txn, ino))
+        if levels >= _LEVELS_STEP:
+            return count
+    return min(len(directories), MOVES_STEP)
+
+
+def listing_page(txn: ReadTxn, directory: int, after: int, limit: int) -> tuple[list[ListingEntry], int]:
+    """One page of a directory's entries, and the cookie to continue after; -1 at the end."""
+    try:
+        page = reads.readdir(txn, directory, after, limit, attrs=True)
+    except FsError:
+        return [], -1
+    return page.entries, -1 if page.eof else page.entries[-1].cookie
