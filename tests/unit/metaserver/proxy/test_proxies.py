@@ -10,6 +10,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from keelfs.core import entry as ops
+from keelfs.core import reads
 from keelfs.metaserver.proxy import link
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
@@ -182,6 +184,20 @@ async def test_a_removed_file_is_kept_for_a_cached_open_at_a_proxy(site: Site) -
     assert site.leader.server.leader_state.tables.open_files.may_be_open(reader.attached.session, file)
 
 
+async def test_a_cached_open_at_a_proxy_saves_a_checkpoint_from_a_policy(site: Site) -> None:
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    state, root = site.leader.server.leader_state, reads.getattr(site.leader.server.store, author.root)
+    file = ino_of(await author.create(b"f", await author.mkdir(b"c1")))
+    await author.send(pb.ClientFrame(released=[file]))
+    await until(lambda: not state.tables.open_files.held(file))
+    await state.writes.call(ops.SetVolume(root.volume, '{"trash_days": 1}'))
+    await reader.read(getattr=pb.GetAttr(ino=file))
+    reader.holds_follow = True
+    await state.writes.call(ops.SetPolicy(root.ino, "remove name=c* keep=0 unmodified=0s"))
+    await state.background.policies.run_now(root.volume, {root.ino})
+    assert state.background.policies.last_pass(root.volume, root.ino).skipped == {"open": 1}
+
+
 async def test_a_grant_holds_at_a_proxy_and_so_does_its_revocation(site: Site) -> None:
     admin, proxy = await site.mount(site.leader), site.followers[0]
     inside, secret = await admin.mkdir(b"inside"), ino_of(await admin.create(b"secret"))
@@ -233,7 +249,9 @@ async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cach
 
 @pytest.mark.full
 async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(tmp_path, monkeypatch) -> None:
-    from keelfs.metaserver.proxy import proxied_sessions
+    from keelfs.core import entry as ops
+from keelfs.core import reads
+from keelfs.metaserver.proxy import proxied_sessions
 
     monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
     async with grown(tmp_path) as nodes:
