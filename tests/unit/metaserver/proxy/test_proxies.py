@@ -249,9 +249,7 @@ async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cach
 
 @pytest.mark.full
 async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(tmp_path, monkeypatch) -> None:
-    from keelfs.core import entry as ops
-from keelfs.core import reads
-from keelfs.metaserver.proxy import proxied_sessions
+    from keelfs.metaserver.proxy import proxied_sessions
 
     monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
     async with grown(tmp_path) as nodes:
