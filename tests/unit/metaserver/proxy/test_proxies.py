@@ -194,6 +194,7 @@ async def test_a_cached_open_at_a_proxy_saves_a_checkpoint_from_a_policy(site: S
     await reader.read(getattr=pb.GetAttr(ino=file))
     reader.holds_follow = True
     await state.writes.call(ops.SetPolicy(root.ino, "remove name=c* keep=0 unmodified=0s"))
+    state.background.orphans.end_grace()  # a new leader would wait for earlier sessions
     await state.background.policies.run_now(root.volume, {root.ino})
     assert state.background.policies.last_pass(root.volume, root.ino).skipped == {"open": 1}
 
