@@ -25,15 +25,15 @@ from keelfs.metaserver.background.trashed_trees import free_owners
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.table import LeaseTable, leasable_through
 from keelfs.metaserver.lifecycle.report import PassReport, SkipReason
+from keelfs.metaserver.replica.background_share import BackgroundShare
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.raft.answers import settle
 
-#: A batch ends at this much work (see `work_of`), which is two ordinary files. Requests wait while a batch is applied: with 32
-#: files their p99 grew nine times, and with 4 it more than doubled (`python -m bench.lifecycle`).
-BATCH_WORK: Final = 60
+#: A batch is one step. It ends at this much work (see `work_of`), which is about 64 ordinary files.
+BATCH_WORK: Final = 2048
 _REMOVAL_WORK: Final = 30
 
 #: By then, the mounts have reported a read to the use map.
@@ -66,10 +66,10 @@ class Expirer:
     open_files: OpenFiles
     orphans: Orphans
     interest: CacheInterest
+    share: BackgroundShare
 
     async def remove(self, policy: DirectoryPolicy, batch: Sequence[DueEntry], report: PassReport) -> None:
         """Remove these entries of one volume, and count the outcomes. Raises FsError and ReplicationError."""
-        await self.resources.pressure.wait_for_capacity()
         if not (batch := self._removable(batch, report)):
             return
         volume = batch[0].entry.inode.volume
@@ -86,8 +86,12 @@ class Expirer:
             if self.leases.claims.blocker(volume, directories):
                 report.skipped[SkipReason.OPEN] += len(batch)
                 return
-            batch = self._removable(await self._without_open_units(batch, contents, began_s, report), report)
-            results = await asyncio.gather(*[self.writes.call(expire.proposal(policy, one)) for one in batch])
+            cached = {unit for unit, parts in contents.items() if await self._has_cached_open(parts)}
+            async with self.share.step(report.removed):
+                batch = self._removable(self._without_open_units(batch, contents, cached, began_s, report), report)
+                results = await asyncio.gather(
+                    *[self.writes.call(expire.proposal(policy, one), overtakes=True) for one in batch]
+                )
         for one, result in zip(batch, results, strict=True):
             if result.errno:
                 _skip(FsError(result.errno, result.detail), report)
@@ -101,11 +105,15 @@ class Expirer:
         """List the entries of a unit. If they are no longer those that were judged, the operation will fail."""
         return [part async for part in paced(Unit(judged.top).survey(self.resources.store, 0, judged.entries))]
 
-    async def _without_open_units(
-        self, batch: Sequence[DueEntry], contents: dict[Unit, list[WalkedEntry]], began_s: float, report: PassReport
+    def _without_open_units(
+        self,
+        batch: Sequence[DueEntry],
+        contents: dict[Unit, list[WalkedEntry]],
+        cached: set[Unit],
+        began_s: float,
+        report: PassReport,
     ) -> list[DueEntry]:
         """Count the units in which a file is open or has just been, and return the other entries."""
-        cached = {unit for unit, parts in contents.items() if await self._has_cached_open(parts)}
 
         def is_open(unit: Unit, rule: PolicyRule) -> bool:
             files, since_s = self.open_files, began_s - min((rule.selection.unused_ns or 0) / 1e9, _REPORTED_S)
