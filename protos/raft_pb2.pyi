@@ -728,15 +728,13 @@ class Expire(_message.Message):
     WAY_FIELD_NUMBER: _builtins.int
     NEWER_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
-    UNIT_DIGEST_FIELD_NUMBER: _builtins.int
-    UNIT_ENTRIES_FIELD_NUMBER: _builtins.int
+    UNIT_PARTS_FIELD_NUMBER: _builtins.int
     NEXT_COOKIES_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     rule: _builtins.str
     digest: _builtins.bytes
-    unit_digest: _builtins.bytes
-    unit_entries: _builtins.int
+    unit_parts: _builtins.int
     @_builtins.property
     def way(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -752,13 +750,12 @@ class Expire(_message.Message):
         way: _abc.Iterable[_builtins.int] | None = ...,
         newer: _abc.Iterable[_builtins.int] | None = ...,
         digest: _builtins.bytes = ...,
-        unit_digest: _builtins.bytes = ...,
-        unit_entries: _builtins.int = ...,
+        unit_parts: _builtins.int = ...,
         next_cookies: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name", "newer", b"newer", "next_cookies", b"next_cookies", "parent", b"parent", "rule", b"rule", "unit_digest", b"unit_digest", "unit_entries", b"unit_entries", "way", b"way"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name", "newer", b"newer", "next_cookies", b"next_cookies", "parent", b"parent", "rule", b"rule", "unit_parts", b"unit_parts", "way", b"way"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

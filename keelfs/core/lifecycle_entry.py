@@ -26,8 +26,7 @@ class Expire(Op):
     way: tuple[int, ...]  # the cookies of the entries from the policy's directory down to this one
     newer: tuple[int, ...]  # for keep=N: the level on that way and the cookie of each entry that supersedes it
     digest: bytes  # of the policy and all these entries, as the leader saw them
-    unit_digest: bytes = b""  # from here on: for a rule with keep=N (lifecycle/units.py)
-    unit_entries: int = 0
+    unit_parts: int = 0  # from here on: for a rule with keep=N (lifecycle/units.py)
     next_cookies: tuple[int, ...] = ()  # of the unit's directory and the one above, when the leader read their links
 
 

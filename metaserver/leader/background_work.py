@@ -78,6 +78,7 @@ class BackgroundWork:
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, share, resources.on_fatal)
         self.schedules: Final = Schedules(store, writes, leases, resources.time)
+        tables.open_files.on_open = admission.removals.note_open
         expirer = Expirer(resources, writes, leases, admission, tables.open_files, self.orphans, tables.interest, share)
         self.mover: Final = Mover(resources, writes, FileUsers(tables.open_files, leases, self.orphans), mirrors)
         self.policies: Final = PolicyRunner(resources, expirer, self.mover)

@@ -147,7 +147,7 @@ class LeaderState(ElectedState, WriteConditions):
             each_entry=each_entry,
             on_costly=self.supervision.on_costly,
             on_damage=self.archiver.on_damage,
-            on_written=self.moving.written,
+            on_written=(self.moving.written, self.leasing.admission.removals.written),
         )
 
     # --- lifecycle ---

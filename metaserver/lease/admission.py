@@ -4,6 +4,7 @@
 - A change also waits for the holders of revoked leases on them (claims.py).
 - A member of a rotation first waits for its quantum (rotations.py).
 - A change also waits for the leaseholders whose headroom below a quota it may need (headroom.py).
+- An open waits while a policy's removal of its file is being logged (pending_removals.py).
 - A request whose answer sums up many directories waits for reports. The leaseholders keep their leases.
 - A change from a leaseholder's journal never waits, because that would reorder the journal. If it would overwrite what another
   mount has done since, it is refused (conflicts.py). If it only meets another mount's lease, the mount has to send it again.
@@ -41,6 +42,7 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease import conflicts
 from keelfs.metaserver.lease.growth import GrowthLimits
 from keelfs.metaserver.lease.headroom import Scope, adjust, any_owner, owner_scope
+from keelfs.metaserver.lease.pending_removals import PendingRemovals
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted, leasable_through
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
@@ -95,6 +97,7 @@ class Admission:
         self._unlimited = unlimited
         self._owners_unlimited = owners_unlimited
         self.growth: Final = GrowthLimits(txn, table, unlimited, owners_unlimited)
+        self.removals: Final = PendingRemovals()
         self._changes: dict[tuple[int, int], _Change] = {}  # by session and seq
         self._named: Counter[int] = Counter()
         self._moving: Counter[int] = Counter()
@@ -115,6 +118,7 @@ class Admission:
             table.others_hold(stream.session)
             or table.grace(stream.volume, stream.session)
             or table.claims.any_in(stream.volume)
+            or self.removals.active
         ):
             return True
         if stream.session in table.rotations.directories:
@@ -130,6 +134,8 @@ class Admission:
         sums_up = _sums_up(stream, kind, message)
         if not (kind in footprint.FIELDS or kind in ("resolve", "await_acknowledged") or sums_up):
             return False
+        if kind == "open" and self.removals.defers_open(message.ino, partial(again, reported)):
+            return True
         if self._needs_quantum(stream.session, kind, message) and table.rotations.defer_until_quantum(
             stream.session, partial(again, reported)
         ):
@@ -447,7 +453,7 @@ class Admission:
 
     def is_changing(self, ino: int, parent: int = 0) -> bool:
         """Whether a change in progress may affect an inode. `parent`: of a directory, which may be renamed or removed."""
-        return ino in self._named or parent in self._moving
+        return ino in self._named or parent in self._moving or ino in self.removals
 
     def _count(self, change: _Change, by: int) -> None:
         for ino in change.named:

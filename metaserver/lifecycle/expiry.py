@@ -1,19 +1,24 @@
-"""Proposes the removal of expired entries, after the checks that only the leader can make: leases and open files."""
+"""Proposes the removal of expired entries, after the checks that only the leader can make: leases and open files.
+
+A unit may be too large for one step. So the leader walks it again in many, and notices what happens to the entries that it has
+passed (lease/pending_removals.py). It decides while no log entry is in progress, and the removal comes first in the next one.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import errno
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from keelfs.base.paced import paced
+from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle.due import DueEntry
-from keelfs.core.lifecycle.rules import DirectoryPolicy, PolicyRule
+from keelfs.core.lifecycle.rules import DirectoryPolicy
 from keelfs.core.lifecycle.units import Unit
 from keelfs.core.lifecycle.walk import WalkedEntry
 from keelfs.core.model import Inode
@@ -23,6 +28,7 @@ from keelfs.core.write_buffer import WriteBuffer
 from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.trashed_trees import free_owners
 from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lease.pending_removals import PendingRemoval
 from keelfs.metaserver.lease.table import LeaseTable, leasable_through
 from keelfs.metaserver.lifecycle.report import PassReport, SkipReason
 from keelfs.metaserver.replica.background_share import BackgroundShare
@@ -38,6 +44,8 @@ _REMOVAL_WORK: Final = 30
 
 #: By then, the mounts have reported a read to the use map.
 _REPORTED_S: Final = 120.0
+#: So many entries of a unit share a round of recalls and invalidations.
+_ROUND_ENTRIES: Final = 128
 _AT_ANY_COST: Final = (1 << 32) - 1
 
 _REASONS: Final = {
@@ -74,24 +82,21 @@ class Expirer:
             return
         volume = batch[0].entry.inode.volume
         await self.orphans.await_open_files(volume)
-        directories = {ino for one in batch for ino in self._directories(one)}
-        began_s = asyncio.get_running_loop().time()
-        contents = {one.unit: await self._contents(one.unit) for one in batch if one.unit is not None}
-        for inode in (part.inode for parts in contents.values() for part in parts):
-            directories.update([inode.ino] if inode.is_dir else leasable_through(self.resources.store, inode))
-        with self.admission.changing(directories):
-            while wanted := self.leases.grace(volume) or self.leases.in_the_way(0, directories):
-                await self.leases.answered(wanted)
-            # A mount reports its open files when it returns a lease. One that has lost its lease may have opened any.
-            if self.leases.claims.blocker(volume, directories):
-                report.skipped[SkipReason.OPEN] += len(batch)
-                return
-            cached = {unit for unit, parts in contents.items() if await self._has_cached_open(parts)}
-            async with self.share.step(report.removed):
-                batch = self._removable(self._without_open_units(batch, contents, cached, began_s, report), report)
-                results = await asyncio.gather(
-                    *[self.writes.call(expire.proposal(policy, one), overtakes=True) for one in batch]
-                )
+        with self.admission.removals.begin() as pending:
+            pending.inodes.update(due.entry.inode.ino for due in batch)
+            contents = {due.unit: await self._inspect(due, pending) for due in batch if due.unit is not None}
+            batch = _undisturbed(batch, contents, pending, report)
+            directories = {ino for due in batch for ino in self._directories(due)}
+            with self.admission.changing(directories):
+                if not await self._recall(volume, directories):
+                    report.skipped[SkipReason.OPEN] += len(batch)
+                    return
+                async with self.share.step(report.removed):
+                    if contents and batch:
+                        await self.writes.drain()
+                    batch = self._removable(_undisturbed(batch, contents, pending, report), report)
+                    pending.is_proposed = True
+                    results = await asyncio.gather(*[self._propose(policy, due) for due in batch])
         for one, result in zip(batch, results, strict=True):
             if result.errno:
                 _skip(FsError(result.errno, result.detail), report)
@@ -101,32 +106,51 @@ class Expirer:
                 if one.entry.inode.is_dir and self.admission.limits_owners(volume):
                     await free_owners(self.resources.store, self.writes, volume, one.entry.inode.ino)
 
-    async def _contents(self, judged: Unit) -> list[WalkedEntry]:
-        """List the entries of a unit. If they are no longer those that were judged, the operation will fail."""
-        return [part async for part in paced(Unit(judged.top).survey(self.resources.store, 0, judged.entries))]
+    def _propose(self, policy: DirectoryPolicy, due: DueEntry) -> asyncio.Future[Result]:
+        """Submit a removal at once. Before a task with `Writes.call` starts, the changes of clients could be logged."""
+        answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        item = Item(0, 0, 0, expire.proposal(policy, due))
+        self.writes.submit(item, None, partial(settle, answer), due.entry.inode.volume, overtakes=True)
+        return answer
 
-    def _without_open_units(
-        self,
-        batch: Sequence[DueEntry],
-        contents: dict[Unit, list[WalkedEntry]],
-        cached: set[Unit],
-        began_s: float,
-        report: PassReport,
-    ) -> list[DueEntry]:
-        """Count the units in which a file is open or has just been, and return the other entries."""
+    async def _recall(self, volume: int, directories: Collection[int]) -> bool:
+        """Recall the present leases on these directories, so that their holders report their changes and open files. Returns
+        False if one has lost its lease instead, and so may have opened any file."""
+        while wanted := self.leases.grace(volume):
+            await self.leases.answered(wanted)
+        await self.leases.answered(self.leases.in_the_way(0, directories))
+        return not self.leases.claims.blocker(volume, directories)
 
-        def is_open(unit: Unit, rule: PolicyRule) -> bool:
-            files, since_s = self.open_files, began_s - min((rule.selection.unused_ns or 0) / 1e9, _REPORTED_S)
-            inodes = (part.inode.ino for part in contents[unit] if not part.inode.is_dir)
-            return unit in cached or any(files.held(ino) or (files.opened_s.peek(ino) or since_s) > since_s for ino in inodes)
+    async def _inspect(self, due: DueEntry, pending: PendingRemoval) -> set[int] | SkipReason:
+        """Walk a unit again, and add its inodes to the pending removal. Returns them, or why the unit must stay."""
+        judged, selection = due.unit, due.rule.selection
+        assert judged is not None
+        age_s = max(selection.unused_ns or 0, selection.unmodified_ns or 0) / 1e9
+        since_s = asyncio.get_running_loop().time() - min(age_s, _REPORTED_S)
+        unit, inodes, parts = judged.afresh(self.resources.store), set[int](), list[WalkedEntry]()
+        walk = unit.survey(self.resources.store, self.writes.wall_ns, judged.entries)
+        async for part in self.share.paced(walk, lambda: judged.entries):
+            pending.inodes.add(part.inode.ino)
+            inodes.add(part.inode.ino)
+            parts.append(part)
+            if len(parts) == _ROUND_ENTRIES or unit.entries == judged.entries:
+                if await self._may_be_open(parts, since_s):
+                    return SkipReason.OPEN
+                parts.clear()
+        return inodes if unit.digest == judged.digest else SkipReason.CHANGED
 
-        closed = [one for one in batch if one.unit is None or not is_open(one.unit, one.rule)]
-        report.skipped.update([SkipReason.OPEN] * (len(batch) - len(closed)))
-        return closed
+    async def _may_be_open(self, parts: Sequence[WalkedEntry], since_s: float) -> bool:
+        """Whether one of these entries may be open, or was opened after `since_s`: its reader may be between two shards."""
+        directories = {ino for part in parts for ino in leasable_through(self.resources.store, part.inode)}
+        if not await self._recall(parts[0].inode.volume, directories):
+            return True
+        files, inodes = self.open_files, (part.inode.ino for part in parts if not part.inode.is_dir)
+        is_open = any(files.held(ino) or (files.opened_s.peek(ino) or since_s) > since_s for ino in inodes)
+        return is_open or await self._has_cached_open(parts)
 
     async def _has_cached_open(self, parts: Sequence[WalkedEntry]) -> bool:
-        """Have all mounts forget these files, as before an exclusive lease, so that every further open asks the leader.
-        Returns whether a mount has one open that it has not reported yet."""
+        """Have all mounts forget these files, as before an exclusive lease. Returns whether a mount has one open that it has
+        not reported yet."""
         by_directory, answers = defaultdict[Inode, list[Inode]](list), list[asyncio.Future[bool]]()
         for part in parts:
             if part.inode.is_reg:
@@ -157,6 +181,24 @@ class Expirer:
         way = expire.way_to(found.entry)
         inodes = [way[0].directory.inode, *[one.inode for one in (*way, *found.newer)]]
         return [*[one.ino for one in inodes if one.is_dir], *self.leases.covering(found.entry.inode)]
+
+
+def _undisturbed(
+    batch: Sequence[DueEntry], contents: dict[Unit, set[int] | SkipReason], pending: PendingRemoval, report: PassReport
+) -> list[DueEntry]:
+    """Count the units that have failed their inspection or were used since, and return the other entries."""
+    left = []
+    for due in batch:
+        inodes = set() if due.unit is None else contents[due.unit]
+        if isinstance(inodes, SkipReason):
+            report.skipped[inodes] += 1
+        elif not inodes.isdisjoint(pending.opened):
+            report.skipped[SkipReason.OPEN] += 1
+        elif not inodes.isdisjoint(pending.changed):
+            report.skipped[SkipReason.CHANGED] += 1
+        else:
+            left.append(due)
+    return left
 
 
 def _skip(refusal: FsError, report: PassReport) -> None:

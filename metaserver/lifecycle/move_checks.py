@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from keelfs.base.paced import paced
-from keelfs.core import footprint
 from keelfs.core.cluster import positions
 from keelfs.core.errors import FsError
 from keelfs.core.lifecycle.clock import Cutoffs
@@ -81,7 +80,7 @@ class MoveChecks:
     async def _is_in_use(self, judged: Unit, cutoffs: Cutoffs) -> bool:
         """Whether any part of a unit is open, or was changed or read since the walk."""
         if judged not in self._units_in_use:
-            unit = Unit(judged.top._replace(inode=footprint.find(self.txn, judged.top.inode.ino) or judged.top.inode))
+            unit = judged.afresh(self.txn)
             are_open = [self._may_be_open(part) async for part in paced(unit.survey(self.txn, cutoffs.wall_ns, judged.entries))]
             self._units_in_use[judged] = any(are_open) or unit.digest != judged.digest
         return self._units_in_use[judged]

@@ -238,7 +238,6 @@ _ESTIMATES: Final[dict[type, Callable[[Work, Any], int]]] = {
     ops.CompactChunk: Work.of_compaction,
     ops.SetLock: Work.of_lock,
     ops.CloseSession: Work.of_close,
-    ops.Expire: lambda _, op: op.unit_entries,
     ops.CancelLock: lambda _, op: WORK_MAX // 4,
     **dict.fromkeys((ops.Repack, ops.LoadNodes, ops.GrowClone), lambda _, op: WORK_MAX),
     ops.SetXattr: lambda _, op: len(op.value) // (128 if op.name in NAMES else 4096),

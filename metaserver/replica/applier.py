@@ -175,7 +175,8 @@ class Applier:
             results, has_failed = self._contain(entry), True
         is_new = changelog is not None and self._damage.learn(entry, results, has_failed=has_failed)
         if self.observers is not None:
-            self.observers.on_written(entry, store.writes)
+            for observe in self.observers.on_written:
+                observe(entry, store.writes)
         store.mark_applied(index)
         self.last_wall_ns = entry.wall_ns
         if changelog is not None:

@@ -39,7 +39,7 @@ class Observers:
         *observers: Observer,
         each_entry: Sequence[EntryObserver] = (),
         on_costly: Callable[[Sequence[Item], Mapping[int, float]], None] = lambda items, costs: None,
-        on_written: Callable[[Entry, Sequence[bytes]], None] = lambda entry, writes: None,
+        on_written: Sequence[Callable[[Entry, Sequence[bytes]], None]] = (),
         on_damage: Callable[[int], None] = lambda index: None,
     ) -> None:
         """`on_costly` gets an entry's items, and the CPU seconds of the costly ones by position. `on_written` gets an entry

@@ -212,6 +212,7 @@ class Writes:
         self._damaged: list[_Damaged] = []
         self._damage_check = Alarm(self._return_shared)
         self._scheduled = False
+        self._draining = 0  # calls of `drain`
         self._answered = asyncio.Event()  # never stays set
         self._short_since_s = 0.0
         self.space_short: str | None = None  # why operations that consume space are refused; None if they are not
@@ -331,6 +332,16 @@ class Writes:
         while not numbers.isdisjoint(self._in_progress):
             await self._answered.wait()
 
+    async def drain(self) -> None:
+        """Log nothing until no entry is in progress. If the caller then submits an operation with `overtakes` at once, only
+        background operations can change the state before it is applied."""
+        self._draining += 1
+        try:
+            await self.wait_for_answers()
+        finally:
+            self._draining -= 1
+            self._schedule()
+
     def is_again(self, session: int, seq: int) -> bool:
         """Whether the operation was sent before and has taken effect or still may. The state machine must then answer it with
         its first result."""
@@ -402,7 +413,7 @@ class Writes:
         self._scheduled = False
         if not (self._queue or self._deferred):  # as after most flushes of a replicator that syncs in its thread
             return
-        if self._ended or self._replicator.busy or len(self._in_progress) >= self._limits.entries_in_progress:
+        if self._ended or self._draining or self._replicator.busy or len(self._in_progress) >= self._limits.entries_in_progress:
             return
         batch, work = self._gather()
         if not batch:

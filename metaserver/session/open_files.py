@@ -33,10 +33,12 @@ def too_many_open() -> FsError:
 
 
 class OpenFiles:
-    """The table of open inodes. `on_free(ino)` is called when the last session releases an inode; Orphans sets it."""
+    """The table of open inodes. `on_free(ino)` is called when the last session releases an inode; Orphans sets it.
+    `on_open(ino)` is called when a session begins to hold one."""
 
     def __init__(self) -> None:
         self.on_free: Callable[[int], None] = lambda ino: None
+        self.on_open: Callable[[int], None] = lambda ino: None
         #: inode -> when it was last opened, by the loop's clock. Policies need this until the mounts have reported their reads.
         self.opened_s: Final = Recent[int, float](_RECENT_MAX)
         self._by_session: dict[int, set[int]] = {}
@@ -123,6 +125,7 @@ class OpenFiles:
         self._hold(session, ino)
 
     def _hold(self, session: int, ino: int) -> None:
+        self.on_open(ino)
         opener = self._openers.get(ino, session)
         if opener == session:
             self._openers[ino] = session

@@ -52,7 +52,7 @@ class Refusal(enum.StrEnum):
     NO_SERIES = (
         "the matching names differ in more than one number, so they may be unrelated; number them alike, or narrow name="
     )
-    TOO_LARGE = f"it has more than {units.ENTRIES_MAX} entries, too many to check at once; use `keelfs file remove`"
+    TOO_LARGE = f"it has more than {units.ENTRIES_MAX} entries or {units.OWNERS_MAX} owners; use `keelfs file remove`"
     TOO_MANY = f"its directory has more than {NAMES_MAX} matching names and link targets; remove some, or narrow name="
 
 
@@ -83,7 +83,7 @@ def superseded(
         yield None
     all_series = defaultdict[tuple[int, bytes], list[Unit]](list)
     for unit, name in names.items():
-        if unit.entries > units.ENTRIES_MAX:
+        if unit.entries > units.ENTRIES_MAX or len(unit.owners) > units.OWNERS_MAX:
             on_refusal(unit.top, Refusal.TOO_LARGE)
         elif steps[unit.top.inode.uid, name.step, name.copy] > 1:
             on_refusal(unit.top, Refusal.SAME_STEP)

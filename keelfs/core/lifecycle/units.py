@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, footprint, keys
 from keelfs.core.inode.inode_flags import JUNCTION, PRIVILEGED
 from keelfs.core.lifecycle import walk
 from keelfs.core.lifecycle.clock import Cutoffs
@@ -16,8 +16,9 @@ from keelfs.core.lifecycle.walk import WalkedEntry
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 
-#: One operation checks all entries of a unit again, and requests wait meanwhile: about 0.2 s at this size.
-ENTRIES_MAX: Final = 10_000
+#: The leader keeps the inode numbers of a unit in memory while it removes it, and checks its owners' budgets in one step.
+ENTRIES_MAX: Final = 250_000
+OWNERS_MAX: Final = 1000
 
 
 class Unit:
@@ -34,10 +35,14 @@ class Unit:
         self.is_protected = False  # something in it must not be removed
         self.digest = b""  # differs after any change or recorded read
 
+    def afresh(self, txn: ReadTxn) -> Unit:
+        """The same unit, ready for another survey."""
+        return Unit(self.top._replace(inode=footprint.find(txn, self.top.inode.ino) or self.top.inode))
+
     def survey(self, txn: ReadTxn, wall_ns: int, entries_max: int) -> Iterator[WalkedEntry]:
         """Measure the unit, and yield each entry, after which the caller may pause. Stops once it exceeds `entries_max`."""
         top, uses = self.top.inode, UseMap(txn, self.top.inode.volume)
-        digest, parts = hashlib.sha256(b"%d" % self.top.directory.moved_ns), set[int]()
+        digest, parts = hashlib.sha256(), set[int]()
         levels: list[Iterator[WalkedEntry]] = [iter([self.top])]
         while levels and self.entries <= entries_max:
             if (entry := next(levels[-1], None)) is None:

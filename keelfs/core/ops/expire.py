@@ -1,7 +1,7 @@
 """expire: remove a name for which a rule of a policy is due. Result: as of remove_tree.
 
 The leader has walked the tree some time ago, so the operation checks again all that the decision rests on (ESTALE). Only the
-leader knows which files are open. A unit goes whole, and only if nothing in it has changed or has been read.
+leader knows which files are open, and that nothing inside a unit has changed (metaserver/lifecycle/expiry.py).
 
 It differs from remove_tree in three ways:
  - It deletes nothing permanently, and pushes nothing out of the trash. ENOTSUP: there is no trash. EDQUOT: a budget is full.
@@ -51,7 +51,7 @@ def proposal(policy: DirectoryPolicy, found: DueEntry) -> Expire:
     if found.unit is None:
         return op
     next_cookies = tuple(step.directory.inode.next_cookie for step in way[-2:])
-    return replace(op, unit_digest=found.unit.digest, unit_entries=found.unit.entries, next_cookies=next_cookies)
+    return replace(op, unit_parts=found.unit.parts, next_cookies=next_cookies)
 
 
 def way_to(entry: WalkedEntry) -> list[WalkedEntry]:
@@ -69,8 +69,9 @@ def apply(run: OpenRun, op: Expire) -> Result:
     ctx.accounting.settle()  # the checks read accounts that earlier operations of the entry may have changed
     volume, mtime_ns = place.inode.volume, place.inode.mtime_ns
     entry, newer = require_due(txn, op, volume, clock.cutoffs(txn, volume, ctx.entry_ns, ctx.wall_ns))
-    unit = _require_same_unit(txn, op, entry, newer, ctx.wall_ns) if op.unit_entries or entry.inode.is_dir else None
-    inode = require_removable(txn, ctx.accounting, op.parent, entry.inode.ino, unit)
+    if op.next_cookies:
+        _require_superseded(txn, op, entry, newer)
+    inode = require_removable(txn, ctx.accounting, op.parent, entry.inode.ino, None)
     if has_links(inode):
         lost: trash.Lost | None = trash.Lost(directory.lose_name(txn, ctx, inode, op.parent)._replace(ctime_ns=inode.ctime_ns))
     else:
@@ -84,7 +85,8 @@ def apply(run: OpenRun, op: Expire) -> Result:
 
 
 def require_removable(txn: ReadTxn, accounting: UsageAccounting, parent: int, ino: int, unit: Unit | None) -> Inode:
-    """Return the inode if a policy may take its name in `parent`. The leader asks first, so that it logs few refusals."""
+    """Return the inode if a policy may take its name in `parent`. The leader asks first, so that it logs few refusals.
+    Only the leader has the `unit`."""
     inode, above = load(txn, ino), load(txn, parent)
     if not inode.nlink or not above.nlink:
         raise _changed()
@@ -127,13 +129,10 @@ def require_due(txn: ReadTxn, op: Expire, volume: int, cutoffs: clock.Cutoffs) -
     return entry, newer
 
 
-def _require_same_unit(txn: ReadTxn, op: Expire, top: WalkedEntry, newer: Sequence[WalkedEntry], wall_ns: int) -> Unit:
-    """Return the unit if it is as the leader saw it, the newer ones still have enough files, and no new link names it."""
-    unit = Unit(top)
-    for _ in unit.survey(txn, wall_ns, min(op.unit_entries, units.ENTRIES_MAX)):
-        pass
+def _require_superseded(txn: ReadTxn, op: Expire, top: WalkedEntry, newer: Sequence[WalkedEntry]) -> None:
+    """Check that the newer units still have enough files, and that no new link names this one."""
     siblings = (entry.inode for entry in newer if entry.directory is top.directory)
-    if unit.digest != op.unit_digest or not all(units.holds_data(txn, inode, unit.parts) for inode in siblings):
+    if not all(units.holds_data(txn, inode, op.unit_parts) for inode in siblings):
         raise _changed()
     for step, next_cookie in zip(way_to(top)[-2:], op.next_cookies, strict=False):
         parent = step.directory.inode.ino
@@ -141,7 +140,6 @@ def _require_same_unit(txn: ReadTxn, op: Expire, top: WalkedEntry, newer: Sequen
             ino, kind, _ = codec.decode_listing(listed)
             if count == _ARRIVALS_MAX or (kind == SYMLINK_TYPE and top.name in units.names_in_link(txn, ino)):
                 raise _changed()
-    return unit
 
 
 def _entry(txn: ReadTxn, parent: WalkedDirectory | None, cookie: int) -> WalkedEntry:
@@ -154,7 +152,7 @@ def _entry(txn: ReadTxn, parent: WalkedDirectory | None, cookie: int) -> WalkedE
 def _digest(policy: DirectoryPolicy, way: Sequence[WalkedEntry], newer: Sequence[WalkedEntry]) -> bytes:
     """Hash what must not change. That excludes the times of newer entries, which a job may still be writing."""
     compared, last = {one.directory.inode.ino for one in newer}, way[-1].inode
-    parts = [policy.text.encode(), b"%d %d" % (last.ctime_ns, last.data_version)]
+    parts = [policy.text.encode(), b"%d %d %d" % (last.ctime_ns, last.data_version, way[-1].directory.moved_ns)]
     parts += [b"%d %d %s" % (one.inode.ino, one.inode.uid, one.name) for one in (*way, *newer)]
     parts += [b"%d" % one.inode.mtime_ns for one in way if one.directory.inode.ino in compared]
     return hashlib.sha256(b"\0".join(parts)).digest()[:16]

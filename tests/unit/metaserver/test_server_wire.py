@@ -156,7 +156,7 @@ SERVICE_OPS = st.one_of(
     st.just(ops.RaiseNumbers((1, 2, 1 << 50), 7)),
     st.just(ops.SetGroup(2, ("n1", "n2"), "founder", True)),
     st.just(ops.SetPolicy(Ino(5), "exempt")),
-    st.just(ops.Expire(Ino(5), b"f", "remove keep=1", (3, 4), (1, 5), b"digest", b"unit", 2, (7,))),
+    st.just(ops.Expire(Ino(5), b"f", "remove keep=1", (3, 4), (1, 5), b"digest", 2, (7,))),
     st.just(ops.SetPlace("vol", 2, 3, 1, 4)),
     st.just(ops.SetJunction(Ino(5), b"j", "other")),
     st.just(ops.JoinCatalog(2, (5, 1 << 50))),

@@ -11,6 +11,7 @@ from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
 from keelfs.core.cluster import move_keys
 from keelfs.core.entry import ROOT, Item
+from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import APPEND, IMMUTABLE, TRASHED
 from keelfs.core.inode.xattrs import POLICY
 from keelfs.core.lifecycle import due, policy_index, rules
@@ -19,6 +20,8 @@ from keelfs.core.model import Inode, Limits
 from keelfs.core.ops import expire
 from keelfs.core.repair.plan import plan
 from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.core.space.accounting import UsageAccounting
+from keelfs.core.write_buffer import WriteBuffer
 from tests.kit.core.aging_world import AgingWorld
 from tests.unit.core.dump_and_load import Loader, dumped
 from tests.unit.core.staged_clone import StagedClone
@@ -118,10 +121,6 @@ CHECKPOINT_CHANGES: dict[str, Callable[[Scratch], e.Op]] = {
     "older renamed": moving("s/c1", "s/best"),
     "older added to": lambda w: e.MkDir(*w.place("s/c1/more"), 0o755, 0, ROOT),
     "newer loses a shard": lambda w: e.Unlink(*w.place("s/c2/sub/g"), ROOT),
-    "older written deep inside": lambda w: e.Fallocate(w.resolve("s/c1/sub/g"), 0, 0, 9, ROOT),
-    "older read": lambda w: e.NoteReads((), 0, (w.resolve("s/c1/sub/g"),)),
-    "older accessed": lambda w: e.NoteReads((w.resolve("s/c1/sub/g"),), w.now_ns, ()),
-    "older made immutable": lambda w: e.SetFlags(w.resolve("s/c1/sub/g"), IMMUTABLE, ROOT),
     "older linked to": lambda w: e.SymLink(*w.place("s/best"), b"c1", ROOT),
     "moved with its policy": moving("s", "home/s"),
 }
@@ -162,7 +161,14 @@ def test_an_obstacle_to_any_part_keeps_the_whole_checkpoint(world: Scratch, obst
     change, refusal = OBSTACLES[obstacle]
     assert world.errnos(change(world)) == [0]
     world.wait(31)
-    assert world.errnos(*world.proposals()) == [refusal]
+    (checkpoint,) = filter(None, due.due(world.txn, world.at("s"), rules.of(world.txn, world.at("s")), world.cutoffs()))
+    accounting = UsageAccounting(WriteBuffer(world.txn), world.now_ns)
+    try:  # as the leader does
+        expire.require_removable(world.txn, accounting, world.resolve("s"), world.resolve("s/c1"), checkpoint.unit)
+        errnos = world.errnos(*world.proposals())
+    except FsError as error:
+        errnos = [error.errno]
+    assert errnos == [refusal]
 
 
 @pytest.mark.parametrize("path", ["s/d", "s/d/f"])

@@ -82,8 +82,9 @@ async def both(tmp_path):
         yield made
 
 
-async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both):
-    ino = await both.one.ino("d/c1/f")
+@pytest.mark.parametrize("path", ["d/c1/f", "d/c1/sub/g"])
+async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both, path):
+    ino = await both.one.ino(path)
     opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
     assert await run(both.harness) == (0, {"open": 1})
     await close(both.one.fs, ino, opened.fh)
@@ -112,6 +113,20 @@ async def test_a_change_that_is_still_in_a_journal_saves_a_checkpoint(both, monk
     assert await run(both.harness) == (0, {"changed": 1})
 
 
+async def test_no_directory_in_a_checkpoint_is_leased_after_its_inspection(both, monkeypatch):
+    leader, sub = both.harness.server.leader_state, await both.one.ino("d/c1/sub")
+    inspect, seen = expiry.Expirer._inspect, []  # noqa: SLF001
+
+    async def observed(*arguments):
+        seen.append(leader.leases.get(sub) is not None)
+        outcome = await inspect(*arguments)
+        seen.extend([leader.leases.get(sub) is None, leader.leasing.admission.is_changing(sub)])
+        return outcome
+
+    monkeypatch.setattr(expiry.Expirer, "_inspect", observed)
+    assert (await run(both.harness), seen) == ((1, {}), [True] * 3)
+
+
 async def test_a_cached_open_of_one_shard_saves_a_checkpoint(both):
     ino, held = await both.two.ino("d/c1/sub/g"), both.harness.server.leader_state.tables.open_files.held
     await both.two.read("d/c1/sub/g")
@@ -122,10 +137,11 @@ async def test_a_cached_open_of_one_shard_saves_a_checkpoint(both):
     assert await run(both.harness) == (0, {"open": 1})
 
 
-async def test_a_reader_between_two_shards_saves_a_checkpoint_before_it_reports_its_read(tmp_path, monkeypatch):
+@pytest.mark.parametrize("age", ["", " unmodified=1h"])
+async def test_a_reader_between_two_shards_saves_a_checkpoint_before_it_reports_its_read(tmp_path, monkeypatch, age):
     async with serving(tmp_path) as harness:
         read, _, _ = await checkpoints(harness, count=3)
-        await set_policy(harness, b"d", "remove name=c* keep=1")
+        await set_policy(harness, b"d", "remove name=c* keep=1" + age)
         assert await run(harness, b"d") == (0, {})
         resources = type(harness.server.leader_state.background.mover.resources)
         cutoffs, peer = resources.cutoffs, await harness.peer()

@@ -1,0 +1,135 @@
+"""What happens to a checkpoint between the leader's judgement and the commit of its removal."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from keelfs.core import codec
+from keelfs.core import entry as ops
+from keelfs.core.entry import ROOT
+from keelfs.core.inode.inode_flags import IMMUTABLE
+from keelfs.metaserver.lifecycle import expiry
+from keelfs.metaserver.lifecycle.expiry import Expirer
+from keelfs.metaserver.replica import background_share
+from keelfs.protos import meta_pb2 as pb
+from tests.kit.waiting import until
+from tests.unit.metaserver.fake_cluster import cluster
+
+
+class Site:
+    """A policy is due for the checkpoint c1, which has the file c1/sub/0."""
+
+    def __init__(self, nodes, peer, monkeypatch):
+        self.log, self.leader, self.peer, self._monkeypatch = nodes.log, nodes.leader_state("n1"), peer, monkeypatch
+
+    async def fill(self):
+        top = await self.call(ops.MkDir(self.peer.root, b"c1", 0o755, 0, ROOT))
+        self.sub = await self.call(ops.MkDir(top.ino, b"sub", 0o755, 0, ROOT))
+        self.shard = (await self.add_shard(0)).ino
+        await self.call(ops.SetVolume(top.volume, '{"trash_days": 1}'))
+        await self.call(ops.SetPolicy(self.peer.root, "remove name=c* keep=0 unmodified=0s"))
+        self.leader.background.orphans.end_grace()
+
+    async def call(self, op):
+        result = await self.leader.writes.call(op)
+        assert not result.errno, result
+        return result.inode
+
+    async def add_shard(self, number):
+        return await self.call(ops.Create(self.sub.ino, b"%d" % number, 0o644, 0, True, ROOT))
+
+    def at_inspection(self, when, action):
+        inspect = Expirer._inspect  # noqa: SLF001
+
+        async def with_action(*arguments):
+            if when == "before":
+                await action()
+            outcome = await inspect(*arguments)
+            if when == "after":
+                await action()
+            return outcome
+
+        self._monkeypatch.setattr(Expirer, "_inspect", with_action)
+
+    async def run(self):
+        policies = self.leader.background.policies
+        await policies.run_now(self.sub.volume, {self.peer.root})
+        report = policies.last_pass(self.sub.volume, self.peer.root)
+        assert not report.failure
+        return report.removed, dict(report.skipped)
+
+
+@pytest.fixture
+async def site(tmp_path, monkeypatch):
+    async with cluster(tmp_path, ("n1",)) as nodes:
+        await (made := Site(nodes, await nodes["n1"].peer(), monkeypatch)).fill()
+        yield made
+        nodes.log.heal()
+
+
+CHANGES = {
+    "written": lambda site: ops.Fallocate(site.shard, 0, 0, 9, ROOT),
+    "read": lambda site: ops.NoteReads((), 0, (site.shard,)),
+    "accessed": lambda site: ops.NoteReads((site.shard,), site.leader.writes.wall_ns, ()),
+    "made immutable": lambda site: ops.SetFlags(site.shard, IMMUTABLE, ROOT),
+    "added to": lambda site: ops.MkDir(site.sub.ino, b"more", 0o755, 0, ROOT),
+    "exempted": lambda site: ops.SetPolicy(site.sub.ino, "exempt"),
+}
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("change", CHANGES)
+async def test_a_change_deep_inside_saves_a_checkpoint(site, when, change):
+    site.at_inspection(when, lambda: site.call(CHANGES[change](site)))
+    assert await site.run() == (0, {"changed": 1})
+
+
+async def test_a_change_elsewhere_does_not(site):
+    site.at_inspection("after", lambda: site.call(ops.MkDir(site.peer.root, b"logs", 0o755, 0, ROOT)))
+    assert await site.run() == (1, {})
+
+
+async def test_a_change_that_is_logged_but_not_applied_saves_a_checkpoint(site):
+    async def change():
+        site.log.quorum = False
+        site.leader.writes.submit(ops.Item(0, 0, 0, CHANGES["written"](site)), None, lambda _: None, site.sub.volume)
+        await until(lambda: site.log.pending)
+
+    site.at_inspection("after", change)
+    running = asyncio.create_task(site.run())
+    await until(lambda: site.leader.writes._draining or len(site.log.pending) > 1)  # noqa: SLF001
+    site.log.heal()
+    assert await running == (0, {"changed": 1})
+
+
+async def test_an_open_behind_the_walk_saves_a_checkpoint(site):
+    site.at_inspection("after", lambda: site.peer.read(open=pb.Open(ino=site.shard)))
+    assert await site.run() == (0, {"open": 1})
+
+
+async def test_an_open_after_the_proposal_waits_for_its_outcome(site):
+    site.log.quorum = False
+    running, removals = asyncio.create_task(site.run()), site.leader.leasing.admission.removals.active
+    await until(lambda: removals and removals[0].is_proposed)
+    opening = asyncio.create_task(site.peer.read(open=pb.Open(ino=site.shard)))
+    await until(lambda: removals[0].waiting_opens or site.log.waiting or opening.done())
+    assert removals[0].waiting_opens
+    site.log.heal()
+    assert (await running, (await opening).removed) == ((1, {}), True)
+
+
+async def test_no_step_reads_a_whole_checkpoint(site, monkeypatch):
+    shards = {inode.ino for inode in await asyncio.gather(*map(site.add_shard, range(1, 100)))}
+    decode, steps = codec.decode_inode, [set()]
+    monkeypatch.setattr(codec, "decode_inode", lambda ino, value: steps[-1].add(ino) or decode(ino, value))
+    monkeypatch.setattr(background_share, "WALK_S", -1)
+    monkeypatch.setattr(background_share, "SHARE_MIN", 1)
+    monkeypatch.setattr(expiry, "_ROUND_ENTRIES", 8)
+    running = asyncio.create_task(site.run())
+    while not running.done():
+        steps.append(set())
+        await asyncio.sleep(0)
+    assert await running == (1, {})
+    assert 0 < max(len(step & shards) for step in steps) <= 8
