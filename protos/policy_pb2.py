@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akeelfs/protos/policy.proto\x12\x10keelfs.policy.v1\"M\n\x10SetPolicyRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12\x0b\n\x03ino\x18\x04 \x01(\x06\"\x10\n\x0eSetPolicyReply\"2\n\x12RunPoliciesRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\"\x12\n\x10RunPoliciesReply\"S\n\x13ListPoliciesRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x0f\n\x07nearest\x18\x03 \x01(\x08\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\x06\"K\n\nPolicyPage\x12.\n\x08policies\x18\x01 \x03(\x0b\x32\x1c.keelfs.policy.v1.PolicyInfo\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x06\"{\n\nPolicyInfo\x12\x0c\n\x04path\x18\x01 \x01(\x0c\x12\x0e\n\x06policy\x18\x02 \x01(\t\x12\x0f\n\x07\x64\x65lay_s\x18\x03 \x01(\x04\x12\x0f\n\x07running\x18\x04 \x01(\x08\x12-\n\tlast_pass\x18\x05 \x01(\x0b\x32\x1a.keelfs.policy.v1.LastPass\"\x9d\x03\n\x08LastPass\x12\x10\n\x08\x65nded_ns\x18\x01 \x01(\x10\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\x12\x12\n\nhas_counts\x18\x03 \x01(\x08\x12\x0f\n\x07removed\x18\x04 \x01(\x04\x12\x15\n\rremoved_bytes\x18\x05 \x01(\x04\x12\x13\n\x0b\x64ue_to_move\x18\x06 \x01(\x04\x12\x38\n\x07skipped\x18\x07 \x03(\x0b\x32\'.keelfs.policy.v1.LastPass.SkippedEntry\x12\x13\n\x0bmoved_bytes\x18\r \x01(\x04\x12;\n\tnot_moved\x18\x0e \x03(\x0b\x32(.keelfs.policy.v1.LastPass.NotMovedEntry\x12\x30\n\x07refused\x18\xa0\x06 \x03(\x0b\x32\x1e.keelfs.policy.v1.RefusedEntry\x1a.\n\x0cSkippedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rNotMovedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\")\n\x0cRefusedEntry\x12\x0c\n\x04path\x18\x01 \x01(\x0c\x12\x0b\n\x03why\x18\x02 \x01(\t\"\x86\x01\n\x0ePreviewRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x13\n\x06policy\x18\x03 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08within_s\x18\x04 \x01(\r\x12\x16\n\tfiles_max\x18\x05 \x01(\rH\x01\x88\x01\x01\x42\t\n\x07_policyB\x0c\n\n_files_max\"\xc7\x01\n\x0bPreviewPage\x12(\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x19.keelfs.policy.v1.DueFile\x12+\n\x06totals\x18\x02 \x03(\x0b\x32\x1b.keelfs.policy.v1.RuleTotal\x12\x0e\n\x06nearer\x18\x03 \x01(\x04\x12\x0b\n\x03ino\x18\x04 \x01(\x06\x12\x12\n\nunreadable\x18\x05 \x01(\x04\x12\x30\n\x07refused\x18\xa0\x06 \x03(\x0b\x32\x1e.keelfs.policy.v1.RefusedEntry\"N\n\x07\x44ueFile\x12\x0c\n\x04path\x18\x01 \x01(\x0c\x12\x0b\n\x03uid\x18\x02 \x01(\r\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12\x0c\n\x04rule\x18\x04 \x01(\t\x12\x0c\n\x04in_s\x18\x05 \x01(\x04\"7\n\tRuleTotal\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12\r\n\x05\x66iles\x18\x02 \x01(\x04\x12\r\n\x05\x62ytes\x18\x03 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1akeelfs/protos/policy.proto\x12\x10keelfs.policy.v1\"M\n\x10SetPolicyRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12\x0b\n\x03ino\x18\x04 \x01(\x06\"\x10\n\x0eSetPolicyReply\"2\n\x12RunPoliciesRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\"\x12\n\x10RunPoliciesReply\"S\n\x13ListPoliciesRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x0f\n\x07nearest\x18\x03 \x01(\x08\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\x06\"K\n\nPolicyPage\x12.\n\x08policies\x18\x01 \x03(\x0b\x32\x1c.keelfs.policy.v1.PolicyInfo\x12\r\n\x05\x61\x66ter\x18\x02 \x01(\x06\"{\n\nPolicyInfo\x12\x0c\n\x04path\x18\x01 \x01(\x0c\x12\x0e\n\x06policy\x18\x02 \x01(\t\x12\x0f\n\x07\x64\x65lay_s\x18\x03 \x01(\x04\x12\x0f\n\x07running\x18\x04 \x01(\x08\x12-\n\tlast_pass\x18\x05 \x01(\x0b\x32\x1a.keelfs.policy.v1.LastPass\"\x8c\x04\n\x08LastPass\x12\x10\n\x08\x65nded_ns\x18\x01 \x01(\x10\x12\x0f\n\x07\x66\x61ilure\x18\x02 \x01(\t\x12\x12\n\nhas_counts\x18\x03 \x01(\x08\x12\x0f\n\x07removed\x18\x04 \x01(\x04\x12\x15\n\rremoved_bytes\x18\x05 \x01(\x04\x12\x13\n\x0b\x64ue_to_move\x18\x06 \x01(\x04\x12\x38\n\x07skipped\x18\x07 \x03(\x0b\x32\'.keelfs.policy.v1.LastPass.SkippedEntry\x12\x13\n\x0bmoved_bytes\x18\r \x01(\x04\x12;\n\tnot_moved\x18\x0e \x03(\x0b\x32(.keelfs.policy.v1.LastPass.NotMovedEntry\x12\x30\n\x07refused\x18\xa0\x06 \x03(\x0b\x32\x1e.keelfs.policy.v1.RefusedEntry\x12<\n\talso_kept\x18\xa1\x06 \x03(\x0b\x32(.keelfs.policy.v1.LastPass.AlsoKeptEntry\x1a.\n\x0cSkippedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rNotMovedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x1a/\n\rAlsoKeptEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\")\n\x0cRefusedEntry\x12\x0c\n\x04path\x18\x01 \x01(\x0c\x12\x0b\n\x03why\x18\x02 \x01(\t\"\x86\x01\n\x0ePreviewRequest\x12\x0e\n\x06volume\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\x13\n\x06policy\x18\x03 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x08within_s\x18\x04 \x01(\r\x12\x16\n\tfiles_max\x18\x05 \x01(\rH\x01\x88\x01\x01\x42\t\n\x07_policyB\x0c\n\n_files_max\"\xc7\x01\n\x0bPreviewPage\x12(\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x19.keelfs.policy.v1.DueFile\x12+\n\x06totals\x18\x02 \x03(\x0b\x32\x1b.keelfs.policy.v1.RuleTotal\x12\x0e\n\x06nearer\x18\x03 \x01(\x04\x12\x0b\n\x03ino\x18\x04 \x01(\x06\x12\x12\n\nunreadable\x18\x05 \x01(\x04\x12\x30\n\x07refused\x18\xa0\x06 \x03(\x0b\x32\x1e.keelfs.policy.v1.RefusedEntry\"N\n\x07\x44ueFile\x12\x0c\n\x04path\x18\x01 \x01(\x0c\x12\x0b\n\x03uid\x18\x02 \x01(\r\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12\x0c\n\x04rule\x18\x04 \x01(\t\x12\x0c\n\x04in_s\x18\x05 \x01(\x04\"7\n\tRuleTotal\x12\x0c\n\x04rule\x18\x01 \x01(\t\x12\r\n\x05\x66iles\x18\x02 \x01(\x04\x12\r\n\x05\x62ytes\x18\x03 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,6 +35,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LASTPASS_SKIPPEDENTRY']._serialized_options = b'8\001'
   _globals['_LASTPASS_NOTMOVEDENTRY']._loaded_options = None
   _globals['_LASTPASS_NOTMOVEDENTRY']._serialized_options = b'8\001'
+  _globals['_LASTPASS_ALSOKEPTENTRY']._loaded_options = None
+  _globals['_LASTPASS_ALSOKEPTENTRY']._serialized_options = b'8\001'
   _globals['_SETPOLICYREQUEST']._serialized_start=48
   _globals['_SETPOLICYREQUEST']._serialized_end=125
   _globals['_SETPOLICYREPLY']._serialized_start=127
@@ -50,19 +52,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_POLICYINFO']._serialized_start=379
   _globals['_POLICYINFO']._serialized_end=502
   _globals['_LASTPASS']._serialized_start=505
-  _globals['_LASTPASS']._serialized_end=918
-  _globals['_LASTPASS_SKIPPEDENTRY']._serialized_start=823
-  _globals['_LASTPASS_SKIPPEDENTRY']._serialized_end=869
-  _globals['_LASTPASS_NOTMOVEDENTRY']._serialized_start=871
-  _globals['_LASTPASS_NOTMOVEDENTRY']._serialized_end=918
-  _globals['_REFUSEDENTRY']._serialized_start=920
-  _globals['_REFUSEDENTRY']._serialized_end=961
-  _globals['_PREVIEWREQUEST']._serialized_start=964
-  _globals['_PREVIEWREQUEST']._serialized_end=1098
-  _globals['_PREVIEWPAGE']._serialized_start=1101
-  _globals['_PREVIEWPAGE']._serialized_end=1300
-  _globals['_DUEFILE']._serialized_start=1302
-  _globals['_DUEFILE']._serialized_end=1380
-  _globals['_RULETOTAL']._serialized_start=1382
-  _globals['_RULETOTAL']._serialized_end=1437
+  _globals['_LASTPASS']._serialized_end=1029
+  _globals['_LASTPASS_SKIPPEDENTRY']._serialized_start=885
+  _globals['_LASTPASS_SKIPPEDENTRY']._serialized_end=931
+  _globals['_LASTPASS_NOTMOVEDENTRY']._serialized_start=933
+  _globals['_LASTPASS_NOTMOVEDENTRY']._serialized_end=980
+  _globals['_LASTPASS_ALSOKEPTENTRY']._serialized_start=982
+  _globals['_LASTPASS_ALSOKEPTENTRY']._serialized_end=1029
+  _globals['_REFUSEDENTRY']._serialized_start=1031
+  _globals['_REFUSEDENTRY']._serialized_end=1072
+  _globals['_PREVIEWREQUEST']._serialized_start=1075
+  _globals['_PREVIEWREQUEST']._serialized_end=1209
+  _globals['_PREVIEWPAGE']._serialized_start=1212
+  _globals['_PREVIEWPAGE']._serialized_end=1411
+  _globals['_DUEFILE']._serialized_start=1413
+  _globals['_DUEFILE']._serialized_end=1491
+  _globals['_RULETOTAL']._serialized_start=1493
+  _globals['_RULETOTAL']._serialized_end=1548
 # @@protoc_insertion_point(module_scope)

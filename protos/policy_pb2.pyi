@@ -230,6 +230,26 @@ class LastPass(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AlsoKeptEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ENDED_NS_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     HAS_COUNTS_FIELD_NUMBER: _builtins.int
@@ -240,6 +260,7 @@ class LastPass(_message.Message):
     MOVED_BYTES_FIELD_NUMBER: _builtins.int
     NOT_MOVED_FIELD_NUMBER: _builtins.int
     REFUSED_FIELD_NUMBER: _builtins.int
+    ALSO_KEPT_FIELD_NUMBER: _builtins.int
     ended_ns: _builtins.int
     failure: _builtins.str
     has_counts: _builtins.bool
@@ -260,6 +281,10 @@ class LastPass(_message.Message):
     def refused(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefusedEntry]:
         """examples"""
 
+    @_builtins.property
+    def also_kept(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """units beyond keep=N, by reason"""
+
     def __init__(
         self,
         *,
@@ -273,10 +298,11 @@ class LastPass(_message.Message):
         moved_bytes: _builtins.int = ...,
         not_moved: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         refused: _abc.Iterable[Global___RefusedEntry] | None = ...,
+        also_kept: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_to_move", b"due_to_move", "ended_ns", b"ended_ns", "failure", b"failure", "has_counts", b"has_counts", "moved_bytes", b"moved_bytes", "not_moved", b"not_moved", "refused", b"refused", "removed", b"removed", "removed_bytes", b"removed_bytes", "skipped", b"skipped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["also_kept", b"also_kept", "due_to_move", b"due_to_move", "ended_ns", b"ended_ns", "failure", b"failure", "has_counts", b"has_counts", "moved_bytes", b"moved_bytes", "not_moved", b"not_moved", "refused", b"refused", "removed", b"removed", "removed_bytes", b"removed_bytes", "skipped", b"skipped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -203,6 +203,7 @@ class PolicyAdmin(AdminPortService):
                 last.has_counts, last.due_to_move = True, report.due_to_move
                 last.removed, last.removed_bytes = report.removed, report.removed_bytes
                 last.refused.extend(report.refused.messages(found.path.rstrip(b"/") + b"/"))
+                last.also_kept.update({reason.value: count for reason, count in report.kept.items()})
                 last.moved_bytes = report.moves.moved_bytes
                 last.not_moved.update({reason.value: size for reason, size in report.moves.not_moved.items()})
                 last.skipped.update({reason.value: count for reason, count in report.skipped.items()})

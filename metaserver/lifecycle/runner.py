@@ -157,7 +157,8 @@ class PolicyRunner:
         top = footprint.find(txn, ino)
         if top is None or not policy_index.live_above(txn, volume, ino) or (policy := rules.of(txn, top)) is None:
             return
-        findings = due.due(txn, top, policy, self._mover.resources.cutoffs(volume), on_refusal=report.note_refusal)
+        cutoffs = self._mover.resources.cutoffs(volume)
+        findings = due.due(txn, top, policy, cutoffs, on_refusal=report.note_refusal, kept=report.kept)
         batch, work = list[DueEntry](), 0
         walk = findings if moving is None else moving.adding(findings, policy, report.moves)
         # A pass cannot know how much is left. The best guess is as much again as it has removed.

@@ -258,8 +258,9 @@ def _fields(info: policy_pb2.PolicyInfo) -> list[tuple[str, str]]:
         "skipped": ", ".join(f"{count} {reason.replace('_', ' ')}" for reason, count in sorted(last.skipped.items())),
         "failure": last.failure,
     }
+    kept = [("also kept", f"{count} {reason}") for reason, count in sorted(last.also_kept.items())]
     refused = [("refused", f"{_path(entry.path)}: {entry.why}") for entry in last.refused]
-    return [(name, value) for name, value in fields.items() if value] + refused
+    return [(name, value) for name, value in fields.items() if value] + kept + refused
 
 
 def _described(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
@@ -268,6 +269,7 @@ def _described(info: policy_pb2.PolicyInfo) -> dict[str, Any]:
     counts = {name: getattr(last, name) for name in ("removed", "removed_bytes", "due_to_move", "moved_bytes")}
     counts["not_moved"] = dict(sorted(last.not_moved.items()))
     counts["skipped"] = dict(sorted(last.skipped.items()))
+    counts["also_kept"] = dict(sorted(last.also_kept.items()))
     counts["refused"] = [{"path": entry.path, "why": entry.why} for entry in last.refused]
     passed = {"ended_ns": last.ended_ns, "failure": last.failure} | (counts if last.has_counts else dict.fromkeys(counts))
     return {

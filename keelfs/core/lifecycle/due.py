@@ -17,6 +17,7 @@ The caller checks what the inodes do not tell, such as whether a file is open.
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -27,7 +28,7 @@ from keelfs.core.lifecycle import rules, series, units, walk
 from keelfs.core.lifecycle.clock import Cutoffs
 from keelfs.core.lifecycle.rules import DirectoryPolicy, PolicyRule
 from keelfs.core.lifecycle.selection import FileMatcher
-from keelfs.core.lifecycle.series import OnRefusal, Refusal, Superseded
+from keelfs.core.lifecycle.series import Kept, OnRefusal, Refusal, Superseded
 from keelfs.core.lifecycle.units import Unit
 from keelfs.core.lifecycle.uses import UseMap
 from keelfs.core.lifecycle.walk import WalkedDirectory, WalkedEntry
@@ -78,13 +79,15 @@ def due(
     below: tuple[bytes, ...] = (),
     enters: Callable[[Inode], bool] = lambda _: True,
     on_refusal: OnRefusal = lambda entry, why: None,
+    kept: Counter[Kept] | None = None,
 ) -> Iterator[DueEntry | None]:
     """Yield what is due under a directory's policy, which need not be set yet. None is only a place to pause, and the state may
     change there. `below` limits the search to a subdirectory, given by the names on the way, and `enters` chooses among
-    the directories in it. `on_refusal` gets the entries that a rule with keep=N cannot judge. Raises CorruptState."""
+    the directories in it. `on_refusal` gets the entries that a rule with keep=N cannot judge, and `kept` counts
+    the units beyond N that it does not remove. Raises CorruptState."""
     if not policy.rules:
         return
-    judge = _Judge(txn, policy, cutoffs, directory.volume, on_refusal)
+    judge = _Judge(txn, policy, cutoffs, directory.volume, on_refusal, Counter() if kept is None else kept)
     unmatched: dict[int, _Verdict] = {at: _Standing.UNMATCHED for at, rule in enumerate(policy.rules) if rule.keep is not None}
     levels = [(yield from judge.level(walk.top(txn, directory), unmatched, set()))]
     while levels:
@@ -111,7 +114,10 @@ def due(
 class _Judge:
     """Applies the rules of one policy to entries."""
 
-    def __init__(self, txn: ReadTxn, policy: DirectoryPolicy, cutoffs: Cutoffs, volume: int, on_refusal: OnRefusal) -> None:
+    def __init__(
+        self, txn: ReadTxn, policy: DirectoryPolicy, cutoffs: Cutoffs, volume: int, on_refusal: OnRefusal, kept: Counter[Kept]
+    ) -> None:
+        self._kept = kept
         self._cutoffs = cutoffs
         self._on_refusal = on_refusal
         self._txn = txn
@@ -128,12 +134,19 @@ class _Judge:
         level = _Level(walk.entries(self._txn, directory), verdicts, {at: {} for at in searching})
         selected = (yield from self._survey(directory, searching, level.linked)) if searching else {}
         for at, candidates in selected.items():
-            for verdict in series.superseded(candidates, self._rules[at], self._cutoffs, self._on_refusal):
-                if verdict is not None:
-                    name = verdict.unit.top.name
-                    if name not in level.linked and directory.name + b"/" + name not in linked_above:
-                        level.superseded[at][name] = verdict
+            rule = self._rules[at]
+            kept = self._kept if rule.removes and rule.keep else Counter()
+            for verdict in series.superseded(candidates, rule, self._cutoffs, self._on_refusal, kept):
                 yield None
+                if verdict is None:
+                    continue
+                unit, name = verdict.unit, verdict.unit.top.name
+                if name in level.linked or directory.name + b"/" + name in linked_above:
+                    kept[Kept.LINKED] += 1
+                    continue
+                level.superseded[at][name] = verdict
+                if not unit.is_old(rule.selection, self._cutoffs):
+                    kept[Kept.READ if unit.is_old(rule.selection, self._cutoffs, counts_reads=False) else Kept.CHANGED] += 1
         return level
 
     def _survey(

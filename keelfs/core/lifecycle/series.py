@@ -56,6 +56,15 @@ class Refusal(enum.StrEnum):
     TOO_MANY = f"its directory has more than {NAMES_MAX} matching names and link targets; remove some, or narrow name="
 
 
+class Kept(enum.StrEnum):
+    """Why a rule keeps a unit beyond its N. Commands print these values."""
+
+    CHANGED = "changed too recently"
+    READ = "read too recently (a read counts until midnight UTC; with unmodified= alone, reads do not count)"
+    LINKED = "named by a symbolic link"
+    IN_DOUBT = "not clearly superseded (newer ones have fewer files or still change, or times and steps disagree)"
+
+
 OnRefusal = Callable[[WalkedEntry, Refusal], None]
 
 
@@ -73,9 +82,10 @@ class _Name(NamedTuple):
 
 
 def superseded(
-    candidates: Sequence[Unit], rule: PolicyRule, cutoffs: Cutoffs, on_refusal: OnRefusal
+    candidates: Sequence[Unit], rule: PolicyRule, cutoffs: Cutoffs, on_refusal: OnRefusal, kept: Counter[Kept]
 ) -> Iterator[Superseded | None]:
-    """Yield those of a directory's units that the rule does not keep, at any age. None is a place to pause."""
+    """Yield those of a directory's units that the rule does not keep, at any age. None is a place to pause. Counts in
+    `kept` those that stay beyond N."""
     names, steps = dict[Unit, _Name](), Counter[tuple[int, int, bytes]]()
     for unit in candidates:
         name = names[unit] = _parse(unit.top.name, rule.selection.names)
@@ -99,7 +109,12 @@ def superseded(
         if len(members) == 1 and not names[members[0]].copy:
             unrelated[uid] += members
         highest = max(members, key=lambda unit: (unit.size > 0, names[unit].step))
-        yield from _rank(members, highest, keep, settled_ns)
+        surplus = len(members) - keep
+        for verdict in _rank(members, highest, keep, settled_ns):
+            surplus -= verdict is not None
+            yield verdict
+        if surplus > 0:
+            kept[Kept.IN_DOUBT] += surplus
     for unit in (unit for members in unrelated.values() if len(members) > keep for unit in members):
         on_refusal(unit.top, Refusal.NO_SERIES)
         yield None

@@ -73,9 +73,10 @@ class Unit:
     def modified_ns(self) -> int:
         return max(self.ctime_ns, self.top.directory.moved_ns)
 
-    def is_old(self, wanted: FileSelection, cutoffs: Cutoffs) -> bool:
+    def is_old(self, wanted: FileSelection, cutoffs: Cutoffs, *, counts_reads: bool = True) -> bool:
         """Whether everything in the unit has the ages that a rule asks for. unmodified=0s asks for none, whatever the clock."""
-        ages = (wanted.unmodified_ns or None, self.modified_ns), (wanted.unused_ns, max(self.modified_ns, self.read_ns))
+        used_ns = max(self.modified_ns, self.read_ns) if counts_reads else self.modified_ns
+        ages = (wanted.unmodified_ns or None, self.modified_ns), (wanted.unused_ns, used_ns)
         return all(age_ns is None or stamp_ns < cutoffs.before(age_ns) for age_ns, stamp_ns in ages)
 
 

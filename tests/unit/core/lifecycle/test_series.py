@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from keelfs.core import entry as e
 from keelfs.core import reads
 from keelfs.core.lifecycle import due, rules, series, units
-from keelfs.core.lifecycle.series import Refusal
+from keelfs.core.lifecycle.series import Kept, Refusal
 from tests.kit.core.aging_world import AgingWorld
 
 KEEP = "remove name=ckpt-* keep=3"
@@ -26,6 +28,11 @@ class Job(AgingWorld):
         self.wait(1)
         return list(self.due(policy))
 
+    def also_kept(self, policy: str = KEEP) -> Counter[Kept]:
+        kept = Counter[Kept]()
+        list(due.due(self.txn, reads.getattr(self.txn, self.root), rules.parse(policy), self.cutoffs(), kept=kept))
+        return kept
+
     def refusals(self, policy: str = KEEP) -> list[Refusal]:
         reasons, root = list[Refusal](), reads.getattr(self.txn, self.root)
         list(due.due(self.txn, root, rules.parse(policy), self.cutoffs(), on_refusal=lambda _, why: reasons.append(why)))
@@ -43,6 +50,7 @@ def test_a_checkpoint_that_is_saved_again_is_the_newest(job: Job, steps: str, ag
     job.overwrite(again)
     job.waited_ns += rules.UNIT_AGE_NS // 2
     assert not job.due(KEEP)
+    assert job.also_kept().total() == len(removed)
     job.waited_ns += rules.UNIT_AGE_NS
     assert list(job.due(KEEP)) == [f"ckpt-{step}" for step in removed]
 
@@ -58,6 +66,20 @@ def test_a_read_of_one_shard_delays_its_checkpoint_and_displaces_no_other(job: J
     assert job.due_tomorrow(policy) == ["ckpt-1", "ckpt-2"]
 
 
+@pytest.mark.parametrize(("policy", "most"), [(KEEP, 25), (f"{KEEP} unmodified=1h", 3)])
+def test_a_job_that_evaluates_each_hourly_checkpoint_keeps_what_the_guide_says(job: Job, policy: str, most: int) -> None:
+    counts = [0]
+    job.waited_ns += -job.now_ns % (24 * rules.UNIT_AGE_NS)  # midnight
+    for hour in range(28):
+        job.make(f"ckpt-{hour}")
+        job.do(e.NoteReads((), 0, (job.resolve(f"ckpt-{hour}"),)))
+        removed = [job.do(e.Unlink(*job.place(path), e.ROOT)) for path in job.due(policy)]
+        counts.append(counts[-1] + 1 - len(removed))
+        assert job.also_kept(policy) == Counter({Kept.READ: max(counts[-1] - 3, 0)})
+        job.waited_ns += rules.UNIT_AGE_NS
+    assert (max(counts), min(counts[25:])) == (most, 3)
+
+
 def test_results_that_are_added_to_old_checkpoints_displace_no_newer_one(job: Job) -> None:
     job.save(*"1234567")
     job.make(*[f"ckpt-{step}/results" for step in "123"])
@@ -68,6 +90,7 @@ def test_a_job_that_keeps_crashing_as_it_saves_displaces_no_complete_checkpoint(
     job.save(*"1234")
     job.save(*"5678", shards="a")
     assert job.due_tomorrow() == ["ckpt-1", "ckpt-5"]
+    assert job.also_kept() == {Kept.IN_DOUBT: 3}
 
 
 def test_the_last_finished_checkpoint_stays_while_the_next_is_written(job: Job) -> None:
@@ -101,6 +124,8 @@ def test_a_symbolic_link_keeps_its_target(job: Job, link: str, target: bytes) ->
     job.make("run/", *[f"run/ckpt-{step}/{name}" for step in "12345" for name in ("", "f")])
     job.inode_of(e.SymLink(*job.place(link), target, e.ROOT))
     assert job.due_tomorrow() == ["run/ckpt-2"]
+    assert job.also_kept() == {Kept.LINKED: 1}
+    assert job.also_kept(f"{KEEP} unused=9d") == {Kept.LINKED: 1, Kept.CHANGED: 1}
 
 
 #: A pattern, and the paths of the checkpoint number #.

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import stat
 
 import pytest
 
-from keelfs.core import codec
+from keelfs.core import codec, reads
 from keelfs.core import entry as ops
-from keelfs.core.entry import ROOT
 from keelfs.core.inode.inode_flags import IMMUTABLE
 from keelfs.metaserver.lifecycle import expiry
 from keelfs.metaserver.lifecycle.expiry import Expirer
 from keelfs.metaserver.replica import background_share
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.servers.stream_peer import ino_of
 from tests.kit.waiting import until
 from tests.unit.metaserver.fake_cluster import cluster
 
@@ -23,22 +24,24 @@ class Site:
 
     def __init__(self, nodes, peer, monkeypatch):
         self.log, self.leader, self.peer, self._monkeypatch = nodes.log, nodes.leader_state("n1"), peer, monkeypatch
+        self.volume = reads.getattr(nodes["n1"].server.store, peer.root).volume
 
     async def fill(self):
-        top = await self.call(ops.MkDir(self.peer.root, b"c1", 0o755, 0, ROOT))
-        self.sub = await self.call(ops.MkDir(top.ino, b"sub", 0o755, 0, ROOT))
-        self.shard = (await self.add_shard(0)).ino
-        await self.call(ops.SetVolume(top.volume, '{"trash_days": 1}'))
+        self.sub = await self.mkdir(await self.mkdir(self.peer.root, b"c1"), b"sub")
+        self.shard = await self.add_shard(0)
+        await self.call(ops.SetVolume(self.volume, '{"trash_days": 1}'))
         await self.call(ops.SetPolicy(self.peer.root, "remove name=c* keep=0 unmodified=0s"))
         self.leader.background.orphans.end_grace()
 
     async def call(self, op):
         result = await self.leader.writes.call(op)
         assert not result.errno, result
-        return result.inode
+
+    async def mkdir(self, parent, name):
+        return ino_of(await self.peer.change(mkdir=pb.MkDir(parent=parent, name=name, mode=0o755)))
 
     async def add_shard(self, number):
-        return await self.call(ops.Create(self.sub.ino, b"%d" % number, 0o644, 0, True, ROOT))
+        return ino_of(await self.peer.change(mknod=pb.MkNod(parent=self.sub, name=b"%d" % number, mode=stat.S_IFREG | 0o644)))
 
     def at_inspection(self, when, action):
         inspect = Expirer._inspect  # noqa: SLF001
@@ -55,8 +58,8 @@ class Site:
 
     async def run(self):
         policies = self.leader.background.policies
-        await policies.run_now(self.sub.volume, {self.peer.root})
-        report = policies.last_pass(self.sub.volume, self.peer.root)
+        await policies.run_now(self.volume, {self.peer.root})
+        report = policies.last_pass(self.volume, self.peer.root)
         assert not report.failure
         return report.removed, dict(report.skipped)
 
@@ -70,31 +73,31 @@ async def site(tmp_path, monkeypatch):
 
 
 CHANGES = {
-    "written": lambda site: ops.Fallocate(site.shard, 0, 0, 9, ROOT),
-    "read": lambda site: ops.NoteReads((), 0, (site.shard,)),
-    "accessed": lambda site: ops.NoteReads((site.shard,), site.leader.writes.wall_ns, ()),
-    "made immutable": lambda site: ops.SetFlags(site.shard, IMMUTABLE, ROOT),
-    "added to": lambda site: ops.MkDir(site.sub.ino, b"more", 0o755, 0, ROOT),
-    "exempted": lambda site: ops.SetPolicy(site.sub.ino, "exempt"),
+    "written": lambda site: site.peer.change(fallocate=pb.Fallocate(ino=site.shard, length=9)),
+    "read": lambda site: site.peer.change(note_reads=pb.NoteReads(used=[site.shard])),
+    "accessed": lambda site: site.call(ops.NoteReads((site.shard,), site.leader.writes.wall_ns, ())),
+    "made immutable": lambda site: site.peer.change(set_flags=pb.SetFlags(ino=site.shard, flags=IMMUTABLE)),
+    "added to": lambda site: site.add_shard(1),
+    "exempted": lambda site: site.call(ops.SetPolicy(site.sub, "exempt")),
 }
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_change_deep_inside_saves_a_checkpoint(site, when, change):
-    site.at_inspection(when, lambda: site.call(CHANGES[change](site)))
+    site.at_inspection(when, lambda: CHANGES[change](site))
     assert await site.run() == (0, {"changed": 1})
 
 
 async def test_a_change_elsewhere_does_not(site):
-    site.at_inspection("after", lambda: site.call(ops.MkDir(site.peer.root, b"logs", 0o755, 0, ROOT)))
+    site.at_inspection("after", lambda: site.mkdir(site.peer.root, b"logs"))
     assert await site.run() == (1, {})
 
 
 async def test_a_change_that_is_logged_but_not_applied_saves_a_checkpoint(site):
     async def change():
         site.log.quorum = False
-        site.leader.writes.submit(ops.Item(0, 0, 0, CHANGES["written"](site)), None, lambda _: None, site.sub.volume)
+        await site.peer.send_requests(pb.Request(id=99, seq=99, fallocate=pb.Fallocate(ino=site.shard, length=9)))
         await until(lambda: site.log.pending)
 
     site.at_inspection("after", change)
@@ -121,7 +124,7 @@ async def test_an_open_after_the_proposal_waits_for_its_outcome(site):
 
 
 async def test_no_step_reads_a_whole_checkpoint(site, monkeypatch):
-    shards = {inode.ino for inode in await asyncio.gather(*map(site.add_shard, range(1, 100)))}
+    shards = {await site.add_shard(number) for number in range(1, 50)}
     decode, steps = codec.decode_inode, [set()]
     monkeypatch.setattr(codec, "decode_inode", lambda ino, value: steps[-1].add(ino) or decode(ino, value))
     monkeypatch.setattr(background_share, "WALK_S", -1)

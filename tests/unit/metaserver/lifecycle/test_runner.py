@@ -143,6 +143,8 @@ async def test_a_reader_between_two_shards_saves_a_checkpoint_before_it_reports_
         read, _, _ = await checkpoints(harness, count=3)
         await set_policy(harness, b"d", "remove name=c* keep=1" + age)
         assert await run(harness, b"d") == (0, {})
+        (info,) = (await ask(harness, "ListPolicies", volume="vol")).policies
+        assert sum(info.last_pass.also_kept.values()) == 2
         resources = type(harness.server.leader_state.background.mover.resources)
         cutoffs, peer = resources.cutoffs, await harness.peer()
         monkeypatch.setattr(resources, "cutoffs", lambda *arguments: cutoffs(*arguments).later(3601 * 10**9))
