@@ -62,7 +62,7 @@ class Kept(enum.StrEnum):
     CHANGED = "changed too recently"
     READ = "read too recently (a read counts until midnight UTC; with unmodified= alone, reads do not count)"
     LINKED = "named by a symbolic link"
-    IN_DOUBT = "not clearly superseded (newer ones have fewer files or still change, or times and steps disagree)"
+    IN_DOUBT = "not clearly superseded (newer ones are too recent or have fewer files, or times and steps disagree)"
 
 
 OnRefusal = Callable[[WalkedEntry, Refusal], None]

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import Final
 
-from keelfs.core import codec, footprint, keys
+from keelfs.core import codec, keys
 from keelfs.core.inode.inode_flags import JUNCTION, PRIVILEGED
 from keelfs.core.lifecycle import walk
 from keelfs.core.lifecycle.clock import Cutoffs
@@ -37,7 +37,8 @@ class Unit:
 
     def afresh(self, txn: ReadTxn) -> Unit:
         """The same unit, ready for another survey."""
-        return Unit(self.top._replace(inode=footprint.find(txn, self.top.inode.ino) or self.top.inode))
+        value = txn.get(keys.inode(ino := self.top.inode.ino))
+        return Unit(self.top if value is None else self.top._replace(inode=codec.decode_inode(ino, value)))
 
     def survey(self, txn: ReadTxn, wall_ns: int, entries_max: int) -> Iterator[WalkedEntry]:
         """Measure the unit, and yield each entry, after which the caller may pause. Stops once it exceeds `entries_max`."""

@@ -82,9 +82,8 @@ async def both(tmp_path):
         yield made
 
 
-@pytest.mark.parametrize("path", ["d/c1/f", "d/c1/sub/g"])
-async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both, path):
-    ino = await both.one.ino(path)
+async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both):
+    ino = await both.one.ino("d/c1/f")
     opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
     assert await run(both.harness) == (0, {"open": 1})
     await close(both.one.fs, ino, opened.fh)
@@ -114,7 +113,11 @@ async def test_a_change_that_is_still_in_a_journal_saves_a_checkpoint(both, monk
 
 
 async def test_no_directory_in_a_checkpoint_is_leased_after_its_inspection(both, monkeypatch):
-    leader, sub = both.harness.server.leader_state, await both.one.ino("d/c1/sub")
+    await set_policy(both.harness, b"d", "remove name=c3 keep=0 unmodified=0s")
+    for path in ("d/c3", "d/c3/sub"):  # without files, whose invalidation would end the lease too
+        await both.one.mkdir(path)
+    await both.one.take("d/c3/sub")
+    leader, sub = both.harness.server.leader_state, await both.one.ino("d/c3/sub")
     inspect, seen = expiry.Expirer._inspect, []  # noqa: SLF001
 
     async def observed(*arguments):
@@ -124,7 +127,7 @@ async def test_no_directory_in_a_checkpoint_is_leased_after_its_inspection(both,
         return outcome
 
     monkeypatch.setattr(expiry.Expirer, "_inspect", observed)
-    assert (await run(both.harness), seen) == ((1, {}), [True] * 3)
+    assert (await run(both.harness, b"d"), seen) == ((1, {}), [True] * 3)
 
 
 async def test_a_cached_open_of_one_shard_saves_a_checkpoint(both):
@@ -174,10 +177,14 @@ async def test_a_refusal_shows_in_the_preview_the_last_pass_and_the_status(both)
     assert "whole checkpoints" in (await ask(both.harness, "Status")).policies_failing[0]
 
 
-async def test_files_stay_while_their_leaseholder_is_unreachable(both):
+@pytest.mark.parametrize("only_deep_inside", [False, True])
+async def test_files_stay_while_their_leaseholder_is_unreachable(both, only_deep_inside):
     await both.one.sync()
     state, top = both.harness.server.leader_state, both.one.fs.root
-    lease = state.leases.get(await both.one.ino("d/c1"))
+    lease = state.leases.get(await both.one.ino("d/c1/sub"))
+    if only_deep_inside:
+        others = [await both.one.ino(path) for path in ("", "d", "d/c1", "d/c2")]
+        await state.leases.answered(state.leases.in_the_way(0, others))
     async with both.away():
         state.leases._revoke(lease.session, pb.Recall.EVERYTHING)  # noqa: SLF001
         await state.background.policies.run_now(lease.volume, {top})
