@@ -40,7 +40,6 @@ _LIMITED: Final = {
     "PathHistory": "FACTS_MAX",
     "Segment": "the retained log",
     "Tail._entries": "tail_bytes",
-    "Uplink.shared": "LEASES_MAX",
     "Watchers.names": "watches_per_stream",
     "WithSnapshots._views": "_REMEMBERED_MAX",
     "_Written": "FILES_MAX of BackgroundCompaction",

@@ -122,10 +122,11 @@ def _junctions(w: Inputs) -> Iterator[None]:
 def _policies(w: Inputs) -> Iterator[None]:
     """Expire checkpoints at the bottom of a chain, below a policy at its top."""
     top = {"volume": VOLUME, "path": b"%s/%s" % (TENANT.encode(), long_name(w.chains[0][0]))}
-    for _ in range(4):
-        w.tenant.do("fallocate", ino=w.file(name=b"ckpt" + w.name()[4:]), length=1)
+    suffix = w.name()[6:]
+    for step in range(4):
+        w.tenant.do("fallocate", ino=w.file(name=b"ckpt%d-" % step + suffix), length=1)
     yield
-    w.admin.call("Admin.SetPolicy", **top, policy="; ".join(["remove name=ckpt* keep=1"] * RULES_MAX))
+    w.admin.call("Admin.SetPolicy", **top, policy="; ".join(["remove name=ckpt* keep=1 unmodified=0s"] * RULES_MAX))
     for method in ("PreviewPolicy", "RunPolicies", "ListPolicies", "SetPolicy"):
         w.admin.call(f"Admin.{method}", **top)
 
@@ -451,6 +452,7 @@ def _back_up(w: Inputs) -> Iterator[None]:
     w.leader.keelfs("backup", "setup", w.leader.node.listen, "--store", w.store, "--recovery-key", str(key))
     [made] = w.admin.call("Admin.RunBackup", volume=VOLUME)
     w.admin.call("Admin.KeptForBackups", volume=VOLUME)
+    w.admin.call("Admin.KeptData", volume=VOLUME)
     w.admin.call("Admin.DeleteBackup", volume=VOLUME, uuid=made.uuid, name=made.name)
 
 
@@ -551,7 +553,7 @@ WORST: Final[dict[str, Row]] = {
     "Changelog.Watch": _in_volume("Changelog.Watch", path=_WIDE, once=True),
     "Changelog.Follow": _follow,
     **_rows("Admin.Repair Repair", _repair),
-    **_rows("Admin.SetBackups SetBackups Admin.RunBackup Admin.KeptForBackups Admin.DeleteBackup", _back_up),
+    **_rows("Admin.SetBackups SetBackups Admin.RunBackup Admin.KeptForBackups Admin.KeptData Admin.DeleteBackup", _back_up),
     **_rows("Admin.BeginLoad BeginLoad Admin.LoadNodes LoadNodes Admin.FinishLoad FinishLoad", _load),
     **_rows("Admin.DestroyVolume DestroyVolume", _destroy),
 }

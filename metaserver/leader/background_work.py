@@ -48,7 +48,6 @@ class DataOwner(Protocol):
     """The part of LeaderState that decides which objects may be deleted."""
 
     def owns_data(self) -> bool: ...
-    def copied_ns(self) -> int | None: ...
 
 
 class BackgroundWork:
@@ -71,6 +70,7 @@ class BackgroundWork:
         self._stores = stores
         self._backups = backups
         self._leader = leader
+        self._mirrors = mirrors
         self._share = share = BackgroundShare(writes, resources.pressure.wait_for_capacity)
         self.orphans: Final = Orphans(store, writes, tables.open_files, share)
         self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, share)
@@ -78,7 +78,8 @@ class BackgroundWork:
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, share, resources.on_fatal)
         self.schedules: Final = Schedules(store, writes, leases, resources.time)
-        expirer = Expirer(resources, writes, leases, admission, tables.open_files, self.orphans, share)
+        tables.open_files.on_open = admission.removals.note_open
+        expirer = Expirer(resources, writes, leases, admission, tables.open_files, self.orphans, tables.interest, share)
         self.mover: Final = Mover(resources, writes, FileUsers(tables.open_files, leases, self.orphans), mirrors)
         self.policies: Final = PolicyRunner(resources, expirer, self.mover)
 
@@ -126,7 +127,7 @@ class BackgroundWork:
         return machine.last_time(self._resources.store)
 
     def needed_ns(self) -> int | None:
-        return self._leader.copied_ns()
+        return self._mirrors.needed_ns()
 
     def to_delete(self, after: int) -> Iterator[PendingDeletion]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
@@ -139,8 +140,9 @@ class BackgroundWork:
         is_barred = cache(self._stores.why_barred)
         is_moving = cache(lambda volume: not moves.may_delete(store, volume) or catalog.is_outdated(store, volume))
         found = (one for one in reads.pending_deletions(store, after) if one.volume not in held and not is_barred(one.volume))
-        kept_below = cache(self._backups.kept_below)
-        return (
-            one._replace(queued_ns=_NEVER) if is_moving(one.volume) or is_kept(one.slice, kept_below(one.volume)) else one
-            for one in found
-        )
+        kept_below, deletable_ns = cache(self._backups.kept_below), cache(self._backups.deletable_ns)
+
+        def is_backed_up(deletion: PendingDeletion) -> bool:
+            return deletion.queued_ns > deletable_ns(deletion.volume) or is_kept(deletion.slice, kept_below(deletion.volume))
+
+        return (one._replace(queued_ns=_NEVER) if is_moving(one.volume) or is_backed_up(one) else one for one in found)
