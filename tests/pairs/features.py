@@ -232,9 +232,8 @@ def emptied_trash(place: Place) -> Check:
     def entries(place: Place) -> list[Path]:
         return [entry for entry in (place.stage.root / ".trash").glob("*/0/*") if entry.name.endswith(tuple(labels))]
 
-    kept = entries(place)
-    assert len(kept) == len(labels)
-    for entry in kept:
+    wait_for(lambda: len(entries(place)) == len(labels), "the removals to be written back")
+    for entry in entries(place):
         entry.unlink()
 
     def check(place: Place) -> None:
