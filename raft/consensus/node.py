@@ -248,7 +248,7 @@ class RaftNode(Replication):
         them, the log takes at most as much space as is still free on its disk."""
         point = min([index, *(self._kept_after(name, peer, index, free_bytes) for name, peer in self.peers.items())])
         if point > self.raft_log.base_index:
-            self._guard(self.raft_log.trim, min(point, self.handed_index))
+            self._guard(self.raft_log.trim, min(point, self.handed_index), free_bytes)
 
     def _kept_after(self, name: str, peer: Progress, index: int, free_bytes: float) -> int:
         """How far the log may be trimmed for this follower's sake. Gives up on it at the limits."""

@@ -15,6 +15,7 @@ Not here: which entries to accept or to truncate (replication.py), which files m
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -37,6 +38,8 @@ from keelfs.raft.log.wal import Wal, WalOptions
 from keelfs.raft.membership import Membership
 
 WAL_NAME = "wal"
+#: Even a full disk retains this much: some follower is always a little behind, and there is no room for a state image.
+_RETAIN_BYTES_MIN = 1 << 20
 
 log = get_logger(__name__)
 
@@ -287,10 +290,13 @@ class RaftLog:
             self._wal.truncate_suffix(index)
             self._cut(index)
 
-    def trim(self, index: int) -> None:
+    def trim(self, index: int, free_bytes: float = math.inf) -> None:
         """Remove entries older than the retained tail. The state durably holds everything up to `index`, which is committed.
-        A nearly full disk retains no tail. O(number of segments). Raises Stopped."""
-        point = self._wal.trim_point(min(index, self.durable_index), 0 if self._wal.space_low else self._options.retain_bytes)
+        A nearly full disk retains a shorter tail. O(number of segments). Raises Stopped."""
+        retain_bytes = self._options.retain_bytes
+        if self._wal.space_low:
+            retain_bytes = int(min(retain_bytes, max(free_bytes / 16, _RETAIN_BYTES_MIN)))
+        point = self._wal.trim_point(min(index, self.durable_index), retain_bytes)
         if point <= self.base_index:
             return
         membership = self.membership_at(point) if self._memberships[0].index <= point else self._memberships[0]
