@@ -44,7 +44,9 @@ async def make_room(resources: ServerResources) -> None:
         await asyncio.sleep(INTERVAL_S)
         async with checkpointer.paused():
             try:
-                if resources.changelog is not None and (lacking := config.reserve_bytes * 3 // 2 - room_bytes(resources)) > 0:
+                for_state = config.reserve_bytes * 3 // 2 - room_bytes(resources)
+                for_log = config.reserve_bytes // 2 - free_bytes(config.data_dir)  # it cannot use the state's unused pages
+                if resources.changelog is not None and (lacking := max(for_state, for_log)) > 0:
                     resources.changelog.shrink(lacking)
             except OSError as error:
                 _log.warning("the changelog cannot be shortened", why=str(error))

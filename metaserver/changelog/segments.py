@@ -120,6 +120,11 @@ class Segments:
         fd = disk.open(path, create=True)
         try:
             disk.write_durable(fd, block.pack_segment(base), 0)
+        except OSError:
+            if all(segment.name != name for segment in self.all):
+                with contextlib.suppress(OSError):
+                    disk.remove(path)  # or the next start would cut the previous file at this name
+            raise
         finally:
             disk.close(fd)
         disk.sync_directory(self._directory)
@@ -269,7 +274,11 @@ class Segments:
         """Remove the oldest file. False when there is none."""
         if not self.all:
             return False
-        _log.warning("the disk is full: old changelog records are removed", first=self.all[0].base.index)
+        _log.warning(
+            "the disk is full: old changelog records are removed. A mirror that lacks them must be rebuilt; enlarge the disk",
+            first=self.all[0].base.index,
+            last=self.all[0].last.index,
+        )
         self._remove_oldest()
         return True
 

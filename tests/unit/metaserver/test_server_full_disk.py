@@ -9,11 +9,12 @@ import pytest
 
 from keelfs.core import entry as ops
 from keelfs.metaserver.background import space
+from keelfs.metaserver.changelog.block import START
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import Refused
-from tests.kit.real.small_disk import MIB, fill, small_disk
+from tests.kit.real.small_disk import MIB, fill, free_bytes, small_disk
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.admin_calls import line
@@ -39,6 +40,14 @@ async def exhaust_log(site: Harness, disk: Path) -> None:
     for slices in (4000, 100, 0):
         while await log_deletion(site, slices):
             pass
+
+
+async def grow_changelog(site: Harness, records: int) -> None:
+    """Add records of 50 kB."""
+    peer = await site.peer()
+    for _ in range(records):
+        ino_of(await peer.change(setxattr=pb.SetXattr(ino=peer.root, name=b"user.a", value=os.urandom(50_000))))
+    await site.server.resources.pressure.checkpoint_now()
 
 
 @pytest.mark.parametrize("kind", ["tmpfs", "ext4"])
@@ -75,11 +84,40 @@ async def test_the_changelog_gives_way_to_new_files(tmp_path: Path, monkeypatch:
     with small_disk(tmp_path / "disk", 40) as disk:
         async with serving(disk / "data", reserve_bytes=4 * MIB) as site:
             peer, writes = await site.peer(), site.server.leader_state.writes
-            for _ in range(60):
-                ino_of(await peer.change(setxattr=pb.SetXattr(ino=peer.root, name=b"user.a", value=os.urandom(50_000))))
-            await site.server.resources.pressure.checkpoint_now()
+            await grow_changelog(site, 60)
             fill(disk, leave=2 * MIB)
             await until(lambda: writes.space_short)
             monkeypatch.setattr("keelfs.metaserver.changelog.log.RECENT_S", 0)
             await until(lambda: not writes.space_short)
             ino_of(await peer.create(b"file"))
+
+
+async def test_the_changelog_gives_way_to_the_log_although_the_state_has_unused_pages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(space, "room_bytes", lambda _: 1000 * MIB)
+    monkeypatch.setattr("keelfs.metaserver.changelog.log.RECENT_S", 0)
+    with small_disk(tmp_path / "disk", 40) as disk:
+        async with serving(disk / "data", reserve_bytes=4 * MIB) as site:
+            await grow_changelog(site, 60)
+            fill(disk, leave=MIB // 2)
+            await until(lambda: free_bytes(disk) >= MIB)
+
+
+async def test_a_changelog_file_that_did_not_fit_cuts_no_history_at_the_next_start(tmp_path: Path) -> None:
+    with small_disk(tmp_path / "disk", 40) as disk:
+        async with serving(disk / "data", reserve_bytes=MIB) as site:
+            await grow_changelog(site, 30)
+            async with site.server.resources.pressure.paused():
+                fill(disk, leave=0)
+                changelog = site.server.resources.changelog
+                assert changelog is not None
+                changelog.shrink(0)
+                (disk / "ballast").unlink()
+            await grow_changelog(site, 1)
+        async with serving(disk / "data", reserve_bytes=MIB, volume=False) as site:
+            changelog = site.server.resources.changelog
+            assert changelog is not None
+            point = START
+            while (piece := await changelog.read(*point)) is not None:
+                point = piece.last
