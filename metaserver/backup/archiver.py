@@ -22,6 +22,7 @@ import asyncio
 import contextlib
 import enum
 import errno
+import math
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -135,7 +136,8 @@ class Archiver:
         self._log_error = self._base_error = ""
         self._is_marked = False  # this leadership has marked the latest state as complete
         self._waiting_stores: set[str] = set()  # the URLs of the stores in which deletions wait for the archive
-        self._had_room_s: dict[str, float] = {}  # when such a store was last found not to be full
+        self._tested_s: dict[str, float] = {}  # when such a store was last tested
+        self._found_full: set[str] = set()  # those that were full then
         self._released: dict[str, tuple[int, int]] = {}  # by URL: the index and steady time up to which deletions do not wait
         self.timeline: Timeline | None = None
         self.stalled: Timeline | None = None
@@ -415,7 +417,7 @@ class Archiver:
     async def _stall(self, timeline: Timeline, settings: BackupSettings) -> None:
         """Release the deletions that wait in full stores, after the archive's store has refused a write."""
         full = await self._full_stores(settings)
-        if full:
+        if full or self._released:  # each time, because a deposed leader's mark may arrive late
             self._is_marked = False
             await in_thread(timeline.archive.unmark_complete, timeline.base.group)
         if backups.settings(self._txn) != settings:
@@ -427,21 +429,21 @@ class Archiver:
     async def _full_stores(self, settings: BackupSettings) -> set[str]:
         """Find the full stores among those in which deletions wait. Another bucket may share a disk or a quota with the
         archive's. One that has room keeps its data, because deleting it would only damage the latest state."""
-        full, now_s = {settings.store, *self._released}, self._clock()
-        due = [
-            url for url in self._waiting_stores - full if url not in self._had_room_s or now_s - self._had_room_s[url] > CHECK_S
-        ]
-        for url in sorted(due, key=lambda url: self._had_room_s.get(url, 0))[:1]:  # each test delays the next attempt
-            self._had_room_s[url] = now_s
+        others, now_s = self._waiting_stores - {settings.store}, self._clock()
+        tested_s, url = min([(self._tested_s.get(url, -math.inf), url) for url in others], default=(now_s, ""))
+        if now_s - tested_s > CHECK_S:  # only one, because each test delays the next attempt
+            self._tested_s[url] = now_s
+            self._found_full.discard(url)
             with contextlib.suppress(*FAILURES):
                 async with asyncio.timeout(CHECK_S):
                     if await in_thread(_is_full, url):
-                        full.add(url)
-        return full & self._waiting_stores
+                        self._found_full.add(url)
+        return {settings.store, *self._found_full} & self._waiting_stores
 
     async def _mark_complete(self, timeline: Timeline) -> None:
         """Mark the latest state as complete. The archive must have all deletions that were released."""
-        self.stalled, self._released, self._had_room_s, self._waiting_stores = None, {}, {}, set()
+        self.stalled, self._released, self._tested_s = None, {}, {}
+        self._waiting_stores, self._found_full = set(), set()
         if not self._is_marked:
             with contextlib.suppress(ObjectStoreError):  # the next upload repeats it
                 await in_thread(timeline.archive.mark_complete, timeline.base.group)

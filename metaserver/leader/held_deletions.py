@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import Counter, defaultdict
 from functools import cache
 from typing import Final
@@ -12,26 +13,31 @@ from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.errors import CorruptState
 from keelfs.core.paging import Paged
+from keelfs.metaserver.backup.archiver import Archiver
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.mirror.known_mirrors import Mirrors
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
 
 INTERVAL_S: Final = 2.0
-#: Healthy mirrors and backups learn of a deletion within this time.
+#: A mirror that is silent for so long counts as a holder, and so do backups that fail.
 USUAL_LAG_S: Final = 10.0
+#: Those that work get this long, because they may be copying a burst of data or a base.
+BUSY_LAG_S: Final = 600.0
 #: The part of the leader's time that counting a long queue may take.
 _TIME_SHARE: Final = 0.01
 _BACKUPS: Final = ""  # in place of a mirror's ID
 
 
 class HeldDeletions:
-    """Counts the delete queue regularly. A slice counts for each of its holders."""
+    """Counts the delete queue regularly while somebody is late. A slice counts for each of its holders."""
 
-    def __init__(self, resources: ServerResources, mirrors: Mirrors, backups: VolumeBackups) -> None:
+    def __init__(self, resources: ServerResources, mirrors: Mirrors, archiver: Archiver, backups: VolumeBackups) -> None:
         self._resources = resources
         self._mirrors = mirrors
+        self._archiver = archiver
         self._backups = backups
+        self._began_s = resources.clock()
         self._sizes: dict[int, Counter[str]] = {}  # bytes, by volume and holder
 
     def of_all_volumes(self) -> list[admin_pb2.HeldData]:
@@ -54,18 +60,25 @@ class HeldDeletions:
             await asyncio.sleep(max(INTERVAL_S, (self._resources.clock() - began_s) / _TIME_SHARE))
 
     async def _count(self) -> None:
-        overdue_ns = self._resources.time.steady_ns() - int(USUAL_LAG_S * 1e9)
-        mirrors = [mirror for mirror in self._mirrors.progress() if not mirror.lapsed]
-        silent = {mirror.cluster for mirror in mirrors if (mirror.silent_s or 0) > USUAL_LAG_S}
-        deletable_ns, sizes = cache(self._backups.deletable_ns), defaultdict[int, Counter[str]](Counter)
-        async for deletion in paced(reads.pending_deletions(Paged(self._resources.store))):
-            is_overdue = deletion.queued_ns < overdue_ns
-            for mirror in mirrors:
-                if deletion.queued_ns > mirror.has_ns and (is_overdue or mirror.cluster in silent):
-                    sizes[deletion.volume][mirror.cluster] += deletion.size
-            if is_overdue and deletion.queued_ns > deletable_ns(deletion.volume):
-                sizes[deletion.volume][_BACKUPS] += deletion.size
+        holders, sizes = self._holders(), defaultdict[int, Counter[str]](Counter)
+        deletable_ns = cache(self._backups.deletable_ns)
+        async for deletion in paced(reads.pending_deletions(Paged(self._resources.store)) if holders else ()):
+            for holder, (has_ns, overdue_ns) in holders.items():
+                if (deletable_ns(deletion.volume) if holder == _BACKUPS else has_ns) < deletion.queued_ns <= overdue_ns:
+                    sizes[deletion.volume][holder] += deletion.size
         self._sizes = sizes
+
+    def _holders(self) -> dict[str, tuple[int, float]]:
+        """Find who is late. Returns for each the steady time up to which it has the deletions, and up to which it should."""
+        now_ns, leading_s = self._resources.time.steady_ns(), self._resources.clock() - self._began_s
+        spans: dict[str, tuple[int, float]] = {}
+        for mirror in self._mirrors.progress():
+            is_silent = (leading_s if mirror.silent_s is None else mirror.silent_s) > USUAL_LAG_S
+            if not mirror.lapsed:
+                spans[mirror.cluster] = mirror.has_ns, math.inf if is_silent else now_ns - BUSY_LAG_S * 1e9
+        if (has_ns := self._archiver.needed_ns()) is not None:
+            spans[_BACKUPS] = has_ns, now_ns - (USUAL_LAG_S if self._archiver.error else BUSY_LAG_S) * 1e9
+        return {holder: span for holder, span in spans.items() if span[0] < span[1]}
 
 
 def _described(sizes: Counter[str]) -> list[admin_pb2.HeldData]:

@@ -72,7 +72,7 @@ class LeaderState(ElectedState, WriteConditions):
         self.downlinks: Final = Downlinks(resources, self.stream_handler, tables, self.leases, self.barrier)
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
         self.rehearsals: Final = Rehearsals(resources, self.archiver)
-        self.held_deletions: Final = HeldDeletions(resources, self.followed_by, self.volume_backups)
+        self.held_deletions: Final = HeldDeletions(resources, self.followed_by, self.archiver, self.volume_backups)
         self.setting_backups: Final = asyncio.Lock()
 
     async def wait_for_proxies(self) -> None:

@@ -31,9 +31,7 @@ _KEYS_REFUSED: Final = frozenset(
     | {"SignatureDoesNotMatch", "TokenRefreshRequired"}
 )
 _DENIED: Final = frozenset({"AccessDenied", "AccountProblem", "AllAccessDisabled", "Forbidden"})
-_FULL: Final = frozenset(
-    {"QuotaExceeded", "InsufficientStorage", "EntityTooLarge", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded"}
-)
+_FULL: Final = frozenset({"QuotaExceeded", "InsufficientStorage", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded"})
 _SKEWED: Final = "RequestTimeTooSkewed"
 _TRANSIENT: Final = DAMAGED | frozenset(
     {"ConditionalRequestConflict", "IncompleteBody", "InternalError", "OperationAborted", "RequestTimeout", _SKEWED}

@@ -5,15 +5,18 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
+from keelfs.core import reads
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreFull
 from keelfs.protos import admin_pb2, changelog_pb2
+from tests.kit.servers.stream_peer import Harness
 from tests.kit.waiting import let_pass_async, until
 from tests.unit.metaserver.archived import KEY, Bucket, ask, back_up, deletable, flush, remove
 
@@ -30,6 +33,13 @@ def refused(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
     monkeypatch.setattr(LocalDir, "put", put_unless_full)
     return texts
+
+
+async def two_failed_uploads(site: Harness) -> None:
+    """Wait for an attempt that has begun after this call."""
+    for _ in range(2):
+        with pytest.raises(ClientError, match="quota"):
+            await flush(site)
 
 
 async def test_deletions_go_on_and_the_backups_recover(bucket: Bucket, tmp_path: Path, refused: set[str]) -> None:
@@ -105,7 +115,7 @@ async def test_a_backup_that_could_not_be_listed_keeps_no_data(bucket: Bucket, t
 
 
 @pytest.mark.full
-async def test_another_store_keeps_its_data_until_it_is_full_too(
+async def test_another_store_loses_data_only_while_it_is_full_too(
     bucket: Bucket, tmp_path: Path, refused: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.metaserver.leader.held_deletions.USUAL_LAG_S", 0)
@@ -113,18 +123,52 @@ async def test_another_store_keeps_its_data_until_it_is_full_too(
     async with bucket.served(tmp_path / "data") as site:
         await ask(site, lambda client: client.set_backups(other.store.url, KEY))
         number = await bucket.write(peer := await site.peer(), 1)
+        second = await bucket.write(peer, 2)
         refused.add(other.store.url)
         await remove(peer, 1)
         assert await until(lambda: ask(site, lambda client: list(client.kept_data("vol").held))) == [
             admin_pb2.HeldData(bytes=5000)
         ]
-        for _ in range(2):
-            with pytest.raises(ClientError, match="quota"):
-                await flush(site)
+        await two_failed_uploads(site)
         assert (await deletable(peer), other.archive.is_marked_complete(1)) == ([], True)
         refused.add("/")
         monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 1.0)
         assert await until(lambda: deletable(peer)) == [number]
+        refused.remove("/")
+        await let_pass_async(1, "the last test of the store to expire")
+        await two_failed_uploads(site)
+        await remove(peer, 2)
+        await two_failed_uploads(site)
+        assert second not in await deletable(peer)
+
+
+@pytest.mark.full
+async def test_a_late_mark_of_a_deposed_leader_is_removed(bucket: Bucket, tmp_path: Path, refused: set[str]) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(peer := await site.peer(), 1)
+        refused.add("/log/")
+        await remove(peer, 1)
+        await until(lambda: deletable(peer))
+        bucket.archive.mark_complete(1)
+        await until(lambda: not bucket.archive.is_marked_complete(1))
+
+
+@pytest.mark.full
+async def test_a_mirror_that_copies_a_burst_is_not_reported(bucket: Bucket, tmp_path: Path) -> None:
+    """Or `gc --delete` would fail after each checkpoint of a job."""
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(peer := await site.peer(), 1)
+        resources, leader = site.server.resources, site.server.leader_state
+        await remove(peer, 1)
+        deletion = await until(lambda: next(iter(reads.pending_deletions(resources.store)), None))
+        await flush(site)
+        held = []
+        for lag_s in (60, 3600):
+            await leader.followed_by.report("a" * 32, "mirror:7420", 1, deletion.queued_ns)
+            with patch.object(leader.held_deletions, "_resources", Mock(store=resources.store, clock=resources.clock)) as later:
+                later.time.steady_ns.return_value = deletion.queued_ns + lag_s * 10**9
+                held.append([data.bytes for data in await leader.held_deletions.of_volume(deletion.volume) if data.mirror])
+        assert held == [[], [5000]]
 
 
 def test_a_base_that_does_not_fit_leaves_no_parts(bucket: Bucket, refused: set[str]) -> None:

@@ -65,6 +65,7 @@ def test_bytes_go_through_obstore_and_are_not_copied(store: CloudStore, fake: Fa
         (429, "SomethingNew", ObjectStoreError, True),
         (500, "SomethingNew", ObjectStoreError, True),
         (400, "SomethingNew", ObjectStoreError, False),
+        (400, "EntityTooLarge", ObjectStoreError, False),
         (400, "XMinioAdminBucketQuotaExceeded", ObjectStoreFull, False),
         (403, "QuotaExceeded", ObjectStoreFull, False),
     ],
