@@ -154,3 +154,27 @@ def test_a_mirror_whose_own_store_is_full(home: Path) -> None:
             (top / "too large").unlink()
             wait_for(lambda: len(cluster.objects("*_*")) == 1, "the source to delete", 150)
             assert [path.name for path in own.glob("*/chunks/**/*_*")] == [path.name for path in cluster.objects("*_*")]
+
+
+def test_three_nodes_without_a_free_byte_delete_across_a_failover(home: Path) -> None:
+    with ExitStack() as stack:
+        disks = [stack.enter_context(small_disk(home / name, 100)) for name in ("n1", "n2", "n3")]
+        cluster = stack.enter_context(Cluster(home, 3))
+        top = cluster.start_mounted()
+        for name in ("kept", *cluster.nodes):
+            write_and_sync(top / name, b"data")
+        for _ in range(100):  # more than the log's first segment
+            os.setxattr(top / "kept", "user.a", os.urandom(50_000))
+        for disk in disks:
+            fill(disk, leave=0)
+        for name, node in cluster.nodes.items():
+            node.kill()
+            (top / name).unlink()
+            subprocess.run(["sync", top], check=True)
+            fill(home / name, leave=0)
+            node.start()
+        for disk in disks:
+            (disk / "ballast").unlink()
+        wait_for(lambda: not subprocess.run(["touch", top / "new"], check=False).returncode, "room for a new file")
+        assert {path.name: path.read_bytes() for path in cluster.mount("other").glob("[!.]*")} == {"kept": b"data", "new": b""}
+        cluster.keelfs("cluster", "verify", cluster.address)
