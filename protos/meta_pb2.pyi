@@ -983,10 +983,16 @@ class Lookup(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
+    FIRST_CHUNK_FIELD_NUMBER: _builtins.int
+    COOKIE_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     hold: _builtins.bool
     """the session holds the inode from the answer on, as after Open"""
+    first_chunk: _builtins.bool
+    """-> first_chunk"""
+    cookie: _builtins.bool
+    """-> cookie"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -996,10 +1002,12 @@ class Lookup(_message.Message):
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
         hold: _builtins.bool = ...,
+        first_chunk: _builtins.bool = ...,
+        cookie: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "hold", b"hold", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cookie", b"cookie", "cred", b"cred", "first_chunk", b"first_chunk", "hold", b"hold", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1959,13 +1967,18 @@ Global___Link: _TypeAlias = Link  # noqa: Y015
 
 @_typing.final
 class Unlink(_message.Message):
+    """-> attr (as left), parent_attr"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    IN_TRASH_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
+    in_trash: _builtins.bool
+    """made under a lease in the trash: EIO if the directory has been restored"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -1974,10 +1987,11 @@ class Unlink(_message.Message):
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
+        in_trash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "in_trash", b"in_trash", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1994,11 +2008,14 @@ class RmDir(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     MARK_FIELD_NUMBER: _builtins.int
     MARK_VALUE_FIELD_NUMBER: _builtins.int
+    IN_TRASH_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     mark: _builtins.bytes
     mark_value: _builtins.bytes
     """if set: ENODATA unless the directory has this "user." attribute with this value"""
+    in_trash: _builtins.bool
+    """as in Unlink"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2009,10 +2026,11 @@ class RmDir(_message.Message):
         cred: Global___Cred | None = ...,
         mark: _builtins.bytes = ...,
         mark_value: _builtins.bytes = ...,
+        in_trash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "mark", b"mark", "mark_value", b"mark_value", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "in_trash", b"in_trash", "mark", b"mark", "mark_value", b"mark_value", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2146,7 +2164,7 @@ class NewSlice(_message.Message):
     data: _builtins.bytes
     """inline: the slice's `size` bytes, kept in the metadata, no objects; empty otherwise. Inline slices"""
     joins: _builtins.bool
-    """end within the first 16 x inline_bytes of the file
+    """beyond the first 16 x inline_bytes of the file: EOPNOTSUPP if their chunk would have over 1 MiB inline
     a pack: an earlier commit of this session gave the slice an owner, and it still has one
     """
     digests: _builtins.bytes
@@ -3460,6 +3478,8 @@ class Response(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     NEXT_NAME_FIELD_NUMBER: _builtins.int
+    FIRST_CHUNK_FIELD_NUMBER: _builtins.int
+    COOKIE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     errno: _builtins.int
     """0 = done; else errno(3), and only `detail` may be set"""
@@ -3479,6 +3499,10 @@ class Response(_message.Message):
     """of Open: the file has no name any more, or one in the trash"""
     next_name: _builtins.bytes
     """of ReadDir.from_name, for the next page"""
+    first_chunk: _builtins.bytes
+    """of Lookup, as in DirEntry"""
+    cookie: _builtins.int
+    """of Lookup, as in DirEntry"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]: ...
     @_builtins.property
@@ -3557,10 +3581,12 @@ class Response(_message.Message):
         changed: _abc.Iterable[_builtins.int] | None = ...,
         schedule: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         next_name: _builtins.bytes = ...,
+        first_chunk: _builtins.bytes = ...,
+        cookie: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "classes", b"classes", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "classes", b"classes", "cookie", b"cookie", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "first_chunk", b"first_chunk", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3581,6 +3607,7 @@ class Lease(_message.Message):
     PARTIAL_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     LIST_AFTER_FIELD_NUMBER: _builtins.int
+    IN_TRASH_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     format: _builtins.int
     """of the records (docs/internals/keyspace.md); a client that has another one returns the lease"""
@@ -3592,6 +3619,8 @@ class Lease(_message.Message):
     """the records are only those of the directory itself"""
     list_after: _builtins.int
     """the cookie of the last of them; absent: no more follow"""
+    in_trash: _builtins.bool
+    """it allows only removals, and ends with any InvalEntry for the directory"""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """the records of the directory, its listing, and the files that the lease covers"""
@@ -3614,10 +3643,11 @@ class Lease(_message.Message):
         partial: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.bytes] | None = ...,
         list_after: _builtins.int | None = ...,
+        in_trash: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "list_after", b"list_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "in_trash", b"in_trash", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
     _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015

@@ -25,7 +25,6 @@ from keelfs.core.lifecycle import due, policy_index, rules
 from keelfs.core.lifecycle.due import DueEntry
 from keelfs.core.lifecycle.move_plan import MovePlan
 from keelfs.metaserver.lifecycle.expiry import BATCH_WORK, Expirer, work_of
-from keelfs.metaserver.lifecycle.loop_share import LoopShare
 from keelfs.metaserver.lifecycle.mover import Mover, require_writable
 from keelfs.metaserver.lifecycle.report import PassReport, note_damage
 from keelfs.metaserver.resources import ServerResources
@@ -54,7 +53,7 @@ class PolicyRunner:
         self._time = resources.time
         self._expirer = expirer
         self._mover = mover
-        self._share = LoopShare()
+        self._share = expirer.share
         self._jobs = SharedTasks[_Job, None]()
         self._hourly_slots, self._requested_slots = asyncio.Semaphore(JOBS_MAX), asyncio.Semaphore(JOBS_MAX)
         self._has_ended = False
@@ -104,9 +103,9 @@ class PolicyRunner:
         return report if report is not None and report.policy == self._text(directory) else None
 
     def failures(self, volume: int) -> dict[int, str]:
-        """Why the last passes in a volume have failed, by directory."""
+        """Why the last passes in a volume have failed or refused entries, by directory."""
         reports = self.reports.get(volume, {}).items()
-        return {ino: why for ino, one in reports if (why := one.failure) and one.policy == self._text(ino)}
+        return {ino: why for ino, one in reports if (why := one.warning) and one.policy == self._text(ino)}
 
     async def _start(self, job: _Job, directories: list[int], slots: asyncio.Semaphore) -> None:
         """Wait for a slot, and start the job unless it is running. It keeps the slot even if its command is interrupted."""
@@ -158,9 +157,12 @@ class PolicyRunner:
         top = footprint.find(txn, ino)
         if top is None or not policy_index.live_above(txn, volume, ino) or (policy := rules.of(txn, top)) is None:
             return
-        findings = due.due(txn, top, policy, self._mover.resources.cutoffs(volume))
+        cutoffs = self._mover.resources.cutoffs(volume)
+        findings = due.due(txn, top, policy, cutoffs, on_refusal=report.note_refusal, kept=report.kept)
         batch, work = list[DueEntry](), 0
-        async for found in self._share.paced(findings if moving is None else moving.adding(findings, policy, report.moves)):
+        walk = findings if moving is None else moving.adding(findings, policy, report.moves)
+        # A pass cannot know how much is left. The best guess is as much again as it has removed.
+        async for found in self._share.paced(walk, lambda: report.removed):
             if found is None:
                 continue
             if self._text(ino) != report.policy:
@@ -168,7 +170,7 @@ class PolicyRunner:
             if not found.rule.removes:
                 report.due_to_move += 1
                 continue
-            if work >= BATCH_WORK or found.entry.inode.is_dir:  # a directory must be empty first
+            if work >= BATCH_WORK or found.entry.inode.is_dir:  # the last tree must be in its owners' budgets first
                 await self._expirer.remove(policy, batch, report)
                 batch, work = [], 0
             batch.append(found)

@@ -54,7 +54,7 @@ class _Writes(Writes):
 
     joins = False
 
-    def submit(self, item, request, done, volume=0):
+    def submit(self, item, request, done, volume=0, *, overtakes=False):
         done(self.apply(item)[0])
 
     def apply(self, *items: ops.Item) -> list[ops.Result]:
@@ -106,7 +106,7 @@ class LocalMeta:
     def __init__(self, settings_json: str = "{}", *, leases: bool = False) -> None:
         self.store = MemoryStore()
         state = _State(self.store)
-        pressure = SimpleNamespace(overloaded=False, wait_for_capacity=None)
+        pressure = SimpleNamespace(overloaded=False, wait_for_capacity=mock.AsyncMock())
         self.leader = _Leader(
             ServerResources(
                 ServerConfig(Path()),

@@ -17,6 +17,7 @@ from keelfs.client.data.delete_worker import BATCH_SLICES, DeleteWorker
 from keelfs.client.session.attachment import Attachment
 from keelfs.objects.layout import ObjectNames, Origin
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectStoreError
+from keelfs.protocol.wire import FINISHED_MAX
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.waiting import until
 
@@ -43,7 +44,7 @@ class Queue:
     def read(self, request: pb.Request, /) -> asyncio.Future[pb.Response]:
         self.takes += 1
         limit = request.take_deletes.limit
-        assert limit == BATCH_SLICES
+        assert BATCH_SLICES <= limit <= FINISHED_MAX
         given = [one for one in self.waiting.values() if one.slice not in self.assigned][:limit]
         self.assigned |= {one.slice for one in given}
         return self._answer(pb.Response(pending_deletions=given))
@@ -236,3 +237,11 @@ async def test_a_note_that_cannot_be_read_keeps_everything(bench: Bench) -> None
     bench.tasks.start(bench.worker.run())
     await until(lambda: not bench.queue.waiting)
     assert bench.store.calls == []
+
+
+async def test_batches_grow_with_the_backlog(bench: Bench) -> None:
+    for number in range(1, 3009):
+        bench.queue.add(number, 1)
+    bench.tasks.start(bench.worker.run())
+    await until(lambda: not bench.queue.waiting)
+    assert list(map(len, bench.store.calls)) == [64, 128, 256, 512, 1024, 1024]

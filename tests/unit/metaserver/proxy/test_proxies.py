@@ -10,6 +10,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from keelfs.core import entry as ops
+from keelfs.core import reads
 from keelfs.metaserver.proxy import link
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
@@ -180,6 +182,21 @@ async def test_a_removed_file_is_kept_for_a_cached_open_at_a_proxy(site: Site) -
     reader.holds_follow = True
     await author.ask([pb.Request(seq=9, unlink=pb.Unlink(parent=author.root, name=b"f"))], released=[file])
     assert site.leader.server.leader_state.tables.open_files.may_be_open(reader.attached.session, file)
+
+
+async def test_a_cached_open_at_a_proxy_saves_a_checkpoint_from_a_policy(site: Site) -> None:
+    author, reader = await site.mount(site.leader), await site.mount(site.followers[0])
+    state, root = site.leader.server.leader_state, reads.getattr(site.leader.server.store, author.root)
+    file = ino_of(await author.create(b"f", await author.mkdir(b"c1")))
+    await author.send(pb.ClientFrame(released=[file]))
+    await until(lambda: not state.tables.open_files.held(file))
+    await state.writes.call(ops.SetVolume(root.volume, '{"trash_days": 1}'))
+    await reader.read(getattr=pb.GetAttr(ino=file))
+    reader.holds_follow = True
+    await state.writes.call(ops.SetPolicy(root.ino, "remove name=c* keep=0 unmodified=0s"))
+    state.background.orphans.end_grace()  # a new leader would wait for earlier sessions
+    await state.background.policies.run_now(root.volume, {root.ino})
+    assert state.background.policies.last_pass(root.volume, root.ino).skipped == {"open": 1}
 
 
 async def test_a_grant_holds_at_a_proxy_and_so_does_its_revocation(site: Site) -> None:
