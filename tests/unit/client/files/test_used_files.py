@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import time
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 import pytest
@@ -46,7 +47,7 @@ class Scene:
 
 
 @pytest.fixture
-async def scene(monkeypatch: pytest.MonkeyPatch) -> Scene:
+async def scene(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     made: list[Scene] = []
 
     def noon_ns(*_: object) -> int:
@@ -59,7 +60,8 @@ async def scene(monkeypatch: pytest.MonkeyPatch) -> Scene:
     meta.populate(ROOT, [b"f"])
     meta.foreign_write(ino := meta.path(b"f").ino, b"contents")
     made.append(Scene(meta, mount(meta, atime=NOATIME), ino))
-    return made[0]
+    yield made[0]
+    made[0].fs.times._alarm.close()  # noqa: SLF001 - it would start a report while the event loop closes
 
 
 async def test_a_file_is_reported_once_a_day_and_its_inode_stays_as_it_is(scene: Scene) -> None:
