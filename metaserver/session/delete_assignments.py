@@ -211,7 +211,7 @@ class Deletes:
         """Slices of the volume that have waited long enough and are not assigned. The search continues where the last one has
         ended, and wraps around, so its cost does not grow with the slices that others are deleting or that must stay."""
         before_ns, start = self._before_ns(), self._starts.pop(volume, 0)
-        wrapped = takewhile(lambda slice_: slice_.slice <= start, self._queue.to_delete(0))
+        wrapped = takewhile(lambda slice_: slice_.slice <= start, self._queue.to_delete(0) if start else ())
         due: list[PendingDeletion] = []
         seen = 0
         for slice_ in islice(chain(self._queue.to_delete(start), wrapped), SCAN_MAX):

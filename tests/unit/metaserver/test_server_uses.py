@@ -31,10 +31,10 @@ def logged(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """The reports that enter the log. The leader's day stands still."""
     found, submit = list[bytes](), Writes.submit
 
-    def recording(self, item, request, *rest) -> None:
+    def recording(self, item, request, *rest, **options) -> None:
         if item.op.declared.kind == "note_reads":
             found.append(request)
-        submit(self, item, request, *rest)
+        submit(self, item, request, *rest, **options)
 
     monkeypatch.setattr(Writes, "submit", recording)
     for module in ("inode.use_pages", "lifecycle.uses"):

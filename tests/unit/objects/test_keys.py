@@ -217,11 +217,11 @@ async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: 
         assert found.encryption is not None
         change = json.dumps({"encryption": found.encryption.rotated([OLD], "", found.objects("secret")).describe()})
 
-        def after_a_change(writes: Writes, item: Item, *rest: Any) -> None:
+        def after_a_change(writes: Writes, item: Item, *rest: Any, **options: Any) -> None:
             if isinstance(item.op, AllocateIds):
                 submit(writes, Item(0, 0, 0, SetVolume(volume.id, change)), None, lambda _: None, volume.id)
                 monkeypatch.undo()
-            submit(writes, item, *rest)
+            submit(writes, item, *rest, **options)
 
         monkeypatch.setattr(Writes, "submit", after_a_change)
         allocation = pb.AllocateIds(kind=2, count=1)

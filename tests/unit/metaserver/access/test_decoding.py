@@ -283,7 +283,9 @@ async def test_the_groups_of_a_change_count_towards_its_weight(
 ) -> None:
     peer, leader, weights = await site.mounted("writer"), site.server.leader_state, list[int]()
     share, submit = leader.sessions.get(peer.attached.session).stream.lane.share, leader.writes.submit
-    monkeypatch.setattr(leader.writes, "submit", lambda *given: (weights.append(share.writes), submit(*given)))
+    monkeypatch.setattr(
+        leader.writes, "submit", lambda *given, **options: (weights.append(share.writes), submit(*given, **options))
+    )
     cred = pb.Cred(enforce=True, groups=[1000] * wire.GROUPS_MAX)
     change = {"mkdir": pb.MkDir(parent=peer.root, name=b"d", cred=cred)}
     await peer.change(**({"run": pb.Run(steps=[pb.Request(**change)])} if in_run else change))

@@ -156,7 +156,7 @@ async def test_a_run_of_cheap_steps_does_not_hide_costly_changes(site: Site) -> 
 async def test_the_steps_of_a_run_count_as_changes_under_way(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     peer, writes, counts = await claim(site, "a"), site.server.leader_state.writes, list[int]()
     own, submit = live(site, peer).stream.lane.throttle, writes.submit
-    monkeypatch.setattr(writes, "submit", lambda *given: (counts.append(own.changes), submit(*given)))
+    monkeypatch.setattr(writes, "submit", lambda *given, **options: (counts.append(own.changes), submit(*given, **options)))
     steps = [pb.Request(mkdir=pb.MkDir(parent=peer.root, name=b"%d" % at)) for at in range(20)]
     assert not (await peer.change(run=pb.Run(steps=steps))).errno
     assert (max(counts), own.changes) == (20, 0)
@@ -174,7 +174,7 @@ async def test_a_change_through_a_mirror_is_answered_after_the_same_administrato
     lane = live(site, relayed).stream.lane
     steps = [pb.Request(mkdir=pb.MkDir(parent=direct.root, name=b"%d" % at)) for at in range(20)]
     with monkeypatch.context() as patch:
-        patch.setattr(writes, "submit", lambda *given: held.append(given))
+        patch.setattr(writes, "submit", lambda *given, **_: held.append(given))
         await direct.send_requests(pb.Request(id=1, seq=1, run=pb.Run(steps=steps)))
         await until(lambda: held, "the run")
         created = asyncio.create_task(relayed.create(b"f"))
