@@ -64,7 +64,7 @@ def test_resent_items_change_nothing_and_get_the_first_result(budget: Budget) ->
             resent = data.draw(st.lists(st.integers(1, seq), max_size=3))
             items = [Item(again.session, seq, 0, op), *[Item(again.session, old, 0, wanted[old - 1]) for old in resent]]
             results = again.apply(*items)
-            assert results == [first[seq], *[first[old]._replace(again=True) for old in resent]]
+            assert results == [first[seq], *[first[old]._replace(again=True, former_parent=0) for old in resent]]
         assert once.txn.data == again.txn.data
         assert invariants.check(once.txn) == []
 
