@@ -115,9 +115,11 @@ async def test_a_changelog_file_that_did_not_fit_cuts_no_history_at_the_next_sta
                 changelog.shrink(0)
                 (disk / "ballast").unlink()
             await grow_changelog(site, 1)
+            last_index = site.server.store.index_applied
         async with serving(disk / "data", reserve_bytes=MIB, volume=False) as site:
             changelog = site.server.resources.changelog
             assert changelog is not None
             point = START
             while (piece := await changelog.read(*point)) is not None:
                 point = piece.last
+            assert point.index >= last_index
