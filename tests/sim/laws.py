@@ -40,6 +40,7 @@ class Shadow:
 class Laws:
     leaders: dict[int, str] = field(default_factory=dict)  # by term
     entries: dict[tuple[int, int], tuple[int, int, bytes]] = field(default_factory=dict)  # term before, kind, payload
+    appended_by: dict[tuple[int, int], set[str]] = field(default_factory=dict)  # with the keys of `entries`
     committed: dict[int, LogEntry] = field(default_factory=dict)
     committed_in: list[tuple[int, int]] = field(default_factory=list)  # (index, the term that committed it), in time's order
     digests: dict[int, bytes] = field(default_factory=dict)
@@ -54,7 +55,16 @@ class Laws:
         known = self.entries.setdefault((entry.index, entry.term), content)
         if known != content:
             raise Violation(f"log matching: {name} has another entry {entry.index} of term {entry.term} than others had")
+        self.appended_by.setdefault((entry.index, entry.term), set()).add(name)
         self.shadows[name].terms[entry.index] = entry.term
+
+    def sync_refused(self, name: str, last: int) -> None:
+        """A full disk has dropped the entries after `last`. A leader without peers may reuse their indexes in the same term.
+
+        If one of them was sent after all, its receiver's append conflicts with the entry that replaces it."""
+        for index, term in self.shadows[name].terms.items():
+            if index > last and self.appended_by.get((index, term)) == {name}:
+                del self.entries[index, term], self.appended_by[index, term]
 
     def truncated(self, name: str, index: int) -> None:
         shadow = self.shadows[name]

@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.budget(quick_s=2, full_s=90)
 def test_no_promise_is_broken(budget: Budget, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)  # nodes warn of disks that are full, as they should
-    for seed in budget.seeds():
+    for seed in budget.seeds(1798875429):  # a lone leader reuses an index that a full disk has dropped
         outcome = run_seed(seed)
         assert not outcome.failure, outcome.report()
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from keelfs.raft.errors import Refused
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import LogEntry
 from keelfs.raft.membership import Membership
@@ -31,6 +32,9 @@ class WatchedRaftLog(RaftLog):
     def sync(self) -> None:
         try:
             super().sync()
+        except Refused:
+            self.laws.sync_refused(self.name, self.last_index)
+            raise
         finally:
             self.laws.truncated(self.name, self.last_index)
             self.laws.synced(self.name, self._wal.durable_index)
