@@ -26,7 +26,7 @@ from keelfs.core.entry import Item, Result
 from keelfs.core.model import NAME_MAX, Inode
 from keelfs.core.operations import types_that
 from keelfs.core.snapshots import catalog
-from keelfs.core.snapshots.namespace import INO_BITS, is_list, number_in, split
+from keelfs.core.snapshots.namespace import INO_BITS, is_list, list_of, number_in, split
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.acknowledgements import LISTING, SERVICE, WATCHES, Acknowledgements, Subject
 from keelfs.metaserver.session.invalidations import INVALIDATIONS, Invalidate, Invalidations, is_removed, nothing
@@ -330,6 +330,7 @@ class CacheInterest:
                 stream.notify_snapshot(number_in(slot, split(listing.ino)[1]))
                 invalidations.notified.add(stream)
             invalidations.notified.update([proxy for proxy, watches in invalidations.proxies.items() if watches.covers(whole)])
+            self._drop_watches([whole], [listing.volume])
         self._on_applied(nothing, item, result)
 
     def _on_swept(self, item: Item, result: Result) -> None:
@@ -342,11 +343,15 @@ class CacheInterest:
         self._drop_deleted(item.op.inodes, self._proxies)
 
     def _drop_deleted(self, inodes: Collection[int], volumes: Iterable[int]) -> None:
-        """Drop the watches on deleted inodes, which no change would ever end."""
-        for ino in filter(self._table.has, inodes):
-            self._table.end_all_watches(self._taken, ino)
+        """Forget deleted inodes, and the `.snapshots` of those that were directories."""
+        self._drop_watches([*inodes, *map(list_of, inodes)], volumes)
         for ino in inodes:
             self._last_changes.pop(ino, None)
+
+    def _drop_watches(self, inodes: Collection[int], volumes: Iterable[int]) -> None:
+        """Drop the watches on inodes that no longer exist, which no change would ever end."""
+        for ino in filter(self._table.has, inodes):
+            self._table.end_all_watches(self._taken, ino)
         for volume in volumes:
             for watches in self._proxies.get(volume, {}).values():
                 watches.forget(inodes)

@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.errors import FsError
-from keelfs.core.snapshots.namespace import number_in
+from keelfs.core.snapshots.catalog import slot_of
+from keelfs.core.snapshots.namespace import list_of, number_in
 from keelfs.core.tree import directory as entries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -327,6 +328,23 @@ async def test_a_sweep_ends_the_watches_on_what_it_deletes():
     await bench.change(reader.session, world.op("rmr", 0, b"d", 0, b""))
     assert world.interest.watches == 3
     await bench.writes.call(ops.Sweep(bench.volume.id, 10, (), 1 << 62))
+    assert world.interest.watches == 1
+
+
+async def test_a_deleted_snapshot_and_its_directory_leave_no_watches():
+    bench = Bench()
+    await bench.make_volume()
+    world = World(bench, 10)
+    reader = Reader(world, await bench.open_session())
+    directory = (await bench.change(reader.session, world.op("mkdir", 0, b"d", 0, b""))).inode
+    snapshot = (await bench.writes.call(ops.CreateSnapshot(directory.ino, b"s", ops.ROOT))).first
+    world.interest.saw_listing(reader.stream, list_of(directory.ino), [number_in(slot_of(snapshot), directory.ino)])
+    assert world.interest.watches == 4
+    await bench.writes.call(ops.DeleteSnapshot(bench.volume.id, snapshot, ops.ROOT))
+    assert world.interest.watches == 3
+    await bench.change(reader.session, world.op("rmr", 0, b"d", 0, b""))
+    while (await bench.writes.call(ops.Sweep(bench.volume.id, 10, (), 1 << 62))).count:
+        pass
     assert world.interest.watches == 1
 
 
