@@ -42,14 +42,21 @@ async def make_room(resources: ServerResources) -> None:
         else:
             ballast.refill()
         await asyncio.sleep(INTERVAL_S)
-        async with checkpointer.paused():
-            try:
-                for_state = config.reserve_bytes * 3 // 2 - room_bytes(resources)
-                for_log = config.reserve_bytes // 2 - free_bytes(config.data_dir)  # it cannot use the state's unused pages
-                if resources.changelog is not None and (lacking := max(for_state, for_log)) > 0:
-                    resources.changelog.shrink(lacking)
-            except OSError as error:
-                _log.warning("the changelog cannot be shortened", why=str(error))
+        try:
+            if resources.changelog is not None and _lacking_bytes(resources) > 0:
+                async with checkpointer.paused():
+                    if (lacking := _lacking_bytes(resources)) > 0:  # a checkpoint may have freed pages meanwhile
+                        resources.changelog.shrink(lacking)
+        except OSError as error:
+            _log.warning("the changelog cannot be shortened", why=str(error))
+
+
+def _lacking_bytes(resources: ServerResources) -> int:
+    """How much space to free, so that neither the state nor the log gets near the reserve. Negative if there is enough."""
+    config = resources.config
+    for_state = config.reserve_bytes * 3 // 2 - room_bytes(resources)
+    for_log = config.reserve_bytes // 2 - free_bytes(config.data_dir)  # it cannot use the state's unused pages
+    return max(for_state, for_log)
 
 
 class SpaceWatch:
