@@ -48,11 +48,12 @@ class Worth(NamedTuple):
     bytes_for_each: int
     freed_bytes: int
     freed_part: float
+    merges: bool = False  # finish with one `merge` of small slices
 
 
 #: Thresholds for compaction on request, and for a mount's background compaction.
 ASKED: Final = Worth(1, 1 << 26, 1, 0.0)
-BY_ITSELF: Final = Worth(512, 32 << 10, 4 << 20, 0.5)
+BY_ITSELF: Final = Worth(512, 32 << 10, 4 << 20, 0.5, merges=True)
 
 
 class Range(NamedTuple):

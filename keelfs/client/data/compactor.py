@@ -71,7 +71,7 @@ class Compactor:
             known = await self._service.read_with_owners(ino, chunk)
             plan = compaction.plan(known.extents, self._block_bytes, worth, extents_max, known.owners, known.classes)
             is_last = plan is None  # a busy log would always have more to merge
-            if is_last and worth is compaction.BY_ITSELF:
+            if is_last and worth.merges:
                 plan = compaction.merge(known.extents, extents_max, known.classes)
             if plan is None:
                 return gain
