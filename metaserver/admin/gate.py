@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import grpc
 
+from keelfs.base.counts import adjust
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import reads
@@ -36,7 +37,6 @@ from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
-from keelfs.metaserver.lease.headroom import adjust
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import decoding
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY

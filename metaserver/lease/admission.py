@@ -24,6 +24,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
+from keelfs.base.counts import adjust
 from keelfs.core import footprint, machine, reads
 from keelfs.core.data.late_writes import REWRITTEN, is_rewritten
 from keelfs.core.declaration import Does
@@ -41,7 +42,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease import conflicts
 from keelfs.metaserver.lease.growth import GrowthLimits
-from keelfs.metaserver.lease.headroom import Scope, adjust, any_owner, owner_scope
+from keelfs.metaserver.lease.headroom import Scope, any_owner, owner_scope
 from keelfs.metaserver.lease.pending_removals import PendingRemovals
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT, LeaseTable, Wanted, leasable_through
 from keelfs.metaserver.session.streams import Stream

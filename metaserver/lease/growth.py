@@ -14,6 +14,7 @@ from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from keelfs.base.counts import adjust
 from keelfs.core import footprint, keys, machine, reads
 from keelfs.core.declaration import DiskUse, Does
 from keelfs.core.errors import CorruptState, FsError
@@ -26,7 +27,7 @@ from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.lease.headroom import OWNERS_MAX, Scope, adjust, owner_scope
+from keelfs.metaserver.lease.headroom import OWNERS_MAX, Scope, owner_scope
 from keelfs.metaserver.lease.table import EVERYTHING, LeaseTable
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos import meta_pb2

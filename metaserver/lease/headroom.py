@@ -19,8 +19,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Set
-from typing import Final, TypeVar
+from typing import Final
 
+from keelfs.base.counts import adjust
 from keelfs.core import keys
 from keelfs.core.errors import CorruptState
 from keelfs.core.footprint import CHANGE_INODES, GROUP, WINDOW_BYTES, WINDOW_CHANGES
@@ -34,16 +35,6 @@ Scope = tuple[bytes, ...]
 
 #: The most users and groups that a session may reserve.
 OWNERS_MAX: Final = 256
-
-_K = TypeVar("_K")
-
-
-def adjust(counts: Counter[_K], key: _K, by: int) -> None:
-    """Change a count, and remove it when it reaches 0."""
-    if left := counts.get(key, 0) + by:
-        counts[key] = left
-    else:
-        counts.pop(key, None)
 
 
 def owner_scope(volume: int, owners: Iterable[int]) -> Scope:

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
+from keelfs.base.counts import adjust
 from keelfs.base.log import get_logger
 from keelfs.core import footprint, reads
 from keelfs.core.entry import Item, Result
@@ -30,7 +31,7 @@ from keelfs.core.model import Inode, SessionRecord
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.lease.claims import Claims
-from keelfs.metaserver.lease.headroom import HeadroomKeeper, Scope, adjust
+from keelfs.metaserver.lease.headroom import HeadroomKeeper, Scope
 from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.lease.rotations import Rotations
 from keelfs.metaserver.session.endings import Ending

@@ -1,0 +1,16 @@
+"""Counters that keep no entry for a count of zero, so that they do not grow with every key they have ever seen."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TypeVar
+
+_K = TypeVar("_K")
+
+
+def adjust(counts: Counter[_K], key: _K, by: int) -> None:
+    """Change a count, and remove it when it reaches 0."""
+    if left := counts.get(key, 0) + by:
+        counts[key] = left
+    else:
+        counts.pop(key, None)
