@@ -15,6 +15,7 @@ from keelfs.core.model import Ino
 from keelfs.core.reads import ListingEntry
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.background_share import BACKLOG_FULL, BackgroundShare
 from keelfs.metaserver.replica.writes import Writes
 
 _SPLIT_PAGE: Final = 50
@@ -22,7 +23,7 @@ MOVES_STEP: Final = 100
 _LEVELS_STEP: Final = 1000
 
 
-async def free_owners(txn: ReadTxn, writes: Writes, volume: int, top: int) -> None:
+async def free_owners(txn: ReadTxn, writes: Writes, share: BackgroundShare, volume: int, top: int) -> None:
     """Free the quotas of those who own the contents of a tree that has moved to the trash: each inode of a user or group with
     limits becomes an entry of its own, deepest first. What is left after a change of leader stays charged to its owner."""
     levels: list[tuple[int, int, ops.RemoveTree | None]] = [(top, 0, None)]  # directory, cookie, its own removal
@@ -45,7 +46,8 @@ async def free_owners(txn: ReadTxn, writes: Writes, volume: int, top: int) -> No
                 steps.append(step)
         while steps and (len(steps) >= _SPLIT_PAGE or not levels):
             count = moves_per_entry(txn, [one.parent for one in steps])
-            await asyncio.gather(*map(writes.call, steps[:count]))
+            async with share.step(BACKLOG_FULL):  # the owners may be waiting for their quotas
+                await asyncio.gather(*[writes.call(step, overtakes=True) for step in steps[:count]])
             del steps[:count]
         await asyncio.sleep(0)
 

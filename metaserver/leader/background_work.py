@@ -71,7 +71,7 @@ class BackgroundWork:
         self._backups = backups
         self._leader = leader
         self._mirrors = mirrors
-        self._share = share = BackgroundShare(writes, resources.pressure.wait_for_capacity)
+        self.share = share = BackgroundShare(writes, resources.pressure.wait_for_capacity)
         self.orphans: Final = Orphans(store, writes, tables.open_files, share)
         self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, share)
         self.deletes: Final = Deletes(self, resources.clock, delay_s=resources.config.delete_delay_s)
@@ -89,8 +89,8 @@ class BackgroundWork:
             tasks.start("store watch", partial(self._stores.run, buckets, self._sessions, writes))
         tasks.start("reaper", self.orphans.run)
         tasks.start("sweeper", self.sweeper.run)
-        tasks.start("recharger", partial(recharger.run, store, writes, self._leases, self._share))
-        tasks.start("deleter", Deleter(store, self.deletes, writes, self._share, objects.objects).run)
+        tasks.start("recharger", partial(recharger.run, store, writes, self._leases, self.share))
+        tasks.start("deleter", Deleter(store, self.deletes, writes, self.share, objects.objects).run)
         tasks.start("snapshot schedules", self.schedules.run)
         tasks.start("policies", self.policies.run)
         tasks.start("storage classes", self.mover.run)

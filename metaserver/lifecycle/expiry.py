@@ -104,7 +104,7 @@ class Expirer:
                 report.removed += 1
                 report.removed_bytes += one.unit.size if one.unit else one.entry.inode.size * one.entry.inode.is_reg
                 if one.entry.inode.is_dir and self.admission.limits_owners(volume):
-                    await free_owners(self.resources.store, self.writes, volume, one.entry.inode.ino)
+                    await free_owners(self.resources.store, self.writes, self.share, volume, one.entry.inode.ino)
 
     def _propose(self, policy: DirectoryPolicy, due: DueEntry) -> asyncio.Future[Result]:
         """Submit a removal at once. Before a task with `Writes.call` starts, the changes of clients could be logged."""
