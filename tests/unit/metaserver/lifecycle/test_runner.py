@@ -82,8 +82,9 @@ async def both(tmp_path):
         yield made
 
 
-async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both):
-    ino = await both.one.ino("d/c1/f")
+@pytest.mark.parametrize("path", ["d/c1/f", "d/c1/sub/g"])
+async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both, path):
+    ino = await both.one.ino(path)
     opened = await answer(both.one.fs.io.open(ino, os.O_RDONLY, USER))
     assert await run(both.harness) == (0, {"open": 1})
     await close(both.one.fs, ino, opened.fh)
