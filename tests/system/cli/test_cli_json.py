@@ -77,6 +77,7 @@ STATUS = {
     "log_first": int,
     "soft_exceeded": list,
     "overheads": list,
+    "deletions_held": list,
     "mirrors_lapsed": list,
     "refusals": dict,
     "inodes_shared": int,
