@@ -46,7 +46,7 @@ def _find(run: OpenRun, op: Unlink | RmDir | RemoveTree, dots: tuple[int, int]) 
     require_name(op.name, dots)
     entry = directory.find_existing(run.txn, op.parent, op.name)
     if not isinstance(op, RemoveTree) and op.in_trash and not run.is_removed(place):
-        raise FsError(errno.EIO, f"directory {op.parent} has been restored from the trash")
+        raise FsError(errno.EBUSY, f"directory {op.parent} has been restored from the trash")
     inode = run.load(entry.ino)
     run.require_removal(place, inode)
     return place, entry, inode
