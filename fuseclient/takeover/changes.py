@@ -7,6 +7,7 @@ resumes the session and sends the changes again, so the service applies each exa
 from __future__ import annotations
 
 import errno
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -105,10 +106,10 @@ class RecordedChanges:
                 self._requests.expect(change.unique)
             if change.response:
                 self._took_effect(change, change.response)
+        orders, keys = [change.order for change in self.unsent.values()], list(self.unsent)
         for batch in [change for change in self.sent.values() if change.kind == BATCH]:
-            batch.parts = [
-                self.unsent.pop(key) for key, one in [*self.unsent.items()] if batch.first <= one.order <= batch.mark
-            ]
+            covered = keys[bisect_left(orders, batch.first) : bisect_right(orders, batch.mark)]
+            batch.parts = [self.unsent.pop(key) for key in covered if key in self.unsent]
 
     # --- the session
 

@@ -36,16 +36,13 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
     await asyncio.gather(*(_cancel_wait(records, meta, seq) for seq in list(records.waits)))
     asked = {ino: meta.read(pb.Request(getattr=pb.GetAttr(ino=ino))) for ino in records.inherited_inodes}
     await asyncio.gather(*asked.values(), return_exceptions=True)
-    for ino, answer in asked.items():
-        error = answer.exception()
-        if error is not None:
-            _lose(records, ino, error)
+    _lose(records, {ino: error for ino, answer in asked.items() if (error := answer.exception()) is not None})
     opened = _open(records, worker, files, {ino: one.result().attr for ino, one in asked.items() if one.exception() is None})
     for file in opened:
         try:
             await _write_again(records.writes, file)
         except FsError as error:
-            _lose(records, file.ino, error)
+            _lose(records, {file.ino: error})
             file.losses += 1
     records.writes.inherited.clear()
     if worker.session.was_dormant and worker.session.id == worker.inherited_id:
@@ -109,8 +106,9 @@ def _offset(file: OpenFile, write: RecordedWrite) -> int:
     return file.data.append_at if write.append or not write.size else write.offset
 
 
-def _lose(records: VolumeRecords, ino: int, error: BaseException) -> None:
-    if not (isinstance(error, FsError) and error.errno == errno.ENOENT):
-        _log.error("an open file cannot be taken over; its unsaved data is lost", ino=ino, why=str(error))
-        records.changes.note_loss()
-    records.lose_writes({ino})
+def _lose(records: VolumeRecords, errors: dict[int, BaseException]) -> None:
+    for ino, error in errors.items():
+        if not (isinstance(error, FsError) and error.errno == errno.ENOENT):
+            _log.error("an open file cannot be taken over; its unsaved data is lost", ino=ino, why=str(error))
+            records.changes.note_loss()
+    records.lose_writes(errors)

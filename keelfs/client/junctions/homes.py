@@ -18,6 +18,8 @@ BITMAP_BYTES: Final = (1 << _SHIFT) // 8
 _LOW: Final = (1 << _SHIFT) - 1
 #: An inode of a snapshot is in the same volume as the live one.
 _LIVE: Final = (1 << INO_BITS) - 1
+#: A range with more homes also gets a table by inode, which is then about as large as its bitmaps.
+_SEARCHED_MAX: Final = 32
 
 
 def range_of(ino: int) -> int:
@@ -32,18 +34,33 @@ class Homes(Generic[T]):
         self._on_add = on_add
         self._default = default
         self._bitmaps: dict[int, dict[T, int]] = {}
+        self._tables: dict[int, list[T]] = {}
 
     def add(self, ino: int, home: T) -> None:
         bitmaps = self._bitmaps.setdefault(number := range_of(ino), {})
         bitmap = bitmaps[home] = bitmaps.get(home, 0) | 1 << (ino & _LOW)
+        if number in self._tables:
+            self._tables[number][ino & _LOW] = home
         self._on_add(home, number, bitmap)
 
     def restore(self, home: T, number: int, bitmap: int) -> None:
         self._bitmaps.setdefault(number, {})[home] = bitmap
+        self._tables.pop(number, None)
 
     def of(self, ino: int) -> T:
         if bitmaps := self._bitmaps.get(range_of(ino)):
+            if len(bitmaps) > _SEARCHED_MAX:
+                return self._table(range_of(ino))[ino & _LOW]
             for home, bits in bitmaps.items():
                 if bits >> (ino & _LOW) & 1:
                     return home
         return self._default
+
+    def _table(self, number: int) -> list[T]:
+        if number not in self._tables:
+            table = self._tables[number] = [self._default] * (_LOW + 1)
+            for home, bits in self._bitmaps[number].items():
+                while bits:
+                    table[highest := bits.bit_length() - 1] = home
+                    bits ^= 1 << highest
+        return self._tables[number]

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import errno
+import random
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -300,9 +301,12 @@ class AttachedVolumes:
         return sorted(found, key=lambda volume: volume.used_s)
 
     def _close_idle(self) -> None:
-        for volume in self._idle():
-            if len(self.open) > OPEN_MAX or time.monotonic() > volume.used_s + IDLE_S:
-                self._close(volume)
+        idle = self._idle()
+        while idle and time.monotonic() > idle[0].used_s + IDLE_S:
+            self._close(idle.pop(0))
+        while idle and len(self.open) > OPEN_MAX:
+            # The older of two random ones. Always the oldest would be the next one that a program needs if it takes turns.
+            self._close(idle.pop(min(random.sample(range(len(idle)), min(2, len(idle))))))
 
     async def _watch(self) -> None:
         while self.open:

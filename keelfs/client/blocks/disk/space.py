@@ -65,6 +65,7 @@ class CacheSpace:
         self._sampler = files.FileSampler(self._top, random.Random())
         self._searched_ns = 0
         self._has_pins = False
+        self._found_none = False  # the last block stayed out because no file could be evicted
         self._refused_bytes = 0
         self._writing: set[str] = set()
 
@@ -115,9 +116,14 @@ class CacheSpace:
         lacks = shortage(self._directory, self._free_share)
         if not missing:
             if size <= 0 or (lacks.size + size <= 0 and lacks.inodes < 0):
+                self._found_none = False
                 return policy.first_use(demand, Past(), self._now_ns())
             self._usage.add((path, -size))
         if demand is OfferReason.WRITTEN or size > self._usage.limit:
+            return None
+        if demand is not OfferReason.WARMED and self._is_still_all_pinned():
+            if not missing:
+                self.ran_out(size)
             return None
         if not (oldest := self._oldest()) and missing:  # somebody has removed the files
             self._usage.sweep(at_once=True)
@@ -125,9 +131,20 @@ class CacheSpace:
         # A block makes room only for itself. If more must go, `shrink` sees to that.
         needed = min(max(missing, lacks.size + size, int(lacks.inodes >= 0)), size)
         use = self._replace(oldest, path, part, size, needed, demand)
+        self._found_none = use is None and not oldest
         if use is None and not oldest and (lacks.size + size > 0 or lacks.inodes >= 0):
             self.ran_out(size)
         return use
+
+    def _is_still_all_pinned(self) -> bool:
+        """Whether a small sample confirms the last search. Repeating that and the sweep would visit thousands of files."""
+        if not self._found_none or abs(self._now_ns() - self._searched_ns) >= _SEARCH_PAUSE_NS:
+            return False
+        paths = list(self._sampler.take(_SAMPLES_PER_VICTIM))
+        return bool(paths) and all(map(self._is_pinned, paths))
+
+    def _is_pinned(self, path: str) -> bool:
+        return self._has_pins and os.path.isdir(self._pins + path[len(self._top) :])
 
     def _replace(
         self, oldest: list[Candidate], path: str, part: str, size: int, needed: int, demand: OfferReason
@@ -187,7 +204,7 @@ class CacheSpace:
 
     def _candidate(self, path: str) -> Candidate | None:
         self._health.progress()
-        if self._has_pins and os.path.isdir(self._pins + path[len(self._top) :]):
+        if self._is_pinned(path):
             return None
         try:
             info = os.lstat(path)

@@ -6,31 +6,48 @@ The cost is the mount's executed lines and requests. `-s` prints the table.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import sys
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import count as numbers
-from types import FrameType
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import FrameType, SimpleNamespace
+from typing import Any
 from unittest import mock
 
 import pytest
 
 from keelfs.client.attr import Attr
+from keelfs.client.blocks.disk import policy, space
+from keelfs.client.blocks.disk.cache_disk import CacheDisk
+from keelfs.client.blocks.disk.files import PAGE_BYTES
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.cache import attr_cache, dir_cache, directory, lookahead
 from keelfs.client.data import committed
 from keelfs.client.files import open_cache
+from keelfs.client.files.locks import Key
 from keelfs.client.group.digests import BlockDigests
+from keelfs.client.junctions import volumes
+from keelfs.client.junctions.homes import Homes
+from keelfs.client.junctions.routing import Junctions
 from keelfs.client.lease import held_directories, journal, local_state
 from keelfs.client.lease.local_store import LocalStore
 from keelfs.client.operations import LockRange
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core import keys
 from keelfs.fuseclient.kernel import dentries, nodes
+from keelfs.fuseclient.takeover import slots, tree
+from keelfs.fuseclient.takeover.changes import SavedSession
+from keelfs.fuseclient.takeover.records import TakeoverRecords, open_records
+from keelfs.fuseclient.takeover.recovery import recover
+from keelfs.fuseclient.takeover.volume import RecordedVolume
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import answer, close, lookup
 from tests.kit.client.local_meta import ROOT, LocalMeta
@@ -46,9 +63,19 @@ Operation = Callable[[int], object]
 class Scene:
     def __init__(self, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self.count, self._monkeypatch, self.meta = count, monkeypatch, LocalMeta()
+        self.held = AsyncExitStack()
         self.mount()
 
-    def lower(self, module: object, **bounds: int) -> None:
+    def directory(self) -> Path:
+        return Path(self.held.enter_context(TemporaryDirectory()))
+
+    def records(self, directory: Path | None = None) -> TakeoverRecords:
+        directory = directory or self.directory()
+        records = open_records(directory, continues=any(directory.iterdir()))
+        self.held.callback(records.slots.close)
+        return records
+
+    def lower(self, module: object, **bounds: object) -> None:
         for name, bound in bounds.items():
             self._monkeypatch.setattr(module, name, bound)
 
@@ -193,6 +220,104 @@ async def leased_listing(scene: Scene) -> Operation:
     return lambda cookie: next(store.scan(keys.listings(ROOT), keys.listing(ROOT, cookie)))
 
 
+async def cached_blocks(scene: Scene, *, pins: bool = False) -> Operation:
+    """A miss counts as a request. `pins`: the first blocks are pinned, and take the whole cache."""
+    scene.lower(policy, _POOL_MAX=BOUND // 4)
+    scene.lower(space, _SAMPLES_AT_FIRST=BOUND // 2, _SEARCH_ROUNDS=2)
+    disk = CacheDisk(scene.directory(), "id", BOUND * PAGE_BYTES, now_ns=numbers(10**18, 10**6).__next__)
+    scene.held.callback(disk.space.close)
+
+    def read(number: int) -> None:
+        if disk.read(key := f"{number // 50}/{number}") is None:
+            scene.meta.sent.append(pb.Request())
+            if disk.put(key, [b"x"]) and pins:
+                os.makedirs(f"{disk.pins}/{key}")
+
+    return read
+
+
+async def recorded_files(scene: Scene) -> Operation:
+    """Each file is open, locked and written. Beyond the bound, the records have no room for more."""
+    scene.lower(slots, _SLAB_BYTES=3 * BOUND * 136, SLABS_MAX=1)
+    records = scene.records().top
+    writers = [records.writes.file(ino) for ino in range(scene.count)]
+
+    def reopen(ino: int) -> None:
+        writers[ino].stored(writers[ino].mark)
+        records.locked_through(Key(ino, 0, 1), ())
+        records.closed(ino)
+        records.opened(ino, ino, 1)
+        records.locking(Key(ino, 0, 1), ino)
+        writers[ino].wrote(0, memoryview(b"x"), 0, append=False, kill_priv=False)
+
+    return reopen
+
+
+async def recorded_homes(scene: Scene) -> Operation:
+    scene.lower(tree, HOMES_MAX=BOUND)
+    records, volume = scene.records(), volumes.AttachedVolume("inner")
+    log = tree.RecordedTree(records, RecordedVolume(records.top, continues=False), is_proven=True)
+    return lambda number: log.homes(volume, number, 1)
+
+
+async def inherited_batches(scene: Scene) -> Operation:
+    """A successor loads `count` batches once, at its first measured operation; see PER_THING."""
+    scene.lower(slots, _SLAB_BYTES=16 * 136)  # or the free slots would dominate the cost
+    changes, order = scene.records(directory := scene.directory()).top.changes, numbers()
+    changes.note_session(SavedSession(1, 0, 1, ROOT, b""))
+    for seq in range(1, scene.count + 1):
+        changes.made_here(request := pb.Request(mkdir=pb.MkDir()), pb.Response(count=1), waits=True)
+        changes.join([request])
+        changes.submitted(pb.Request(seq=seq, run={}), 0)
+    return lambda _: next(order) == scene.count and scene.records(directory)
+
+
+async def vanished_files(scene: Scene) -> Operation:
+    """A successor finds once that `count` open files are gone; see PER_THING."""
+    records, order, worker = scene.records().top, numbers(), mock.Mock(inherited=(), meta=scene.meta)
+    records.inherited_inodes = set(range(1000, 1000 + scene.count))
+    for ino in records.inherited_inodes:
+        records.opened(ino, ino, 1)
+    return lambda _: next(order) == scene.count and recover(records, worker, mock.Mock(), set())
+
+
+async def interleaved_volumes(scene: Scene) -> Operation:
+    """Neighbouring inodes are in different volumes, as when each of many homes gets a few files."""
+    scene.lower(sys.modules[Homes.__module__], _SEARCHED_MAX=4)
+    homes, count = Homes(-1, lambda *_: None), scene.count // 2
+    for ino in range(count):
+        homes.add(ino, ino)
+        assert homes.of(ino) == ino
+
+    def find(ino: int) -> None:
+        assert (homes.of(ino % count), homes.of(count)) == (ino % count, -1)
+
+    return find
+
+
+async def attached_volumes(scene: Scene, *, in_turns: bool = False) -> Operation:
+    """There is a volume for every ten things. Opening one counts as a request."""
+    scene.lower(volumes, OPEN_MAX=BOUND // 10, random=random.Random(0))
+    meta: Any = SimpleNamespace(url=mock.Mock(), connected=True, router=None, sender=SimpleNamespace(error=None))
+
+    async def start(_: str) -> volumes.VolumeClient:
+        scene.meta.sent.append(pb.Request())
+        return volumes.VolumeClient(meta, scene.fs, scene.fs, partial(asyncio.sleep, 0))
+
+    attached, order = volumes.AttachedVolumes(await start(""), start, volumes.TreeLog()), numbers()
+    scene.held.push_async_callback(attached.close)
+    junctions = Junctions(attached)
+    for number in range(scene.count // 10):
+        junctions.recall(number << 10, str(number))
+
+    async def use(number: int) -> None:
+        before = list(attached.open)
+        await attached.client_of(attached.homes.of((next(order) if in_turns else number) % (scene.count // 10) << 10))
+        await asyncio.gather(*(volume.closing for volume in before if volume.closing))
+
+    return use
+
+
 #: With the most requests for an operation just beyond the bound, and far beyond it.
 SCENARIOS = {
     "attributes": (partial(lookups, attrs_max=BOUND), 0.6, 1.1),
@@ -212,7 +337,18 @@ SCENARIOS = {
     "leased files, journal": (leased, 0.2, 0.2),
     "leased directories": (partial(leased, makes_directories=True), 0.2, 0.2),
     "a page of a leased directory": (leased_listing, 0, 0),
+    "disk cache": (cached_blocks, 0.2, 1),
+    "disk cache, all pinned": (partial(cached_blocks, pins=True), 0.2, 1),
+    "takeover: handles, locks, writes": (recorded_files, 0, 0),
+    "takeover: homes": (recorded_homes, 0, 0),
+    "takeover: inherited batches": (inherited_batches, 0, 0),
+    "takeover: vanished files": (vanished_files, 1, 1),
+    "junctions: homes": (interleaved_volumes, 0, 0),
+    "junctions: open volumes, shuffled": (attached_volumes, 0.2, 1),
+    "junctions: open volumes, in turns": (partial(attached_volumes, in_turns=True), 0.35, 1),
 }
+#: These handle all things in one operation, so their cost is divided by the count. At the first, a fixed part dominates.
+PER_THING = (inherited_batches, vanished_files)
 
 
 async def _cost(scene: Scene, operation: Operation) -> tuple[float, float]:
@@ -245,13 +381,25 @@ async def test_the_cost_neither_jumps_nor_grows(table: str, monkeypatch: pytest.
     costs = []
     for count in COUNTS:
         scene = Scene(count, monkeypatch)
-        costs.append(await _cost(scene, await scenario(scene)))
+        async with scene.held:
+            work, sent = await _cost(scene, await scenario(scene))
+        scale = OPERATIONS / count if scenario in PER_THING else 1
+        costs.append((work * scale, round(sent * scale, 6)))
         await scene.fs.close()
     print(f"\n| {table} |", *[f"{lines:.0f} / {requests:.2f} |" for lines, requests in costs])
     lines, requests = zip(*costs, strict=True)
     assert requests[1] <= near_max
     assert max(requests) <= far_max
-    assert max(lines) <= 1.3 * lines[2]
+    assert max(lines[1:] if scenario in PER_THING else lines) <= 1.3 * lines[2]
+
+
+@pytest.mark.full
+async def test_a_miss_costs_no_more_in_a_cache_that_is_full_of_pins(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = {}
+    for pins in (False, True):
+        async with (scene := Scene(2 * BOUND, monkeypatch)).held:
+            lines[pins], _ = await _cost(scene, await cached_blocks(scene, pins=pins))
+    assert lines[True] <= lines[False]
 
 
 async def test_a_slow_reader_of_a_huge_directory_keeps_only_a_few_pages(monkeypatch: pytest.MonkeyPatch) -> None:
