@@ -3181,6 +3181,7 @@ class ListSnapshots(_message.Message):
     DISPLACED_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     FREES_AFTER_FIELD_NUMBER: _builtins.int
+    RECURSIVE_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     after: _builtins.int
     displaced: _builtins.bytes
@@ -3189,6 +3190,8 @@ class ListSnapshots(_message.Message):
     """only those of this name, and without counting `frees`"""
     frees_after: _builtins.bytes
     """only the first snapshot, whose `frees` counts on from this `frees_next`"""
+    recursive: _builtins.bool
+    """with `displaced`: also those whose directory is still there. Only for root"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -3200,10 +3203,11 @@ class ListSnapshots(_message.Message):
         displaced: _builtins.bytes = ...,
         name: _builtins.bytes = ...,
         frees_after: _builtins.bytes = ...,
+        recursive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred", "displaced", b"displaced", "frees_after", b"frees_after", "ino", b"ino", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred", "displaced", b"displaced", "frees_after", b"frees_after", "ino", b"ino", "name", b"name", "recursive", b"recursive"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,6 +14,7 @@ from keelfs.protos import meta_pb2 as pb
 
 #: A list counts what deletions free with so many further requests. Each covers some 70 chunks, and takes about 10 ms.
 COUNTS: Final = 500
+_COUNTS_OF_ONE: Final = 50
 
 
 class SnapshotRequests(Protocol):
@@ -29,7 +30,8 @@ class SnapshotRequests(Protocol):
 class SnapshotDetails:
     """A snapshot for users. `size` (bytes), `files` and `directories` describe its tree. `kept_bytes` and `kept_inodes`: the
     old versions charged to it. Deleting it frees `frees` bytes, or at least as many if `frees_more`. `period`: of its schedule.
-    `former_path`: from the volume's root, if its directory was removed or moved since; otherwise empty."""
+    `former_path`: from the volume's root, if its directory was removed or moved since, or is a subdirectory in a
+    recursive list; otherwise empty."""
 
     name: str
     created_ns: int
@@ -61,22 +63,31 @@ class Snapshots:
         create = pb.CreateSnapshot(ino=self._directory(), name=name, path=self.path, period=period, cred=self.cred)
         return (await self.meta.change(pb.Request(create_snapshot=create))).first
 
-    async def all(self, counts: int = COUNTS) -> list[SnapshotDetails]:
+    async def all(self, counts: int = COUNTS, *, recursive: bool = False) -> list[SnapshotDetails]:
         """The directory's snapshots, and those of directories that were at or below the path. The oldest comes first.
-        `counts`: see COUNTS."""
+        `counts`: see COUNTS. `recursive`: also those of the directories below it."""
         own = await self._list(b"", b"")
-        found = {one.number: one for one in (*await self._list(self.path, b""), *own)}
+        found = {one.number: one for one in (*await self._list(self.path, b"", recursive=recursive), *own)}
         for one in sorted(found.values(), key=lambda one: one.kept_bytes):  # a large one must not leave all others uncounted
-            counts -= await self._count_on(one, counts)
+            counts -= await self._count_on(one, counts, recursive=recursive)
         return [_described(found[number]) for number in sorted(found)]
 
-    async def _count_on(self, one: pb.SnapshotInfo, most: int) -> int:
+    async def details(self, name: bytes) -> SnapshotDetails:
+        """Describe one snapshot, which may be a backup's, with a short count of what deleting it frees."""
+        number, path = (info := await self._named(name)).number, info.path
+        asked = pb.ListSnapshots(ino=self.ino or self.meta.root, displaced=path, after=number + 1, cred=self.cred)
+        page = (await self.meta.read(pb.Request(list_snapshots=asked))).snapshots
+        info = next((counted for counted in page if counted.number == number), info)
+        await self._count_on(info, _COUNTS_OF_ONE)
+        return _described(info)
+
+    async def _count_on(self, one: pb.SnapshotInfo, most: int, *, recursive: bool = False) -> int:
         """Add to `one.frees` with at most so many requests. Returns how many it made."""
         dropped, made = Counter({shared.slice: shared.dropped for shared in one.shared}), 0
         while one.frees_next and made < most:
             made += 1
             asked = pb.ListSnapshots(ino=self.ino or self.meta.root, displaced=one.path, after=one.number + 1, cred=self.cred)
-            asked.frees_after = one.frees_next
+            asked.frees_after, asked.recursive = one.frees_next, recursive
             parts = (await self.meta.read(pb.Request(list_snapshots=asked))).snapshots
             if not parts or parts[0].number != one.number:  # deleted meanwhile
                 break
@@ -114,11 +125,14 @@ class Snapshots:
     async def find(self, name: bytes) -> pb.SnapshotInfo:
         """The directory's snapshot of this name, or else the newest of a directory that had its path. EPERM for that of a
         backup, which the servers only list."""
+        if (info := await self._named(name)).backup:
+            advice = "an administrator gets its files with `keelfs backup restore`, and deletes it with `keelfs backup delete`"
+            raise FsError(errno.EPERM, f"{os.fsdecode(name)} is a backup's, and cannot be read or changed; {advice}")
+        return info
+
+    async def _named(self, name: bytes) -> pb.SnapshotInfo:
         for displaced in (b"", self.path) if name else ():
             for one in await self._list(displaced, name):
-                if one.backup:
-                    advice = "an administrator gets its files with `keelfs backup restore`"
-                    raise FsError(errno.EPERM, f"{os.fsdecode(name)} is a backup's, and cannot be read or changed; {advice}")
                 if one.path == displaced:
                     return one
         raise FsError(errno.ENOENT, f"the directory has no snapshot {os.fsdecode(name)}; see `keelfs snapshot list`")
@@ -128,11 +142,13 @@ class Snapshots:
             raise FsError(errno.ENOENT, "there is no such directory")
         return self.ino
 
-    async def _list(self, displaced: bytes, name: bytes) -> list[pb.SnapshotInfo]:
+    async def _list(self, displaced: bytes, name: bytes, *, recursive: bool = False) -> list[pb.SnapshotInfo]:
         found, page = list[pb.SnapshotInfo](), pb.Response(eof=not (self.ino or displaced))
         while not page.eof:
             ino = self.ino or self.meta.root
-            asked = pb.ListSnapshots(ino=ino, displaced=displaced, name=name, after=page.first, cred=self.cred)
+            asked = pb.ListSnapshots(
+                ino=ino, displaced=displaced, name=name, after=page.first, cred=self.cred, recursive=recursive
+            )
             page = await self.meta.read(pb.Request(list_snapshots=asked))
             found += page.snapshots
         return found

@@ -4,11 +4,13 @@ its recorded path no longer leads to its directory, which was removed or moved. 
 
 from __future__ import annotations
 
+import errno
 import heapq
 from typing import Final
 
 from keelfs.core import codec, keys, reads
 from keelfs.core.data import slices
+from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import EXEC, is_owner, require
 from keelfs.core.ops.snapshot import leads_to
 from keelfs.core.snapshots import catalog, namespace, removal, schedule
@@ -29,6 +31,8 @@ def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Re
     """Answer ListSnapshots with one page. The caller has checked access to `m.ino`. An FsError leaves `response` as it is."""
     directory, cred = reads.getattr(txn, m.ino), wire.decode_cred(m.cred)
     require(txn, directory, EXEC, cred)
+    if m.recursive and cred.uid:  # the directories on the way to a snapshot may be closed to the user
+        raise FsError(errno.EPERM, "only root can list the snapshots of a whole tree; name each directory instead")
     volume, last, work = directory.volume, (m.after or keys.U64_MAX) - 1, 0
     root = reads.volume(txn, volume).root
 
@@ -41,7 +45,7 @@ def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Re
             return False
         if guard is not None and not guard.subtree.shows(one):  # its directory was moved out of the grant
             return False
-        return leads_to(txn, root, one.path) != one.directory
+        return m.recursive or leads_to(txn, root, one.path) != one.directory
 
     if m.displaced:
         numbers = [catalog.numbers(txn, volume, last=last)]

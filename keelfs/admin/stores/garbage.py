@@ -79,7 +79,7 @@ def why_still_full(
     sizes = {
         "in files; remove some": volume.bytes_used,
         "in the trash; empty it with `find MOUNT/.trash -mindepth 3 -delete`": volume.trash_bytes,
-        "in snapshots and earlier backups; see `keelfs snapshot list`, and delete some": snapshot_bytes,
+        "in snapshots and earlier backups; see `keelfs snapshot list MOUNT --recursive`, and delete some": snapshot_bytes,
         "queued for deletion; keep the volume mounted for writing, let mirrors catch up, and wait": report.counts[
             ObjectKind.QUEUED
         ].bytes,

@@ -345,7 +345,7 @@ def delete(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Delete an earlier backup of a volume, or all backups of a cluster that is gone. This frees the data that they keep."""
+    """Delete an earlier backup of a volume, or all backups of a cluster that is gone. This frees what only they keep."""
     from keelfs.admin.backup import removal
     from keelfs.admin.backup.source import LATEST, chosen, is_store, require_choice
 
@@ -375,8 +375,21 @@ def delete(
         found = chosen(opened, volume or uuid, name).about
         if not yes:
             confirm(f"Delete backup {name} of volume {found.volume}?")
-        client.delete_backup(found)
-    say(f"deleted backup {name} of volume {found.volume}")
+        freed = _freed_text(client, found.volume, name)
+        if not client.delete_backup(found):
+            freed = "this frees no file data by itself; run `keelfs gc URL --delete` for what only it kept"
+    say(f"deleted backup {name} of volume {found.volume}; {freed}")
+
+
+def _freed_text(client: AdminClient, volume: str, name: str) -> str:
+    """Say what deleting a backup will free."""
+    from keelfs.cli.commands.snapshot import freed_text
+    from keelfs.dashboard.snapshots import AdminDirectory
+
+    details = None
+    with contextlib.suppress(ClientError):  # the backup may have outlived its snapshot or its volume
+        details = AdminDirectory(client, volume, b"/").run(lambda at: at.details(os.fsencode(_SNAPSHOT_PREFIX + name)))
+    return freed_text(details)
 
 
 def _delete_by_snapshot(source: str, volume: str, snapshot: str, admin_at: str, *, yes: bool) -> None:
@@ -386,6 +399,7 @@ def _delete_by_snapshot(source: str, volume: str, snapshot: str, admin_at: str, 
         uuid = VolumeSettings.parse(client.volume(volume).settings_json).uuid
         if not yes:
             confirm(f"Delete backup {name} of volume {volume}?")
+        freed = _freed_text(client, volume, name)
         if not client.delete_backup(admin_pb2.Backup(volume=volume, uuid=uuid, name=name)):
             raise ClientError(f"volume {volume} has no snapshot {snapshot} of a backup; see `keelfs snapshot list`")
-    say(f"deleted backup {name} of volume {volume}")
+    say(f"deleted backup {name} of volume {volume}; {freed}")

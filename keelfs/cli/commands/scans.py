@@ -32,7 +32,7 @@ from keelfs.protos import scan_pb2
 _NAMED_MAX: Final = 10
 _MEANINGS: Final = {
     BucketPart.LIVE: "files; what clones share counts once",
-    BucketPart.TRASH: "kept only by the trash",
+    BucketPart.TRASH: "kept by the trash on top of that",
     BucketPart.SNAPSHOTS: "kept by snapshots on top of that",
     BucketPart.BACKUPS: "kept by backups on top of that",
     BucketPart.DELETING: "delete queue, removed open files",

@@ -103,16 +103,21 @@ def _attached(target: str, *, cross: bool) -> dict[str, str]:
 def list_snapshots(
     target: PathArgument = ".",
     exact: Annotated[bool, typer.Option("--exact", help="Count all that deleting frees, however long it takes.")] = False,
+    recursive: Annotated[bool, typer.Option("--recursive", help="Include all directories below it. Needs root.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """List the snapshots of a directory, and those of removed directories below it."""
-    found = with_snapshots(target, "list the snapshots", lambda at: at.all(sys.maxsize if exact else COUNTS))
+    found = with_snapshots(
+        target, "list the snapshots", lambda at: at.all(sys.maxsize if exact else COUNTS, recursive=recursive)
+    )
     if as_json:
         emit_json([asdict(one) for one in found])
     else:
-        emit_table("", ("name", "created (UTC)", "size", "deleting frees", "holds", "period", "was at"), map(_row, found))
+        place = "directory" if recursive else "was at"
+        emit_table("", ("name", "created (UTC)", "size", "deleting frees", "holds", "period", place), map(_row, found))
         if not found:
-            say(link_advice(target) or f"{target} has no snapshots of its own; directories above or below it may have some")
+            others = "above" if recursive else "above or below"
+            say(link_advice(target) or f"{target} has no snapshots of its own; directories {others} it may have some")
 
 
 def diff(
@@ -138,8 +143,25 @@ def diff(
 
 def delete(target: PathArgument, name: _NameArgument, as_json: JsonOption = False) -> None:
     """Delete a snapshot, and free the data that only it keeps."""
-    with_snapshots(target, f"delete the snapshot {name}", lambda at: at.delete(os.fsencode(name)))
-    _tell(target, name, "is deleted; its space is freed in the background", as_json)
+
+    async def work(at: Snapshots) -> SnapshotDetails:
+        details = await at.details(os.fsencode(name))
+        await at.delete(os.fsencode(name))
+        return details
+
+    deleted = with_snapshots(target, f"delete the snapshot {name}", work)
+    _tell(target, name, f"is deleted; {freed_text(deleted)}", as_json)
+
+
+def freed_text(deleted: SnapshotDetails | None) -> str:
+    """Say what the deletion of a snapshot frees. None: that is unknown."""
+    others = "files, the trash, other snapshots or backups"
+    if deleted is None or (deleted.frees_more and not deleted.frees):
+        return f"data that it shared with {others} stays in the store"
+    if not deleted.frees:
+        return f"this frees no space in the store, because any data there also belongs to {others}"
+    size = "at least " * deleted.frees_more + size_text(deleted.frees)
+    return f"this frees {size} in the background, unless a mirror or a copy of the volume still needs that data"
 
 
 def hold(target: PathArgument, name: _NameArgument, label: _HoldArgument = "keep", as_json: JsonOption = False) -> None:

@@ -432,6 +432,11 @@ def destroy_volume(
         with store_errors(), closing(open_store(settings.store_url)) as store:
             if kept := [f"{prefix}/" for prefix in objects.owned() if sharing.last_shared(store, prefix)]:
                 say(f"objects below {', '.join(kept)} stay for a copy of the volume, or for the backups of a lost cluster")
+        for prefix in sorted({origin.prefix for origin in objects.origins.values() if not origin.owned}):
+            say(
+                f"the original's objects below {prefix}/ stay; `keelfs gc URL --delete` on the original frees those that only "
+                "this copy kept. If the original is destroyed too, see docs/operations/dumps.md"
+            )
     if as_json:
         emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
     else:

@@ -39,7 +39,7 @@ _FIELDS: Final = {
     "listxattr": "ino",
     "getxattr": "ino name",
     "list_removed": "after",
-    "list_snapshots": "ino after displaced name frees_after",
+    "list_snapshots": "ino after displaced name frees_after recursive",
     "list_changed": "ino after until",
     "clone_progress": "",
     "clone": "ino parent name",

@@ -68,6 +68,27 @@ def test_a_full_store(home: Path, has_backups: bool) -> None:
         assert free_bytes(disk) > 3 * MIB
 
 
+def test_deletions_say_what_they_free_and_what_stays(home: Path) -> None:
+    with Cluster(home) as cluster:
+        (folder := cluster.start_mounted() / "folder").mkdir()
+        write_and_sync(folder / "old", os.urandom(2 * MIB))
+        cluster.keelfs("snapshot", "create", folder, "shared")
+        for _ in range(2):
+            cluster.keelfs("backup", "run", cluster.url)
+        write_and_sync(folder / "old", os.urandom(2 * MIB))
+        cluster.keelfs("snapshot", "create", folder, "alone")
+        write_and_sync(folder / "old", os.urandom(2 * MIB))
+        listing = cluster.keelfs("snapshot", "list", cluster.url, "--recursive").stdout
+        assert re.findall(r"(?m)^(\w+) .* /folder$", listing) == ["shared", "alone"]
+        first, second = re.findall(r"backup-(\w+)", listing)
+        cluster.keelfs("backup", "restore", cluster.url, cluster.url_of("copy"), "--backup", first)
+        assert "below test/ stay" in cluster.keelfs("volume", "destroy", cluster.url_of("copy"), "--yes", "--force").stderr
+        assert "frees 2 MiB" in cluster.keelfs("snapshot", "delete", folder, "alone").stderr
+        assert "frees no space" in cluster.keelfs("snapshot", "delete", folder, "shared").stderr
+        assert "frees no space" in cluster.keelfs("backup", "delete", cluster.url, f"backup-{first}", "--yes").stderr
+        assert "frees 2 MiB" in cluster.keelfs("backup", "delete", cluster.url, second, "--yes").stderr
+
+
 def test_a_disk_that_the_metadata_have_filled(home: Path) -> None:
     """The disk has no room for a whole segment of the log either."""
     with small_disk(home / "n1", 84), Cluster(home, options=("--changelog-size", "1MiB")) as cluster:

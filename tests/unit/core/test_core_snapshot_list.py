@@ -9,6 +9,7 @@ from keelfs.core import entry as e
 from keelfs.core import reads
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.entry import ROOT
+from keelfs.core.errors import FsError
 from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.subtree import Subtree
@@ -46,6 +47,9 @@ def test_the_list_counts_only_what_nothing_else_needs(monkeypatch: pytest.Monkey
 
     displaced = pb.ListSnapshots(ino=world.root, displaced=b"/")
     assert listed(world, displaced) == []
+    assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", recursive=True)) == exact
+    with pytest.raises(FsError, match="only root"):
+        listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", recursive=True, cred=pb.Cred(uid=7, enforce=True)))
     world.do(e.Rename(world.root, b"d", world.root, b"e", 0, ROOT))
     assert listed(world, displaced) == exact
     assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/dd")) == []
@@ -55,20 +59,22 @@ def test_the_list_counts_only_what_nothing_else_needs(monkeypatch: pytest.Monkey
     assert listed(world, pb.ListSnapshots(ino=top)) == [exact[0], (b"c", 200, True), (b"b", 0, True), exact[3]]
 
 
-def test_a_tenant_sees_only_displaced_snapshots_from_its_own_directory() -> None:
+@pytest.mark.parametrize("recursive", [False, True])
+def test_a_tenant_sees_only_displaced_snapshots_from_its_own_directory(recursive: bool) -> None:
     world = World('{"trash_days": 0}')
     for name in (b"a", b"ab"):
         world.do(e.MkDir(world.root, name, 0o755, 0, ROOT))
         top = reads.lookup(world.txn, world.root, name).ino
         world.do(e.MkDir(top, b"d", 0o755, 0, ROOT))
         world.do(e.CreateSnapshot(reads.lookup(world.txn, top, b"d").ino, name, ROOT, path=b"/%s/d" % name))
-        world.do(e.RmDir(top, b"d", ROOT))
+        if not recursive:
+            world.do(e.RmDir(top, b"d", ROOT))
     own = reads.lookup(world.txn, world.root, b"a")
 
     def seen(users: tuple[int, ...]) -> list[bytes]:
         grant, page = Grant("eve", Role.MOUNT, path=b"a", users=users, groups=users), pb.Response()
         guard = Guard(shown := WithSnapshots(world.txn), grant, Subtree(shown, grant, own), 1, lambda *_: False, b"")
-        snapshot_list.page(world.txn, guard, pb.ListSnapshots(ino=own.ino, displaced=b"/"), page)
+        snapshot_list.page(world.txn, guard, pb.ListSnapshots(ino=own.ino, displaced=b"/", recursive=recursive), page)
         return [one.name for one in page.snapshots]
 
     assert seen(()) == [b"a"]
