@@ -45,6 +45,7 @@ _ERRNO: Final[dict[int, int]] = {
 }
 
 _log = get_logger(__name__)
+_random = random.Random()
 
 
 @dataclass(slots=True, eq=False)
@@ -306,7 +307,7 @@ class AttachedVolumes:
             self._close(idle.pop(0))
         while idle and len(self.open) > OPEN_MAX:
             # The older of two random ones. Always the oldest would be the next one that a program needs if it takes turns.
-            self._close(idle.pop(min(random.sample(range(len(idle)), min(2, len(idle))))))
+            self._close(idle.pop(min(_random.sample(range(len(idle)), min(2, len(idle))))))
 
     async def _watch(self) -> None:
         while self.open:
