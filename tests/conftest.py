@@ -83,6 +83,13 @@ def _lasting_leases() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _unchanged_core_limit() -> Iterator[None]:
+    """Using a key in this process would lower its hard limit for good, and with it that of the programs of later tests."""
+    with mock.patch("keelfs.objects.key_source.resource"):
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _own_logging() -> Iterator[None]:
     """Once a test has configured structlog, no record reaches the `caplog` of later tests."""
