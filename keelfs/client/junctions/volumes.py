@@ -13,12 +13,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import errno
-import random
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from keelfs.base.chance import CHANCE
 from keelfs.base.errors import ClientError, FsError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
@@ -45,7 +45,6 @@ _ERRNO: Final[dict[int, int]] = {
 }
 
 _log = get_logger(__name__)
-_random = random.Random()
 
 
 @dataclass(slots=True, eq=False)
@@ -307,7 +306,7 @@ class AttachedVolumes:
             self._close(idle.pop(0))
         while idle and len(self.open) > OPEN_MAX:
             # The older of two random ones. Always the oldest would be the next one that a program needs if it takes turns.
-            self._close(idle.pop(min(_random.sample(range(len(idle)), min(2, len(idle))))))
+            self._close(idle.pop(min(CHANCE.sample(range(len(idle)), min(2, len(idle))))))
 
     async def _watch(self) -> None:
         while self.open:

@@ -297,7 +297,7 @@ async def interleaved_volumes(scene: Scene) -> Operation:
 
 async def attached_volumes(scene: Scene, *, in_turns: bool = False) -> Operation:
     """There is a volume for every ten things. Opening one counts as a request."""
-    scene.lower(volumes, OPEN_MAX=BOUND // 10, _random=random.Random(0))
+    scene.lower(volumes, OPEN_MAX=BOUND // 10, CHANCE=random.Random(0))
     meta: Any = SimpleNamespace(url=mock.Mock(), connected=True, router=None, sender=SimpleNamespace(error=None))
 
     async def start(_: str) -> volumes.VolumeClient:
