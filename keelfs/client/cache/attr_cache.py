@@ -64,7 +64,7 @@ class AttrCache:
         if tick != self.tick and self._overtakes.hit(ino, tick):
             if known is not None and known.raw != attr.raw and known.version <= attr.version:
                 self.drop(ino)  # the answer may be to this mount's own change, for which no invalidation comes
-            return attr
+            return known if known is not None and known.version > attr.version else attr
         if known is not None:
             # The changes of one log entry have one version. A commit's answer can overtake that of an earlier change there,
             # which waits for other mounts.

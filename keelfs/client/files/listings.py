@@ -357,7 +357,7 @@ class Listings:
         attr = self._attrs.put(ino, Attr(raw), tick)
         files = self._cache.files
         if files and ino in files:
-            files[ino].refresh(attr)
+            return self._cache.refresh(files[ino], attr, tick)
         return attr
 
     # prefetch

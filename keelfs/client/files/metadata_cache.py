@@ -14,7 +14,18 @@ from keelfs.base import eager
 from keelfs.base.bounded import Recent
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.attr import Attr, data_version_of, is_named, nlink_of, parse, size_of, type_of, version_of
+from keelfs.client.attr import (
+    Attr,
+    data_version_of,
+    is_named,
+    nlink_of,
+    parse,
+    size_of,
+    times_of,
+    type_of,
+    version_of,
+    with_atime,
+)
 from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import HUGE, DirCache
@@ -105,10 +116,32 @@ class MetadataCache:
         if self.files:
             file = self.files.get(ino)
             if file is not None:
-                file.refresh(newest)
+                newest = self.refresh(file, newest, tick)
                 if self.attrs.fresh(ino, tick):
                     file.stale = False
         return newest
+
+    def refresh(self, file: OpenFile, attr: Attr, tick: int) -> Attr:
+        """Apply attributes that were requested at `tick` to an open file. Returns the newest known ones."""
+        if attr.version < file.attr.version and not self.attrs.fresh(file.ino, tick):
+            attr = file.attr  # the kernel would cache the late answer, if only the end of a watch has overtaken it
+        elif file.comparisons:
+            self.invalidate_if_changed(file, attr)
+        file.refresh(attr)
+        return attr
+
+    def invalidate_if_changed(self, file: OpenFile, attr: Attr) -> None:
+        """Invalidate the kernel's copy of a file if `attr` shows that it is outdated. The access time does not count."""
+        if attr.data_version != file.attr.data_version and (file.dirty or not file.pages_dropped):
+            self.drop_contents(file)
+        elif self.kernel is not None and not file.attr_dropped and with_atime(attr, times_of(file.attr)[0]) != file.attr:
+            self.kernel.invalidate_inode(file.ino, data=False)
+
+    def drop_contents(self, file: OpenFile) -> None:
+        """Drop the kernel's pages and attributes of a file that may have changed without notice."""
+        self.pages.drop(file.ino)
+        if self.kernel is not None:
+            self.kernel.invalidate_inode(file.ino, data=True, old_size=file.shown_size)
 
     def learn_map(self, attr: Attr, first: ChunkMap, tick: int) -> None:
         """Cache the map of a file's first chunk, from the answer to a request sent at `tick`."""
@@ -128,6 +161,7 @@ class MetadataCache:
         file = self.files.get(ino)
         if file is not None:
             file.version = max(file.version, version_of(attr))
+            file.attr_dropped = file.pages_dropped = False
             # The change that made the file stale may be newer than the commit.
             if file.stale:
                 self.attrs.drop(ino)  # what was learnt before this commit is out of date in any case
@@ -214,7 +248,10 @@ class MetadataCache:
 
     def forget(self, ended: pb.WatchEnded) -> set[int]:
         """Forget the names and attributes that a watch has covered. Returns the inodes of the entries."""
-        self._changed(ino := ended.ino, False)
+        if (ino := ended.ino) in self.files:  # the kernel keeps its copy until the file is compared (ended_watches.py)
+            self._forget_inode(ino)
+        else:
+            self._changed(ino, False)
         self.attrs.end_watch(ino)
         if not ended.entries:
             return set()
@@ -233,8 +270,7 @@ class MetadataCache:
         response = await self.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino, own_watch=True), at_once=True))
         return self.learn(response.attr, tick)
 
-    def _changed(self, ino: int, data: bool) -> None:
-        old_size = self.shown_size(ino) if data else 0
+    def _forget_inode(self, ino: int) -> None:
         self.attrs.drop(ino)
         self.xattrs.drop(ino)
         self.opens.drop(ino)
@@ -243,6 +279,13 @@ class MetadataCache:
             file.stale, file.has_own_watch = True, False
         elif (directory := self.dirs.get(ino)) is not None:
             directory.misses = directory.credit.misses = 0  # a listing is not worth prefetching while another mount changes it
+
+    def _changed(self, ino: int, data: bool) -> None:
+        old_size = self.shown_size(ino) if data else 0
+        self._forget_inode(ino)
+        if (file := self.files.get(ino)) is not None:
+            file.attr_dropped = True
+            file.pages_dropped |= data
         if data:
             self.pages.drop(ino)
         if self.kernel is not None:
@@ -252,7 +295,7 @@ class MetadataCache:
         """The largest size that the kernel may have got for a file since its last change; 0 if it has got none."""
         attr, file = self.attrs.get(ino), self.files.get(ino)
         size = size_of(attr) if attr is not None and type_of(attr) != DIRECTORY_TYPE else 0
-        return size if file is None else max(size, size_of(file.attr), 0 if file.used is None else file.used.size)
+        return size if file is None else max(size, file.shown_size)
 
     def _snapshot_deleted(self, slot: int) -> None:
         """Drop a deleted snapshot's inodes, whose numbers may be reused. Cached contents are checked by their version."""

@@ -56,6 +56,10 @@ class OpenFile:
     has_own_watch: bool = False  # its changes are announced even without a watch on its directory
     unlinked: bool = False  # no name is left: dirty data need not be stored at the last close
     fixed: int = 0  # its immutable and append-only flags
+    # the kernel's copy (ended_watches.py)
+    comparisons: int = 0  # under way after the end of a watch: new attributes may show a change that nobody has announced
+    attr_dropped: bool = False  # since the last `refresh` or commit, so the kernel cannot have got them again
+    pages_dropped: bool = False  # the same for the pages, except those that were written here
     # reading
     has_pages: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
     is_read: bool = False  # a program has had it open for reading
@@ -81,6 +85,11 @@ class OpenFile:
         return self.used is not None and self.used.dirty
 
     @property
+    def shown_size(self) -> int:
+        """The largest size that the kernel may have got through this file."""
+        return max(size_of(self.attr), 0 if self.used is None else self.used.size)
+
+    @property
     def is_bulky(self) -> bool:
         """Whether `close` waits for the metadata service even under a lease."""
         return self.used is not None and self.used.has_uploads
@@ -98,6 +107,7 @@ class OpenFile:
 
     def refresh(self, attr: Attr) -> None:
         """Apply attributes unless they are older than the known ones."""
+        self.attr_dropped = self.pages_dropped = False
         if attr.version >= self.version:
             if self.first_map is not None and data_version_of(attr) != data_version_of(self.attr):
                 self.first_map = None

@@ -12,11 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.base import eager
 from keelfs.client.attr import Attr
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.lease import demand
+from keelfs.client.operations import FATTR_MODE, AttrChanges
 from keelfs.core import footprint
 from keelfs.metaserver.serving import queries
+from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import ATTR
 from tests.kit.budget import Budget
 from tests.kit.client.kernel_calls import answer, close, names, read, walk
@@ -99,6 +102,86 @@ async def test_open_files_keep_their_pages_until_they_change(both: Scene) -> Non
     assert {ino for ino, data in invalidated if data} == {first}
     await both.two.write("f1", b"more", os.O_APPEND)
     assert {ino for ino, data in invalidated if data} == {first, second}
+
+
+def end_watch(mount: Mount, ino: int) -> asyncio.Future[object]:
+    """Deliver the end of a watch. Returns what its acknowledgement waits for."""
+    ended = pb.Notification(watch_ended=pb.WatchEnded(ino=ino, entries=ino == mount.fs.root))
+    mount.meta.events.notification.emit(ended)
+    return asyncio.gather(*filter(None, mount.meta.events.in_effect.ask([ended])))
+
+
+async def change(mount: Mount, what: str) -> None:
+    if what == "size":
+        await mount.write("f0", b"more", os.O_APPEND)
+    else:
+        await answer(mount.fs.attributes.setattr(await mount.ino("f0"), AttrChanges(FATTR_MODE, 0o600, *[0] * 6), None, USER))
+
+
+def invalidations(mount: Mount, ino: int) -> list[bool]:
+    """Take the kernel's invalidations of an inode since the last call. Each says whether it drops the pages."""
+    kernel = mount.fs.cache.kernel
+    sent, kernel.inodes = kernel.inodes, []
+    return [data for invalidated, data in sent if invalidated == ino]
+
+
+@pytest.mark.parametrize("what", ["size", "mode"])
+@pytest.mark.parametrize("watched", ["file", "directory"])
+@pytest.mark.parametrize("getattr_is", ["unread", "waiting", "answered"])
+async def test_the_end_of_a_watch_repeats_no_invalidation(both: Scene, what: str, watched: str, getattr_is: str) -> None:
+    """The kernel would ignore the answer to its GETATTR, and use the old size or mode."""
+    ino, _ = await open_file(both.one, "f0")
+    await change(both.two, what)
+    assert invalidations(both.one, ino)
+    asking = None if getattr_is == "unread" else eager.start(both.one.fs.attributes.ask_server(ino))
+    if getattr_is == "answered":
+        await asking
+    await end_watch(both.one, ino if watched == "file" else both.one.fs.root)
+    if getattr_is == "waiting":
+        await asking
+    assert not invalidations(both.one, ino)
+
+
+@pytest.mark.parametrize("what", ["size", "mode"])
+@pytest.mark.parametrize("meanwhile", ["nothing", "getattr", "close"])
+async def test_an_unannounced_change_is_invalidated_once(both: Scene, what: str, meanwhile: str) -> None:
+    ino, opened = await open_file(both.one, "f0")
+    await change(both.two, "size")
+    await read(both.one.fs, ino, opened.fh)
+    leader = both.harness.server.leader_state
+    leader.tables.interest._table.remove_streams(leader.sessions.get(both.one.meta.session_id).stream.bit)
+    invalidations(both.one, ino)
+    await change(both.two, what)
+    assert not invalidations(both.one, ino)
+
+    async def ask() -> list[bool]:
+        await both.one.fs.attributes.ask_server(ino)
+        return invalidations(both.one, ino)
+
+    asking = eager.start(ask()) if meanwhile == "getattr" else None
+    acknowledgement = end_watch(both.one, ino)
+    if meanwhile == "close":
+        await close(both.one.fs, ino, opened.fh)
+        assert ino not in both.one.fs.cache.files
+    await acknowledgement
+    assert (await asking if asking else invalidations(both.one, ino)) == [what == "size"]
+    assert not invalidations(both.one, ino), "the invalidation must not follow the new attributes"
+
+
+@pytest.mark.parametrize("meanwhile", ["close", "end of the watch"])
+async def test_a_late_answer_does_not_undo_a_comparison(both: Scene, meanwhile: str) -> None:
+    """The kernel would cache it, unless an invalidation happened to overtake it."""
+    ino, opened = await open_file(both.one, "f0")
+    cache = both.one.fs.cache
+    old, tick = cache.attrs.get(ino), cache.attrs.tick
+    await change(both.two, "size")
+    await end_watch(both.one, ino)
+    acknowledgement = end_watch(both.one, ino)
+    if meanwhile == "close":
+        await acknowledgement
+        await close(both.one.fs, ino, opened.fh)
+    assert cache.learn(old.raw, tick).version > old.version
+    await acknowledgement
 
 
 async def test_a_cached_open_survives_the_removal_that_ends_the_watch(both: Scene) -> None:
