@@ -712,7 +712,7 @@ class AdminClient(FileCalls):
     def _nobody(self, node: str) -> ClientError:
         advice = (
             "If it has stopped, start it again with 'keelfs server --data DIR', where DIR is its existing data directory. "
-            "Otherwise name the right address with --admin, also if the nodes in a mount's URL have moved."
+            "Otherwise name the right address with --admin."
             if self.group == 1
             else f"Start that node. If it runs, its log says why Raft group {self.group} does not."
         )

@@ -374,6 +374,7 @@ class Attached(_message.Message):
     CLUSTER_FIELD_NUMBER: _builtins.int
     GRANT_JSON_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
+    PORT_SHIFT_FIELD_NUMBER: _builtins.int
     PROXIED_FIELD_NUMBER: _builtins.int
     STAMPS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
@@ -409,6 +410,8 @@ class Attached(_message.Message):
     """what this stream may do (keelfs/core/access/grant.py)"""
     leader: _builtins.str
     """the leader's entry in `addresses`, if the other nodes take `any_node`; otherwise empty"""
+    port_shift: _builtins.int
+    """the first Raft group's ports are this much below those in `addresses`"""
     proxied: _builtins.bool
     """this stream passes through a proxy"""
     stamps: _builtins.bytes
@@ -440,12 +443,13 @@ class Attached(_message.Message):
         cluster: _builtins.str = ...,
         grant_json: _builtins.str = ...,
         leader: _builtins.str = ...,
+        port_shift: _builtins.int = ...,
         proxied: _builtins.bool = ...,
         stamps: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -99,6 +99,8 @@ class MountRecord:
             record["pid_namespace"] = os.readlink("/proc/self/ns/pid")
             if cache is not None:
                 record |= {"cache_dirs": [*map(os.path.abspath, cache.directories)], "cache_free": cache.free_share}
+            if access.note is not None:  # a command may have another home directory
+                record["note"] = str(access.note.path)
             if state_dir is not None:
                 record["state_dir"] = os.path.abspath(state_dir)
             self._path.write_text(json.dumps(record | {"credentials": credentials, "writes": writes}))
@@ -115,6 +117,14 @@ class MountRecord:
     def state_dir(self) -> Path | None:
         """The state directory of a mount that has a holder."""
         return Path(name) if (name := self._read().get("state_dir")) else None
+
+    def servers(self, url: VolumeUrl) -> tuple[str, ...]:
+        """The addresses at which the mount of this URL has last seen its cluster. Empty if they are unknown."""
+        if not (path := self._read().get("note")):
+            return ()
+        from keelfs.client.session.node_note import NodeNote  # slow to import
+
+        return NodeNote(Path(path), url).read().for_commands
 
     def credentials(self) -> dict[str, str]:
         """The files with which the running mount connects, by the names of their settings."""

@@ -25,7 +25,7 @@ from keelfs.base.mount_table import FS_TYPE, mounts
 from keelfs.base.user_namespace import has_host_ids
 from keelfs.client.commands import attributes
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
-from keelfs.config.mounted import MountRecord, node_note
+from keelfs.config.mounted import MountRecord
 from keelfs.config.settings import Settings, config_file, settings
 from keelfs.core.inode import junctions
 
@@ -45,6 +45,7 @@ class MountTableEntry(NamedTuple):
     user: int = 0  # who has mounted it
     read_only: bool = False
     junction: Path = Path("/")  # for an attached volume: where its root is, from the root of the FUSE mount
+    device: str = ""
 
     @property
     def place(self) -> Path:
@@ -93,15 +94,28 @@ def keelfs_mounts(near: Path | None = None) -> list[MountTableEntry]:
                 url = os.fsdecode(os.getxattr(one.path, attributes.URL))
         if url is not None:
             user = next((int(option.partition("=")[2]) for option in one.options if option.startswith("user_id=")), 0)
-            found.append(MountTableEntry(Path(one.path), url, Path(one.root), user, one.read_only))
+            found.append(MountTableEntry(Path(one.path), url, Path(one.root), user, one.read_only, device=one.device))
     return found
 
 
 def mount_of(path: Path) -> MountTableEntry | None:
-    """The KeelFS mount that holds `path`, which need not exist itself."""
+    """The KeelFS mount that holds `path`, which need not exist itself. Its source names the nodes that the mount knows now."""
     absolute = Path(os.path.abspath(path))
-    holding = [m for m in keelfs_mounts(absolute) if absolute == m.mountpoint or m.mountpoint in absolute.parents]
-    return max(reversed(holding), key=lambda m: len(m.mountpoint.parts), default=None)
+    table = keelfs_mounts(absolute)
+    holding = [m for m in table if absolute == m.mountpoint or m.mountpoint in absolute.parents]
+    mount = max(reversed(holding), key=lambda m: len(m.mountpoint.parts), default=None)
+    return mount and mount._replace(source=_current_source(mount, table))
+
+
+def _current_source(mount: MountTableEntry, table: list[MountTableEntry]) -> str:
+    """The mount's URL with the addresses from its note. This does not ask the mount, which may hang."""
+    with contextlib.suppress(ClientError):  # the source is no URL, the note is damaged, or this user has no runtime directory
+        url = VolumeUrl.parse(mount.source)
+        for entry in table:  # only the original of a bind mount has a record
+            if entry.device == mount.device and (servers := MountRecord(entry.mountpoint).servers(url)):
+                current = replace(url, addresses=tuple(map(parse_address, servers)))
+                return mount.source if current == url else str(current)
+    return mount.source
 
 
 def is_path(target: str) -> bool:
@@ -329,16 +343,6 @@ def server_admin_addresses(server: str, override: str) -> tuple[str, ...]:
     if override:
         return tuple(str(parse_address(part)) for part in override.split(","))
     return tuple(admin_address(address) for address in _server_addresses(server))
-
-
-def noted_admin_addresses(server: str) -> tuple[str, ...]:
-    """The admin addresses of the nodes that this user's mount at a path knows now. They may be those of any Raft group, so they
-    are only good for looking. Raises ClientError."""
-    if server.startswith(SCHEME) or not is_path(server) or (mount := mount_of(located(server))) is None:
-        return ()
-    return tuple(
-        [admin_address(parse_address(one)) for one in node_note(mount.mountpoint, VolumeUrl.parse(mount.source)).read().nodes]
-    )
 
 
 def _server_addresses(server: str) -> tuple[Address, ...]:

@@ -17,6 +17,7 @@ from keelfs.core import footprint, reads
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, components
 from keelfs.core.cluster import mirror, moves
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
@@ -40,6 +41,7 @@ from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.attr_layout import STAMPED, VERSION_SHIFT, stamp
 from keelfs.protos.meta_pb2 import End
+from keelfs.protos.referral import PORTS
 
 #: An identity may have two streams for each session that it is allowed, and so many more. Those that have just ended count.
 SPARE_STREAMS: Final = 64
@@ -160,6 +162,7 @@ class Attachments:
         attached.volume_id = volume.id
         attached.cluster = mirror.owner_of(store, volume.id, resources.cluster_id())
         attached.addresses.extend(resources.addresses())
+        attached.port_shift = PORTS * (resources.config.group - FIRST)
         attached.sessions = len(self._sessions)
         attached.leader = resources.proxied_leader()
 

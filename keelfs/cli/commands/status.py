@@ -19,7 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import quota
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
-from keelfs.config.target import noted_admin_addresses, server_admin_addresses
+from keelfs.config.target import server_admin_addresses
 from keelfs.protos import admin_pb2
 from keelfs.tls.certificate_expiry import date
 
@@ -129,7 +129,6 @@ def status(
 ) -> None:
     """Show the health of a server or cluster, its nodes and its mounts."""
     addresses = server_admin_addresses(server, admin_at)
-    addresses += tuple([at for at in noted_admin_addresses(server) if not admin_at and at not in addresses])
     try:
         view = cluster_view.look_at_groups(addresses, lambda at: admin(at, cluster_view.DEADLINE_S, target=server))
     except ClientError as error:

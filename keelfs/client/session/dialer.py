@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
-from keelfs.client.session.node_note import Whereabouts
+from keelfs.client.session.node_note import Whereabouts, addresses_for_commands
 from keelfs.client.session.placement import LEADER, Placement
 from keelfs.client.session.redial import LEARNED_MAX, DialRound, Endpoints
 from keelfs.client.session.standby import Standby
@@ -122,7 +122,7 @@ class Dialer:
         self._is_referred_away = False  # by the Raft group in use
         self._ttl_s = 0.0
         self._own_note = access.note if access.owns_note else None
-        self._cluster = ""  # as in the last Attached
+        self._cluster, self._port_shift = "", 0  # as in the last Attached
         self.crowd_s = 0.0  # how much longer an answer may take because of the cluster's other sessions
 
     @property
@@ -143,7 +143,9 @@ class Dialer:
             self._endpoints.learn(found)
             self.placement.nodes = tuple(found[:LEARNED_MAX])
         if self._own_note is not None and self._current is not None:
-            self._own_note.keep(Whereabouts(self._cluster, tuple(map(str, self.placement.nodes or [self._current]))))
+            nodes = self.placement.nodes
+            for_commands = addresses_for_commands(self._own_note.url.addresses, nodes, self._current, self._port_shift)
+            self._own_note.keep(Whereabouts(self._cluster, tuple(map(str, nodes or [self._current])), for_commands))
 
     def _usable(self, texts: Iterable[str]) -> list[Address]:
         found = []
@@ -252,7 +254,7 @@ class Dialer:
         attached, placement = found.attached, self.placement
         self._current, self._lost, self.is_proxied = found.address, None, attached.proxied
         self._ttl_s, self._current_search = attached.ttl_ms / 1000, found.attach.search
-        self._is_referred_away, self._cluster = False, attached.cluster
+        self._is_referred_away, self._cluster, self._port_shift = False, attached.cluster, attached.port_shift
         self._endpoints.prefer(found.address)
         self.learn(attached.addresses, attached.sessions)
         placement.session, placement.is_snapshot = attached.session, bool(attached.snapshot)

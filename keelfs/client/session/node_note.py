@@ -1,9 +1,10 @@
 """A mount's note of where its cluster is: a file that outlives the process and a reboot.
 
-    {"url": "keel://10.0.0.1:7420/team", "cluster": "...", "nodes": ["10.0.0.4:7420", "10.0.0.5:7420"]}
+    {"url": "keel://10.0.0.1:7420/team", "cluster": "...", "nodes": ["10.0.0.4:7420", "10.0.0.5:7420"], "for_commands": [...]}
 
 The mount writes it when the nodes change, and reads it whenever no other address answers (dialer.py). So it finds its cluster
 after all nodes in its URL have been replaced, and an operator can give a running mount new addresses by editing the file.
+Commands that get a path on the mount use `for_commands` in place of the URL's addresses.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import json
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.directory_syncs import make_directory
@@ -19,9 +21,10 @@ from keelfs.base.log import get_logger
 from keelfs.client.session.redial import LEARNED_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
-    from keelfs.client.volume_url import VolumeUrl
+    from keelfs.client.volume_url import Address, VolumeUrl
 
 _log = get_logger(__name__)
 
@@ -33,6 +36,27 @@ class Whereabouts(NamedTuple):
 
     cluster: str = ""
     nodes: tuple[str, ...] = ()
+    for_commands: tuple[str, ...] = ()
+
+
+def addresses_for_commands(
+    named: Sequence[Address], nodes: Sequence[Address], current: Address, port_shift: int
+) -> tuple[str, ...]:
+    """The addresses that a mount's URL should have now. `named`: those that it has. `nodes`: those of the volume's Raft group,
+    whose ports are `port_shift` above those of the first group. `current`: the address in use."""
+    if current not in nodes:  # a single server, or behind a translation of addresses
+        if current in named:
+            return tuple(map(str, named))
+        nodes = [current]
+    members = [replace(node, port=node.port - port_shift) for node in nodes]
+    # A host name may be another name of a member. A number that no member has may belong to another cluster by now.
+    # A further group need not be on all nodes, so it cannot tell.
+    others = [address for address in named if port_shift or not _is_numeric(address.host)]
+    return tuple(dict.fromkeys(map(str, (*(address for address in named if address in members), *members, *others))))
+
+
+def _is_numeric(host: str) -> bool:
+    return ":" in host or host.replace(".", "").isdigit()
 
 
 class NodeNote:
@@ -53,7 +77,8 @@ class NodeNote:
             if not isinstance(found["nodes"], list):
                 raise TypeError("'nodes' is not a list")
             if found["url"] == str(self.url):
-                return Whereabouts(str(found["cluster"]), tuple(map(str, found["nodes"][:LEARNED_MAX])))
+                lists = (tuple(map(str, found.get(name, ())[:LEARNED_MAX])) for name in ("nodes", "for_commands"))
+                return Whereabouts(str(found["cluster"]), *lists)
         except FileNotFoundError:
             pass
         except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:

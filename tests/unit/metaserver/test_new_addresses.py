@@ -14,11 +14,13 @@ from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
+from keelfs.base.mount_table import FS_TYPE, MountedAt
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.node_note import NodeNote, Whereabouts
+from keelfs.client.session.node_note import NodeNote, Whereabouts, addresses_for_commands
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
-from keelfs.client.volume_url import VolumeUrl
+from keelfs.client.volume_url import VolumeUrl, parse_address
+from keelfs.config import mounted, target
 from keelfs.core.cluster import mirror
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.raft import membership
@@ -120,7 +122,7 @@ async def test_a_running_mount_takes_new_addresses_from_its_note_but_never_anoth
             note = NodeNote(tmp_path / "note.json", url)
             running = await MetaClient.connect(url, "running", access=ConnectionSecurity(note=note))
             stack.push_async_callback(running.close)
-            session, (cluster, _) = running.session_id, await until(lambda: note.read().nodes and note.read())
+            session, (cluster, *_) = running.session_id, await until(lambda: note.read().nodes and note.read())
 
         other = NodeNote(tmp_path / "other.json", url)
         other.keep(Whereabouts(cluster, (stranger.listen,)))
@@ -156,3 +158,29 @@ async def test_a_mirror_is_told_the_new_addresses_of_its_source_and_takes_no_oth
         await stub.Follow(changelog_pb2.FollowOwnerRequest(source=source.admin))
         assert not (await (await source.peer()).create(b"new")).errno
         await equal(source, copy)
+
+
+@pytest.mark.parametrize(
+    ("named", "nodes", "current", "shift", "expected"),
+    [
+        ("10.0.0.1:1 10.0.0.3:1", "10.0.0.2:1 10.0.0.3:1", "10.0.0.2:1", 0, "10.0.0.3:1 10.0.0.2:1"),
+        ("meta:1", "10.0.0.2:1", "10.0.0.2:1", 0, "10.0.0.2:1 meta:1"),
+        ("10.9.9.9:1", "10.0.0.2:1", "10.9.9.9:1", 0, "10.9.9.9:1"),
+        ("10.0.0.1:1", "10.0.0.2:4", "10.0.0.2:4", 3, "10.0.0.2:1 10.0.0.1:1"),
+        ("[fd00::1]:1", "", "[fd00::2]:1", 0, "[fd00::2]:1"),
+    ],
+)
+async def test_commands_on_a_path_ask_the_nodes_that_its_mount_knows(
+    tmp_path, monkeypatch, named, nodes, current, shift, expected
+):
+    url = VolumeUrl.parse(f"keel://{named.replace(' ', ',')}/vol")
+    table = [MountedAt("0:9", str(tmp_path / name), FS_TYPE, source=str(url)) for name in ("mnt", "bound")]
+    monkeypatch.setattr(target, "mounts", lambda **_: table)
+    monkeypatch.setattr(mounted, "runtime_dir", lambda: tmp_path)
+    note = NodeNote(tmp_path / "note", url)
+    mounted.MountRecord(tmp_path / "mnt").write(str(url), ConnectionSecurity(note=note))
+    servers = addresses_for_commands(url.addresses, [*map(parse_address, nodes.split())], parse_address(current), shift)
+    note.keep(Whereabouts("cluster", (), servers))
+    await until(note.path.exists)
+    for mount in table:
+        assert " ".join(map(str, target.volume_of(mount.path).addresses)) == expected
