@@ -108,6 +108,7 @@ OPTIONS: Final = {
     "dirsync": ("dirsync", True),
     "idmap": ("idmap", True),
     "allow_other": ("allow_other", True),
+    "allow_root": ("allow_other", False),  # only for root's own mounts
     "nonempty": ("nonempty", True),
 }
 
@@ -162,6 +163,9 @@ class MountConfig(ClientConfig):
             raise ClientError(
                 f"there is no mount option {', '.join(unknown)}; the options are {known}", exit_code=ExitCode.USAGE
             )
+        if "allow_root" in self.options and (os.geteuid() or "allow_other" in self.options):
+            why = "allow_root works only if root mounts, and not together with allow_other; leave it out"
+            raise ClientError(why, exit_code=ExitCode.USAGE)
         # Only root, or /etc/fuse.conf, can give other users access to a mount.
         chosen: dict[str, Any] = {"allow_other": os.geteuid() == 0, "selinux": selinux}
         chosen.update(OPTIONS[option] for option in self.options if option in OPTIONS)

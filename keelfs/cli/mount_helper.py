@@ -32,7 +32,8 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, MountExitCode
 from keelfs.base.patience import patiently
 from keelfs.base.quantity import parse_duration
-from keelfs.cli.commands.mount import SETTINGS, SWITCHES, effective_options, mount_in_background
+from keelfs.cli.commands.mount import SETTINGS, SWITCHES, mount_in_background
+from keelfs.config.standard_options import effective_options
 from keelfs.fuseclient.kernel.mount import SELINUX_OPTIONS
 from keelfs.fuseclient.mount import OPTIONS as KERNELS
 
@@ -73,7 +74,7 @@ def translate(options: str, *, sloppy: bool = False) -> Translation:
     plain: list[str] = []
     credentials = ""
     retry_s = math.inf if {"_netdev", "nofail"} & {*options.split(",")} else 0.0
-    for option in effective_options(options):
+    for option in effective_options(options, sloppy=sloppy):
         name, is_set, value = option.partition("=")
         if name == CREDENTIALS:
             credentials = value
@@ -113,7 +114,7 @@ def run(words: Sequence[str]) -> None:
     mountpoint, options = os.path.abspath(given.directory), ",".join(given.options)
     if "remount" in options.split(","):
         if not given.fake:
-            remount(mountpoint, [one for one in effective_options(options) if one != "remount"])
+            remount(mountpoint, [one for one in effective_options(options, sloppy=True) if one != "remount"])
         return
     translation = translate(options, sloppy=given.sloppy)
     if translation.credentials:

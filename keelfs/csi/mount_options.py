@@ -12,11 +12,12 @@ from typing import Any, Final, Self
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.config.standard_options import effective_options
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.mount import OPTIONS
 from keelfs.protos.group_limits import NAME
 
-_FLAGS: Final = frozenset(OPTIONS) - {"suid", "dev", "nonempty"}
+_FLAGS: Final = frozenset(OPTIONS) - {"suid", "dev", "nonempty", "allow_root"}
 _DURATION: Final = (r"\d{1,6}(\.\d{1,3})?(ms|s|m|h)?", "a duration such as 500ms")
 _ID: Final = (r"\d{1,9}", "a number")
 #: Settings of `keelfs mount` as in /etc/fstab: the pattern of the value, and its description.
@@ -49,7 +50,7 @@ class CsiMountOptions:
     @classmethod
     def parse(cls, given: Iterable[str]) -> Self:
         """Parse mount options. Each item may hold several, separated by commas. Raises ClientError."""
-        words = tuple(word.strip() for item in given for word in item.split(",") if word.strip())
+        words = tuple(word for item in given for text in item.split(",") for word in effective_options(text.strip()))
         if len(words) > _COUNT_MAX:
             raise ClientError(f"there are more than {_COUNT_MAX} mountOptions; remove some", exit_code=ExitCode.USAGE)
         for word in words:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import re
 import sys
 from dataclasses import dataclass, replace
 from functools import partial
@@ -27,6 +26,7 @@ from keelfs.cli.commands.shared_options import LogOptions, MetricsOption
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.mounted import MountRecord, log_path, node_note, socket_path, state_path, statistics_socket_path
 from keelfs.config.settings import settings, token_environment
+from keelfs.config.standard_options import effective_options
 from keelfs.fuseclient import job, signals
 
 if TYPE_CHECKING:
@@ -37,14 +37,6 @@ if TYPE_CHECKING:
     from keelfs.client.statistics.reports import Statistics
     from keelfs.fuseclient.mount import Exporter, MountConfig
 
-#: Options that concern only mount(8) and fstab, or have no effect on a FUSE mount.
-_IGNORED: Final = frozenset(
-    (
-        *("defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouser", "users", "owner", "group", "comment"),
-        *("lazytime", "nolazytime", "iversion", "noiversion", "mand", "nomand", "silent", "loud"),
-        *("norelatime", "nostrictatime"),
-    )
-)
 #: Options of `keelfs mount` with a value, in fstab's spelling.
 SETTINGS: Final = frozenset(
     (
@@ -149,12 +141,6 @@ def mount_in_background(url: str, mountpoint: Path, arguments: Sequence[str]) ->
     log = log_path(mountpoint)
     pid = start_in_background(arguments, log, token_environment())
     say(f"{url} is mounted on {mountpoint} (process {pid}, log {log})")
-
-
-def effective_options(text: str) -> list[str]:
-    """Split mount options at the commas outside quotes, and drop those that KeelFS ignores."""
-    options: list[str] = re.findall(r'(?:"[^"]*"|[^,])+', text)
-    return [one for one in options if one.partition("=")[0] not in _IGNORED and not one.startswith(("x-", "X-"))]
 
 
 def _mount_options(texts: list[str]) -> tuple[str, ...]:

@@ -15,7 +15,9 @@ from keelfs.cli.commands.mount import SETTINGS, SWITCHES
 from keelfs.cli.main import make_app
 from keelfs.cli.mount_helper import read_credentials, run, translate
 from keelfs.client.assembly import open_store
+from keelfs.client.volume_url import VolumeUrl
 from keelfs.csi.mount_options import CsiMountOptions
+from keelfs.fuseclient.mount import MountConfig
 from keelfs.objects.object_store import ObjectStoreError
 
 
@@ -54,6 +56,27 @@ def test_an_unknown_option_is_refused_unless_mount_is_sloppy(option: str) -> Non
     with pytest.raises(ClientError, match="there is no mount option"):
         translate(option)
     assert translate(option, sloppy=True).arguments == []
+
+
+def test_the_usual_options_of_fuse_are_accepted() -> None:
+    options = "rw,user_id=0,group_id=0,default_permissions,max_read=131072,big_writes,_netdev,attr_timeout=0.5"
+    assert translate(options).arguments == CsiMountOptions.parse([options]).arguments() == ["--attr-cache=0.5", "-o", "rw"]
+
+
+@pytest.mark.parametrize("option", ["uid=1000", "umask=077", "noacl", "auto_unmount"])
+def test_a_standard_option_that_cannot_be_obeyed_is_refused_with_advice(option: str) -> None:
+    with pytest.raises(ClientError, match="is not supported: "):
+        translate(option)
+    assert translate(option, sloppy=True).arguments == []
+
+
+def test_allow_root_shuts_out_other_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    config = MountConfig(url=VolumeUrl.parse("keel://host/main"), cache=Mock(), mountpoint=tmp_path, options=("allow_root",))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert not config.mount_options().allow_other
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    with pytest.raises(ClientError, match="only if root mounts"):
+        config.mount_options()
 
 
 def test_a_setting_without_a_value_is_refused_unless_mount_is_sloppy() -> None:
