@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
 from keelfs import __version__
-from keelfs.base import extras
+from keelfs.base import extras, no_proxy
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import ClientError, abridged
 from keelfs.base.exit_codes import ExitCode
@@ -100,8 +100,8 @@ class Api:
             config = (KubeConfig.from_file(kubeconfig) if kubeconfig else KubeConfig.from_env()).get()
             assert config is not None
             # A pod's proxy is for the store. NO_PROXY cannot name the API server, whose address differs between clusters.
-            in_pod = "KUBERNETES_SERVICE_HOST" in os.environ
-            how = client_adapter.ConnectionParams(timeout=httpx2.Timeout(_TIMEOUT_S), trust_env=not in_pod)
+            is_direct = "KUBERNETES_SERVICE_HOST" in os.environ or no_proxy.is_in_range(httpx2.URL(config.cluster.server).host)
+            how = client_adapter.ConnectionParams(timeout=httpx2.Timeout(_TIMEOUT_S), trust_env=not is_direct)
             http = client_adapter.AsyncClient(config, how)
         except (ConfigError, OSError, KeyError) as error:
             raise ApiError(f"cannot find the Kubernetes API ({error}); run this in a pod, or set KUBECONFIG") from error

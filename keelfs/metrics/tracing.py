@@ -14,7 +14,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from keelfs import __version__
-from keelfs.base import extras
+from keelfs.base import extras, no_proxy
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger, quiet_library
@@ -62,6 +62,7 @@ async def tracing(statistics: Statistics, from_s: float) -> AsyncIterator[None]:
         provider.add_span_processor(BatchSpanProcessor(_Exporter()))
     except ValueError as error:
         raise ClientError(f"cannot set up tracing: {error}; check the OTEL_* variables", exit_code=ExitCode.USAGE) from error
+    no_proxy.apply_to_libraries()
     spans = Spans(provider.get_tracer("keelfs", __version__))
     following = BackgroundTasks()
     following.start(OperationLog(statistics, Filter(from_s=from_s), spans.take).follow(), name="tracing")

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from keelfs.base import extras
+from keelfs.base import extras, no_proxy
 from keelfs.base.log import quiet_library
 from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, md5_header, no_credentials, require_tls
 from keelfs.objects.cloud.bucket import BucketUrl
@@ -86,6 +86,7 @@ class AzureAccount:
         quiet_library("azure", keep_errors=True)
         try:
             self._identity = self._identity or DefaultAzureCredential()
+            no_proxy.apply_to_libraries()
             token = self._identity.get_token(_SCOPE)
         except (AzureError, ValueError, OSError) as error:
             raise no_credentials(self._bucket, error) from None

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from crc32c import crc32c
 
-from keelfs.base import extras
+from keelfs.base import extras, no_proxy
 from keelfs.base.log import quiet_library
 from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, location, no_credentials, require_tls
 from keelfs.objects.cloud.bucket import BucketUrl
@@ -44,6 +44,7 @@ class GcsAccount:
             with self._google():
                 from google.auth.transport.requests import Request as Transport
 
+                no_proxy.apply_to_libraries()
                 self._found = self._found or self._search()
                 self._found.refresh(partial(Transport(), timeout=STALL_S))
         return {"token": self._found.token}

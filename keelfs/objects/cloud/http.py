@@ -20,6 +20,7 @@ from urllib.parse import unquote, urlsplit
 
 import urllib3
 
+from keelfs.base import no_proxy
 from keelfs.base.buffers import Buffer, allocate
 from keelfs.base.log import quiet_library
 from keelfs.objects.object_store import ObjectStoreError
@@ -111,7 +112,7 @@ class Http:
 def proxy_for(url: str) -> str | None:
     """The proxy for a URL according to HTTPS_PROXY, HTTP_PROXY and NO_PROXY, if any."""
     parts = urlsplit(url)
-    proxy = None if urllib.request.proxy_bypass(parts.netloc) else urllib.request.getproxies().get(parts.scheme)
+    proxy = None if no_proxy.bypasses_proxy(parts.netloc) else urllib.request.getproxies().get(parts.scheme)
     return proxy if proxy is None or "://" in proxy else f"http://{proxy}"
 
 

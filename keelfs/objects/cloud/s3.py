@@ -11,6 +11,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
+from keelfs.base import no_proxy
 from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, location, no_credentials
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.http import aws_config
@@ -80,6 +81,7 @@ class S3Account:
     def _session(self) -> Session:
         from boto3 import Session  # here: it takes a third of a second
 
+        no_proxy.apply_to_libraries()
         return Session(profile_name=self._profile or None)
 
     def _resolved(self, region: str | None) -> tuple[str, str]:

@@ -85,8 +85,9 @@ async def test_the_charts_variables_and_volumes_reach_only_the_container_that_us
     assert once["spec"]["volumes"].count(volume) == 1
 
 
-async def test_a_pod_reaches_the_api_server_without_the_proxy_of_the_store(server, monkeypatch):
-    for name, value in {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "no_proxy": "", "NO_PROXY": ""}.items():
+@pytest.mark.parametrize("reason", [{"KUBERNETES_SERVICE_HOST": "10.0.0.1"}, {"no_proxy": "127.0.0.0/8"}])
+async def test_the_api_server_is_reached_without_the_proxy_of_the_store(server, monkeypatch, reason):
+    for name, value in {"no_proxy": "", "NO_PROXY": "", **reason}.items():
         monkeypatch.setenv(name, value)
     for name in ("http_proxy", "https_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")

@@ -16,12 +16,16 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
+import botocore.utils
 import pytest
+import requests.utils
 
+from keelfs.base import no_proxy
 from keelfs.objects.cloud import faults, http
 from keelfs.objects.cloud.account import BucketRequest
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.connection import BucketConnection
+from keelfs.objects.cloud.http import proxy_for
 from keelfs.objects.cloud.receipts import HASHED_BYTES_MAX
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.cloud.url_client import UrlClient
@@ -333,7 +337,8 @@ def test_an_upload_has_a_checksum_although_tls_may_end_at_a_proxy(
     assert (secure.seen[-1][2], secure.seen[-1][3]["x-amz-content-sha256"]) == (True, hashlib.sha256(b"x").hexdigest())
 
 
-def test_a_proxy(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("exempt", ["127.0.0.1:{port}", "fd00::/8, 127.0.0.0/8"])
+def test_a_proxy(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch, exempt: str) -> None:
     monkeypatch.setenv("HTTP_PROXY", fake.endpoint)
     connect("s3://bucket?endpoint=http://store.invalid").probe()
     assert {(native, headers["host"]) for _, _, native, headers in fake.seen} == {
@@ -341,9 +346,20 @@ def test_a_proxy(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPa
     }
     fake.seen.clear()
     monkeypatch.setenv("HTTP_PROXY", f"http://127.0.0.1:{free_port()}")
-    monkeypatch.setenv("NO_PROXY", f"127.0.0.1:{fake.server_port}")
+    monkeypatch.setenv("NO_PROXY", exempt.format(port=fake.server_port))
     connect(f"s3://bucket?endpoint={fake.endpoint}").probe()
     assert {seen[2] for seen in fake.seen} == {False, True}
+
+
+def test_all_http_libraries_understand_ranges_in_no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("http_proxy", "http://proxy")
+    monkeypatch.setenv("no_proxy", "a/b,10.0.0.0/99,169.254.1.1/16, fd00::/8,[fc00::]/64,::1,.example")
+    no_proxy.apply_to_libraries()
+    direct = ("169.254.169.254", "169.254.0.1:80", "[fd00:ec2::254]", "[fc00::1]:9000", "[::1]:9000", "s3.example")
+    for host in (*direct, "10.0.0.1", "169.255.0.1", "[fe00::1]:80", "169.254.0.1.invalid"):
+        url = f"http://{host}/x"
+        proxies = proxy_for(url), botocore.utils.get_environ_proxies(url), requests.utils.get_environ_proxies(url)
+        assert {not proxy for proxy in proxies} == {host in direct}, host
 
 
 def test_delete_falls_back_to_single_deletes(store: CloudStore, fake: FakeStore) -> None:
