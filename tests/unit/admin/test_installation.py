@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -110,3 +111,21 @@ def test_updatedb_is_told_once(tmp_path: Path, before: str, after: str) -> None:
     for changes in (True, False):
         assert installation.hide_from_updatedb(config) == changes
         assert (config.read_text(), config.stat().st_mode & 0o777) == (after, 0o644)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("event", ["configure", "triggered"])
+@pytest.mark.parametrize("before", ['PRUNEFS="nfs"\n', 'PRUNEFS="nfs fuse.keelfs"\n'])
+def test_the_package_tells_updatedb_and_takes_back_only_its_own_change(tmp_path: Path, event: str, before: str) -> None:
+    def run(script: str, argument: str) -> str:
+        text = (Path(__file__).parents[3] / "packaging/deb" / script).read_text()
+        text = text.replace("/usr/lib/keelfs/bin/python", "$PYTHON").replace("systemd-sysusers", ":")
+        for directory in ("/usr/lib/", "/etc/", "/run/"):
+            text = text.replace(directory, f"{tmp_path}/")
+        subprocess.run(["env", f"PYTHON={sys.executable}", "sh", "-c", text, script, argument], check=True)
+        return config.read_text()
+
+    (tmp_path / "keelfs/packaged").mkdir(parents=True)
+    (config := tmp_path / "updatedb.conf").write_text(before)
+    assert run("postinst", event) == run("postrm", "upgrade") == run("postinst", event) == 'PRUNEFS="nfs fuse.keelfs"\n'
+    assert run("postrm", "remove") == before
