@@ -7,6 +7,7 @@ import os
 import select
 import signal
 import socket
+import ssl
 import threading
 from typing import TYPE_CHECKING, Final
 
@@ -15,6 +16,8 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import fingerprint
+from keelfs.base.log import get_logger
 from keelfs.base.pidfd import pidfd_open
 
 if TYPE_CHECKING:
@@ -27,6 +30,8 @@ if TYPE_CHECKING:
 CONNECTIONS_MAX: Final = 512
 _LIFE_S: Final = 30.0
 _STOP_S: Final = 2
+
+_log = get_logger(__name__)
 
 
 class _Connection(H11Protocol):
@@ -100,7 +105,27 @@ def http_config(
     except OSError as error:
         why = f"{cert} (--https-cert) and {key} (--https-key) cannot be used: {error}"
         raise ClientError(why, exit_code=ExitCode.USAGE) from error
+    if config.ssl is not None and cert is not None:
+        _follow_renewals(config.ssl, cert.absolute(), (key or cert).absolute())
     return config
+
+
+def _follow_renewals(context: ssl.SSLContext, cert: Path, key: Path) -> None:
+    """Give each new connection the last valid certificate that these files have held."""
+    seen = fingerprint(cert), fingerprint(key)
+
+    def choose(connection: ssl.SSLObject | ssl.SSLSocket, *_: object) -> None:
+        nonlocal seen, context
+        if (now := (fingerprint(cert), fingerprint(key))) != seen:
+            seen, renewed = now, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            try:
+                renewed.load_cert_chain(cert, key, password="")  # without one, OpenSSL would ask at the terminal
+                context = renewed
+            except OSError as error:
+                _log.warning("the new HTTPS certificate cannot be used; keeping the old one", path=str(cert), why=str(error))
+        connection.context = context
+
+    context.sni_callback = choose  # also called if the client names no host
 
 
 def configure(app: Starlette, cert: Path | None, key: Path | None) -> uvicorn.Config:

@@ -15,19 +15,17 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import stat
 import sys
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
-from dotenv import dotenv_values
-
 from keelfs.admin.mounting.bare_mountpoint import immutable
 from keelfs.admin.mounting.remounting import remount
 from keelfs.admin.mounting.unmounting import unmount_and_store
 from keelfs.base.console import fail, fail_by_bug, say
+from keelfs.base.credentials_file import CREDENTIALS_VARIABLE, read_credentials
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, MountExitCode
 from keelfs.base.patience import patiently
@@ -94,18 +92,6 @@ def translate(options: str, *, sloppy: bool = False) -> Translation:
     return Translation([*arguments, *(("-o", ",".join(plain)) if plain else ())], credentials, retry_s)
 
 
-def read_credentials(path: Path) -> dict[str, str]:
-    """The variables in a file that only its owner can change, and that other users cannot read. Raises ClientError."""
-    try:
-        with path.open(encoding="utf-8") as file:
-            found = os.fstat(file.fileno())
-            if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
-                raise ClientError(f"{path} holds secrets and is open to other users: chown root {path}; chmod 600 {path}")
-            return {name: value for name, value in dotenv_values(stream=file, interpolate=False).items() if value is not None}
-    except (OSError, UnicodeDecodeError) as error:
-        raise ClientError(f"cannot read {path}: {getattr(error, 'strerror', None) or error}") from error
-
-
 def run(words: Sequence[str]) -> None:
     """Mount as these arguments say. Raises ClientError."""
     given = _parser().parse_args(words)
@@ -119,6 +105,7 @@ def run(words: Sequence[str]) -> None:
     translation = translate(options, sloppy=given.sloppy)
     if translation.credentials:
         os.environ.update(read_credentials(Path(translation.credentials)))
+        os.environ[CREDENTIALS_VARIABLE] = os.path.abspath(translation.credentials)
     if given.fake:
         return
     attempt = partial(

@@ -135,7 +135,7 @@ class Settings:
         if "token" in _overrides:
             return TokenSource(_overrides["token"])
         if TOKEN_VARIABLE in os.environ and "token_file" not in _overrides:
-            return TokenSource(token_in(os.fsencode(os.environ[TOKEN_VARIABLE]), TOKEN_VARIABLE))
+            return TokenSource(token_in(os.fsencode(os.environ[TOKEN_VARIABLE]), TOKEN_VARIABLE), is_variable=True)
         return TokenSource.of_file(Path(self.token_file)) if self.token_file else None
 
     def has_token(self) -> bool:
@@ -146,7 +146,7 @@ class Settings:
         """Where the key of an encrypted volume comes from, if one is given. Such a process leaves no core file. Raises
         ClientError for an empty setting: an unset shell variable must not create a plain volume."""
         if KEY_VARIABLE in os.environ and "key_file" not in _overrides:
-            source = KeySource(text=os.fsencode(os.environ[KEY_VARIABLE]))
+            source = KeySource(text=os.fsencode(os.environ[KEY_VARIABLE]), is_variable=True)
         elif self.key_file or self.key_command:
             source = KeySource(os.path.abspath(self.key_file) if self.key_file else "", self.key_command or "")
         elif empty := [name for name in ("key_command", "key_file") if getattr(self, name) is not None]:

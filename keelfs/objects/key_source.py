@@ -17,6 +17,7 @@ import subprocess
 from dataclasses import dataclass, field
 from typing import Final
 
+from keelfs.base.credentials_file import current_credentials
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
@@ -57,6 +58,7 @@ class KeySource:
     command: str = ""
     text: bytes = field(default=b"", repr=False)
     directory: str = os.curdir  # in which the command runs, while it exists
+    is_variable: bool = False  # `text` is from the environment, whose file may have newer keys
 
     def __str__(self) -> str:
         return self.file or ("the output of the key command" if self.command else KEY_VARIABLE)
@@ -64,6 +66,8 @@ class KeySource:
     def read(self) -> list[bytes]:
         """Read at least one key. The first is the one to encrypt with. Blocks, and raises KeyUnusable."""
         text = self._of_file() if self.file else self._of_command() if self.command else self.text
+        if self.is_variable:
+            text = current_credentials().get(KEY_VARIABLE, "").encode() or text
         keys = []
         for number, line in enumerate(map(bytes.strip, text[:_TEXT_MAX].splitlines()), 1):
             if _HEX.fullmatch(line):

@@ -36,6 +36,7 @@ from keelfs.admin.doctor.probes.mount import served_at
 from keelfs.admin.doctor.redaction import REDACTED, Redactor, secrets_in
 from keelfs.admin.doctor.scope import DoctorScope
 from keelfs.admin.node import node_settings
+from keelfs.base.credentials_file import CREDENTIALS_VARIABLE
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
@@ -57,7 +58,7 @@ _JOURNAL: Final = ("journalctl", "--no-pager", "--quiet", "--output=short-iso", 
 _PACKAGES: Final = ("boto3", "botocore", "crc32c", "cryptography", "grpcio", "lmdb", "obstore", "protobuf", "pyfuse3", "uvloop")
 _VARIABLES: Final = (
     *("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_PROFILE", "AWS_ENDPOINT_URL", "AWS_CA_BUNDLE"),
-    *("GOOGLE_CLOUD_PROJECT", "AZURE_CLIENT_ID", "AZURE_TENANT_ID", KEYS_VARIABLE),
+    *("GOOGLE_CLOUD_PROJECT", "AZURE_CLIENT_ID", "AZURE_TENANT_ID", KEYS_VARIABLE, CREDENTIALS_VARIABLE),
     *("KEELFS_CONFIG", "KEELFS_STATISTICS", "http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"),
 )
 

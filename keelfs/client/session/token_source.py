@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.credentials_file import current_credentials
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
@@ -15,15 +16,17 @@ from keelfs.protos.framing import TOKEN_BYTES_MAX
 TOKEN_VARIABLE: Final = "KEELFS_TOKEN"
 
 _FORM: Final = re.compile(rb"[\w-]+\.[\w-]+\.[\w-]+")
+_SIGNATURE_CHARS: Final = 86  # of ES256, in base64
 _JWT_START: Final = re.compile(r"eyJ[\w-]{64}")
 
 _log = get_logger(__name__)
 
 
 class TokenSource:
-    """A token, and the file in which newer ones may appear."""
+    """A token, and the file in which newer ones may appear. `is_variable`: that is the file of the environment, if any."""
 
-    def __init__(self, token: str, path: Path | None = None) -> None:
+    def __init__(self, token: str, path: Path | None = None, *, is_variable: bool = False) -> None:
+        self._is_variable = is_variable
         self._token = token
         self.path = path
         self._trouble = ""
@@ -37,14 +40,21 @@ class TokenSource:
 
     def current(self) -> str:
         """The token for the next attach. While the file has none, the last one stays in use."""
-        if self.path is not None:
-            try:
-                self._token, self._trouble = read_token(self.path), ""
-            except ClientError as error:
-                if str(error) != self._trouble:
-                    _log.warning("the token file cannot be used; keeping the old token", why=str(error))
-                self._trouble = str(error)
+        try:
+            token = self._read()
+            if len(token.rpartition(".")[2]) < min(len(self._token.rpartition(".")[2]), _SIGNATURE_CHARS):
+                raise ClientError("the token is cut off; write the file again")
+            self._token, self._trouble = token, ""
+        except ClientError as error:
+            if str(error) != self._trouble:
+                _log.warning("the token file cannot be used; keeping the old token", why=str(error))
+            self._trouble = str(error)
         return self._token
+
+    def _read(self) -> str:
+        if self._is_variable and (text := current_credentials().get(TOKEN_VARIABLE)):
+            return token_in(text.encode(), TOKEN_VARIABLE)
+        return self._token if self.path is None else read_token(self.path)
 
 
 def read_token(source: Path | int) -> str:

@@ -44,6 +44,7 @@ class CloudAccount(Protocol):
     It is made from a BucketUrl, the variables that may hold credentials, and the name of a profile."""
 
     base: str  # the URL of the bucket, without a slash at its end
+    has_keys: bool  # the variables hold complete credentials
 
     @property
     def files(self) -> Sequence[str]:

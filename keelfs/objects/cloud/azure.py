@@ -36,6 +36,8 @@ class AzureAccount:
         self._bucket = bucket
         self._key = variables.get("AZURE_STORAGE_ACCOUNT_KEY", "").strip()
         self._signature = variables.get("AZURE_STORAGE_SAS_TOKEN", "").strip().removeprefix("?")
+        self._principal = [variables.get(f"AZURE_{name}", "") for name in ("TENANT_ID", "CLIENT_ID", "CLIENT_SECRET")]
+        self.has_keys = bool(self._key or self._signature or all(self._principal))
         self._identity: Any = None
         self._token, self._expires_s = "", 0.0
         self._endpoint = canonical(bucket.endpoint or f"https://{bucket.owner}.blob.core.windows.net")
@@ -45,6 +47,10 @@ class AzureAccount:
 
     def secret(self) -> Secret:
         if self._key or self._signature:
+            try:
+                base64.b64decode(self._key)
+            except ValueError:
+                raise no_credentials(self._bucket, "the account key is not in base64") from None
             return {"access_key": self._key} if self._key else {"sas_token": self._signature}
         if time.time() > self._expires_s - _RENEWED_BEFORE_S:
             self._token, self._expires_s = self._new_token()
@@ -62,10 +68,7 @@ class AzureAccount:
         lines = [request.method, *("" if headers.get(name) == "0" else headers.get(name, "") for name in _SIGNED)]
         lines += [f"{name}:{value}" for name, value in sorted(headers.items()) if name.startswith("x-ms-")]
         lines += [f"/{self._bucket.owner}{urlsplit(url).path}", *(":".join(one) for one in sorted(request.query.items()))]
-        try:
-            signature = hmac.digest(base64.b64decode(secret["access_key"]), "\n".join(lines).encode(), "sha256")
-        except ValueError:
-            raise no_credentials(self._bucket, "the account key is not in base64") from None
+        signature = hmac.digest(base64.b64decode(secret["access_key"]), "\n".join(lines).encode(), "sha256")
         return url, headers | {"authorization": f"SharedKey {self._bucket.owner}:{base64.b64encode(signature).decode()}"}
 
     def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
@@ -80,12 +83,13 @@ class AzureAccount:
     def _new_token(self) -> tuple[str, float]:
         try:
             from azure.core.exceptions import AzureError
-            from azure.identity import DefaultAzureCredential
+            from azure.identity import ClientSecretCredential, DefaultAzureCredential
         except ImportError as error:
             raise no_credentials(self._bucket, extras.missing("azure", error)) from None
         quiet_library("azure", keep_errors=True)
         try:
-            self._identity = self._identity or DefaultAzureCredential()
+            if self._identity is None:  # the default would see only the environment, and no file of keys
+                self._identity = ClientSecretCredential(*self._principal) if all(self._principal) else DefaultAzureCredential()
             no_proxy.apply_to_libraries()
             token = self._identity.get_token(_SCOPE)
         except (AzureError, ValueError, OSError) as error:

@@ -2,6 +2,7 @@
 
 - Credentials: they are searched again when one of their files changes, and when the store refuses them. If the store has
   accepted this process before, a refusal of its keys is transient: new keys often arrive after the old ones have ended.
+  A file may be half written or wrong, so the old keys stay in use if it has none, or if the store refuses the new ones.
 - Permissions: a changed policy reaches a store's servers one by one. So the first seconds of denials are transient, too.
 - The region: a store that names another one is asked there.
 - The time: if the store's clock differs from ours, requests are signed with the store's.
@@ -21,6 +22,7 @@ from functools import partial
 from typing import Final, TypeVar
 from urllib.parse import quote
 
+from keelfs.base.credentials_file import CREDENTIALS_VARIABLE, current_credentials
 from keelfs.base.log import get_logger
 from keelfs.objects.cloud import faults
 from keelfs.objects.cloud.account import BucketRequest, CloudAccount, Md5OnDemand, Secret, no_credentials
@@ -82,7 +84,8 @@ class BucketConnection:
         self._account: CloudAccount | None = None
         self._last: tuple[CloudAccount, Secret] | None = None
         self._stamps: object = None
-        self._advice = ""  # for refused keys
+        self._place = ""  # where the account's variables are from
+        self._former: tuple[str, CloudAccount] | None = None  # the place and the account that a changed file has replaced
         self._looked_s = self._searched_s = -math.inf
         self._first_denied_s = self._last_denied_s = -math.inf
         self._ahead_s = 0.0
@@ -144,7 +147,7 @@ class BucketConnection:
             return answer
         error = faults.refusal(answer, doing, missing, is_secret="sas_token" in secret)
         if isinstance(error, KeysRefused) and not self._profile:
-            error = KeysRefused(f"{str(error).rstrip('.')}. {self._advice}")
+            error = KeysRefused(f"{str(error).rstrip('.')}. {_advice(self._place, self.bucket)}")
         error.transient |= self.was_accepted and isinstance(error, ObjectDenied) and self._may_pass(error)
         raise error
 
@@ -170,31 +173,37 @@ class BucketConnection:
 
     def _present_account(self) -> CloudAccount:
         if self._account is None:
-            self._stamps, self._account = self._search()
+            (self._stamps, self._place, self._account), self._former = self._search(), None
         elif self._clock() >= self._looked_s + _LOOK_S:
             self._looked_s = self._clock()
             if self._stamps != self._present_stamps(self._account):
-                self._search_again()
+                self._search_again(working=self._account)
         return self._account
 
     def _login(self) -> tuple[CloudAccount, Secret]:
         account = self._present_account()
         try:
-            secret = account.secret()
+            secret = self._secret_of(account)
         except NoCredentials as error:
             error.transient = self.was_accepted
             self._search_again()
             raise
-        if not all(value.isascii() and value.isprintable() for value in secret.values()):
-            raise no_credentials(self.bucket, "a key or token has a character that cannot be sent")
         self._last = account, secret
         return self._last
+
+    def _secret_of(self, account: CloudAccount) -> Secret:
+        secret = account.secret()
+        if not all(value.isascii() and value.isprintable() for value in secret.values()):
+            raise no_credentials(self.bucket, "a key or token has a character that cannot be sent")
+        return secret
 
     def _corrected(self, answer: HttpResponse, account: CloudAccount, secret: Secret) -> bool:
         """Whether there is another region or other credentials to try after a refusal."""
         region = _region_in(answer) if answer.status <= 400 else ""
         # The answer to HEAD has no code.
-        is_denied = isinstance(faults.refusal(answer, "", None), ObjectDenied) or (answer.status == 400 and not answer.body)
+        is_denied = isinstance(error := faults.refusal(answer, "", None), ObjectDenied) or (
+            answer.status == 400 and not answer.body
+        )
         if not region and not is_denied:
             return False
         with self._lock:
@@ -202,6 +211,11 @@ class BucketConnection:
                 self.bucket, self._account = self.bucket._replace(region=region), None
             elif is_denied and self._login()[1] == secret:
                 self._search_again()
+                if self._former and (isinstance(error, KeysRefused) or not answer.body) and self._login()[1] == secret:
+                    _log.warning(
+                        "the store refuses the new keys, so the old ones are tried; check the new ones", place=self._place
+                    )
+                    (self._place, self._account), self._former = self._former, None
             now, present = self._login()
         return present != secret or (bool(region) and now is not account)
 
@@ -210,7 +224,7 @@ class BucketConnection:
             self._ahead_s = answer.ahead_s
             _log.warning("the store's clock differs from this machine's; signing with the store's", by_s=round(answer.ahead_s))
 
-    def _search(self) -> tuple[object, CloudAccount]:
+    def _search(self) -> tuple[object, str, CloudAccount]:
         """Find credentials: the given keys, or else files of keys, or else the environment. Two places are never mixed."""
         self._looked_s = self._searched_s = self._clock()
         start, files = self.bucket.cloud.variables, _files_of_keys(self.bucket)
@@ -218,20 +232,26 @@ class BucketConnection:
         places = {"": dict(self._keys), **{path: _keys_in_file(self.bucket, path) for path in files}, _ENVIRONMENT: os.environ}
         place = next((place for place, one in places.items() if any(name.startswith(start) for name in one)), _ENVIRONMENT)
         account = _ACCOUNTS[self.bucket.scheme](self.bucket, places[place], self._profile)
-        self._advice = _advice(place, files)
-        return before + _stamps(account.files), account  # each stamp is older than the reading of its file
+        return before + _stamps(account.files), place, account  # each stamp is older than the reading of its file
 
     def _present_stamps(self, account: CloudAccount) -> list[object]:
         return _stamps([*_files_of_keys(self.bucket), *account.files])
 
-    def _search_again(self) -> None:
-        """Look for new credentials, and keep the old ones if there are none: their file may be half written."""
+    def _search_again(self, working: CloudAccount | None = None) -> None:
+        """Look for new credentials, and keep the old ones if there are none. `working`: the account, unless it has failed."""
         is_changed = self._account is not None and self._stamps != self._present_stamps(self._account)
         if is_changed or self._clock() >= self._searched_s + _LOOK_S:
             with contextlib.suppress(ObjectStoreError):
-                stamps, account = self._search()
-                account.secret()
-                self._stamps, self._account = stamps, account
+                stamps, place, account = self._search()
+                # A half-written file must not select a role, or the keys that the environment had at the start.
+                is_incomplete = os.path.exists(self._place) if place == _ENVIRONMENT else not account.has_keys
+                if working is not None and working.has_keys and is_incomplete:
+                    self._stamps = stamps
+                    return
+                self._secret_of(account)
+                if working is not None:
+                    self._former = self._place, working
+                self._stamps, self._place, self._account = stamps, place, account
 
 
 def _region_in(answer: HttpResponse) -> str:
@@ -252,12 +272,17 @@ def _stamps(files: Sequence[str]) -> list[object]:
 
 
 def _files_of_keys(bucket: BucketUrl) -> list[str]:
-    """The files of keys, by priority. The last ones need no setting, so they also work for a process that is running."""
-    named = os.environ.get(KEYS_VARIABLE)
-    return [*([named] if named else []), *(f"{os.path.expanduser(one)}/{bucket.bucket}.env" for one in KEYS_FOLDERS)]
+    """The files of keys, by priority."""
+    return [*filter(None, (os.environ.get(KEYS_VARIABLE), *_files_of_bucket(bucket), os.environ.get(CREDENTIALS_VARIABLE)))]
 
 
-def _advice(place: str, files: Sequence[str]) -> str:
+def _files_of_bucket(bucket: BucketUrl) -> list[str]:
+    """The files of keys that need no setting, so that they also work for a process that is running."""
+    return [f"{os.path.expanduser(folder)}/{bucket.bucket}.env" for folder in KEYS_FOLDERS]
+
+
+def _advice(place: str, bucket: BucketUrl) -> str:
+    files = _files_of_bucket(bucket)
     if not place:
         return "If the keys have changed, give the new ones"
     if place != _ENVIRONMENT:
@@ -270,6 +295,8 @@ def _advice(place: str, files: Sequence[str]) -> str:
 
 def _keys_in_file(bucket: BucketUrl, path: str) -> dict[str, str]:
     """Parse a file of NAME=VALUE lines. Shell syntax is accepted: ignoring such lines would silently select other keys."""
+    if path == os.environ.get(CREDENTIALS_VARIABLE):
+        return current_credentials()
     try:
         with open(path, errors="replace") as file:
             lines = [line.partition("=") for line in file.read(_KEYS_BYTES_MAX).splitlines()]

@@ -32,6 +32,7 @@ class GcsAccount:
     def __init__(self, bucket: BucketUrl, variables: Mapping[str, str], profile: str) -> None:
         self._bucket = bucket
         self._key = variables.get("GOOGLE_SERVICE_ACCOUNT_KEY")
+        self.has_keys = bool(self._key)
         self._found: Any = None
         self._project = bucket.owner
         self._endpoint = canonical(bucket.endpoint or "https://storage.googleapis.com")

@@ -6,6 +6,7 @@ takes as a whole. Bodies are sent from their buffers and received into one, so n
 
 from __future__ import annotations
 
+import contextlib
 import email.utils
 import http.client
 import importlib.resources
@@ -85,11 +86,19 @@ class Http:
                 answer.close()  # the connection is back in its pool if the answer was complete
                 answer.release_conn()
         except (urllib3.exceptions.HTTPError, http.client.HTTPException, OSError) as error:
+            if isinstance(error, urllib3.exceptions.SSLError):
+                self._reload_authorities(url)
             raise _failure(error, f"cannot {doing} at {_route(url)}") from None
 
     def close(self) -> None:
         for pool in list(self._pools.values()):
             pool.clear()
+
+    def _reload_authorities(self, url: str) -> None:
+        """Also trust the authorities that their file has now: the store's certificate may be from a new one."""
+        if (context := self._pool(url).connection_pool_kw["ssl_context"]) and (bundle := authorities()):
+            with contextlib.suppress(OSError):  # it may be half written
+                context.load_verify_locations(bundle)
 
     def _pool(self, url: str) -> urllib3.PoolManager:
         origin = "/".join(url.split("/", 3)[:3])

@@ -35,6 +35,7 @@ class S3Account:
         key, secret = variables.get("AWS_ACCESS_KEY_ID"), variables.get("AWS_SECRET_ACCESS_KEY")
         if key and secret and not profile:
             self._given = _secret(key, secret, variables.get("AWS_SESSION_TOKEN") or variables.get("AWS_SECURITY_TOKEN"))
+        self.has_keys = self._given is not None
         self.files = os.path.expanduser(os.environ.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")), aws_config()
         if bucket.endpoint and bucket.path_style:
             self.base, self._region = f"{canonical(bucket.endpoint)}/{bucket.bucket}", bucket.region or _DEFAULT_REGION

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import typer
 
+from keelfs.base.credentials_file import read_credentials
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.mount import SETTINGS, SWITCHES
 from keelfs.cli.main import make_app
-from keelfs.cli.mount_helper import read_credentials, run, translate
+from keelfs.cli.mount_helper import run, translate
 from keelfs.client.assembly import open_store
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.config.settings import Settings
 from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.fuseclient.mount import MountConfig
 from keelfs.objects.object_store import ObjectStoreError
@@ -99,6 +101,25 @@ def test_credentials_are_read_from_a_file_that_is_closed_to_others(tmp_path: Pat
     assert read_credentials(path) == {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "se$HOME cret"}
     with pytest.raises(ClientError, match="No such file"):
         read_credentials(tmp_path / "missing")
+
+
+def test_a_mount_follows_the_token_and_the_volume_key_in_its_credentials(tmp_path: Path) -> None:
+    (path := tmp_path / "env").touch(0o600)
+    first, second, third = (f"head.{number}.{'s' * 86}" for number in range(3))
+    path.write_text(f"KEELFS_TOKEN={first}\nKEELFS_KEY={'11' * 32}\n")
+    with patch.dict(os.environ):
+        run(["keel://host/volume", str(tmp_path), "-f", "-o", f"credentials={path}"])
+        token, key = Settings().token(), Settings().key_source()
+        assert token is not None
+        assert key is not None
+        path.write_text(f"KEELFS_TOKEN={second}\nKEELFS_KEY={'22' * 32}\n")
+        assert (token.current(), key.read()) == (second, [b"\x22" * 32])
+        for length in range(len(text := f"KEELFS_TOKEN={third}")):
+            path.write_text(text[:length])
+            assert token.current() == second
+        path.write_text(text)
+        path.chmod(0o666)
+        assert token.current() == second
 
 
 def test_a_rehearsal_mounts_nothing(tmp_path: Path) -> None:

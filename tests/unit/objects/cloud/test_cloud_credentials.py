@@ -15,6 +15,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from keelfs.admin.node import bucket_keys
+from keelfs.base.credentials_file import CREDENTIALS_VARIABLE
 from keelfs.cli.commands.volume import _sources
 from keelfs.client.blocks.url_source import Urls
 from keelfs.client.data.presigned import PresignedStore
@@ -106,6 +107,41 @@ def test_changed_keys_are_read_before_they_are_refused(fake: FakeStore, rotate: 
             rotate(written)
             now_s[0] += 5
             assert opened.signer().identity == used
+
+
+@pytest.mark.parametrize("variable", [CREDENTIALS_VARIABLE, KEYS_VARIABLE])
+def test_no_request_fails_while_a_file_of_keys_is_written(
+    fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    monkeypatch.setattr(connection, "_LOOK_S", 0.0)
+    monkeypatch.setenv(variable, str(path := tmp_path / "env"))
+    path.touch(0o600)
+    path.write_text("AWS_SECRET_ACCESS_KEY=s\nAWS_ACCESS_KEY_ID=first\n")
+    store, fake.fault = connect(f"s3://bucket?endpoint={fake.endpoint}"), partial(only, "first")
+    store.put("x", [b"x"])
+    text = "AWS_SECRET_ACCESS_KEY=s\nAWS_ACCESS_KEY_ID=second"
+    for incomplete in ("", text[:9], text[:24], text[:-6], text + "\x00\x00"):
+        path.write_text(incomplete)
+        assert store.signer().identity == "first"
+    for refused in (text[:-2], text):  # the store does not know the new key yet
+        path.write_text(refused)
+        once(partial(store.put, "x", [b"x"]))
+    fake.fault = partial(only, "second")
+    once(partial(store.put, "x", [b"x"]))
+
+
+@pytest.mark.full
+def test_an_azure_secret_comes_from_the_file_of_keys(fake: FakeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def principal(*names: str) -> mock.Mock:
+        return mock.Mock(get_token=lambda _: mock.Mock(token="-".join(names), expires_on=1e12))
+
+    monkeypatch.setattr("azure.identity.ClientSecretCredential", principal)
+    monkeypatch.setattr(connection, "_LOOK_S", 0.0)
+    monkeypatch.setenv(KEYS_VARIABLE, str(path := tmp_path / "env"))
+    with closing(BucketConnection(BucketUrl.of("az://box?account=name"))) as opened:
+        for last_line, used in (("CLIENT_SECRET=1", "1"), ("CLIENT_SECRET=22", "22"), ("STORAGE_ACCOUNT_KEY=cut", "22")):
+            path.write_text(f"AZURE_TENANT_ID=t\nAZURE_CLIENT_ID=c\nAZURE_{last_line}")
+            assert opened.login()[1] == {"token": f"t-c-{used}"}
 
 
 async def test_a_server_signs_with_new_keys_and_a_mount_waits_for_them(

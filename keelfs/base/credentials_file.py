@@ -1,0 +1,47 @@
+"""The file from which a process has got its environment: fstab's `credentials=`, or a unit's EnvironmentFile=.
+
+Nobody can change the environment of a running process, so its secrets are looked up in that file again.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.errors import ClientError
+from keelfs.base.log import get_logger
+
+CREDENTIALS_VARIABLE: Final = "KEELFS_CREDENTIALS_FILE"
+
+
+def read_credentials(path: Path) -> dict[str, str]:
+    """The variables in a file that only its owner can change, and that other users cannot read. Raises ClientError."""
+    from dotenv import dotenv_values  # here: most commands have no such file
+
+    try:
+        with path.open(encoding="utf-8") as file:
+            found = os.fstat(file.fileno())
+            if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
+                raise ClientError(f"{path} holds secrets and is open to other users: chown root {path}; chmod 600 {path}")
+            return {name: value for name, value in dotenv_values(stream=file, interpolate=False).items() if value is not None}
+    except (OSError, UnicodeDecodeError) as error:
+        raise ClientError(f"cannot read {path}: {getattr(error, 'strerror', None) or error}") from error
+
+
+def current_credentials() -> dict[str, str]:
+    """The variables that this process's file has now. Empty if there is no such file, or it cannot be used."""
+    path = os.environ.get(CREDENTIALS_VARIABLE, "")
+    if os.path.isfile(path) and os.access(path, os.R_OK):  # a pipe can be read only once, and systemd reads as root
+        try:
+            return read_credentials(Path(path))
+        except ClientError as error:
+            _warn_once(str(error))
+    return {}
+
+
+@lru_cache(1)
+def _warn_once(why: str) -> None:
+    get_logger(__name__).warning("the file of credentials cannot be used; keeping the old ones", why=why)
