@@ -19,6 +19,8 @@ _CHECKED_BY_KERNEL: Final = frozenset(
 )
 _SAME_IDS: Final = IdMap(0, 0, UNKNOWN_ID)
 _NO_IDS: Final = IdMap(0, 0, 0)
+#: The event loop reads a container's table for each change, and its user can put 100,000 mounts into it.
+_TABLE_BYTES_MAX: Final = 128 << 10
 
 
 def identify(opcode: int, sent: Caller) -> Caller:
@@ -46,4 +48,5 @@ def _container_map(pid: int) -> IdMap:
         return _NO_IDS
     if len(uids) != 1 or len(gids) != 1 or uids[0].inside or gids[0].inside or (size := min(uids[0].size, gids[0].size)) == 1:
         return _SAME_IDS
-    return IdMap(uids[0].outside, gids[0].outside, size) if has_only_mounts(pid, id_mapped=True) else _SAME_IDS
+    is_mapped = has_only_mounts(pid, id_mapped=True, bytes_max=_TABLE_BYTES_MAX)
+    return IdMap(uids[0].outside, gids[0].outside, size) if is_mapped else _SAME_IDS

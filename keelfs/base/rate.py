@@ -1,10 +1,14 @@
-"""Limits a rate of bytes."""
+"""Limits a rate of bytes, or of CPU time."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+_STEP_NS: Final = 10_000_000
 
 
 class Pace:
@@ -32,3 +36,27 @@ class Pace:
             self._free_s = now_s + wait_s + count / self._bytes_per_s
         if wait_s:
             self._sleep(wait_s)
+
+
+class CpuShare:
+    """Limits the threads that use it to a share of one core, in total. They compete with the event loop for the interpreter."""
+
+    def __init__(self, share: float) -> None:
+        self._pace = Pace(int(share * 1e9))  # nanoseconds in place of bytes
+
+    @contextmanager
+    def working(self) -> Iterator[Callable[[], None]]:
+        """Charge the block's CPU time to the share. Yields a function to call between steps, which may pause the thread.
+        A short block pauses only once, so it does not queue behind every step of a long one."""
+        paid_ns = time.thread_time_ns()
+
+        def pause(least_ns: int = _STEP_NS) -> None:
+            nonlocal paid_ns
+            if (used_ns := time.thread_time_ns() - paid_ns) >= least_ns:
+                paid_ns += used_ns
+                self._pace.take(used_ns)
+
+        try:
+            yield pause
+        finally:
+            pause(0)

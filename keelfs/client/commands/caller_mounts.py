@@ -6,6 +6,7 @@ a mount that shows the directory. It then also has the mounts below that one (do
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -17,6 +18,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import ClientError, FsError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, MountedAt, parse_mounts, table_lines
+from keelfs.base.rate import CpuShare
 from keelfs.base.user_namespace import id_ranges
 from keelfs.client.attr import Attr
 from keelfs.client.files import permission
@@ -72,6 +74,10 @@ class MountedTree:
     device: str | None = None  # before Linux 6.16, only the process that has mounted knows it
     is_passed: bool = False  # another program has mounted, perhaps in another process namespace
     renames: RenameTracker = field(default_factory=RenameTracker)
+    inspected_users: set[int] = field(default_factory=set)  # whose tables are being read
+    listing_turns: asyncio.Lock = field(default_factory=asyncio.Lock)  # see UserSession
+    #: For reading tables. All users share it, because one with subordinate IDs can pose as thousands.
+    _cpu: CpuShare = field(default_factory=lambda: CpuShare(0.2))
 
     def cannot_see(self, caller: Caller) -> bool:
         """Whether the caller is in a process namespace that our /proc does not show."""
@@ -118,15 +124,17 @@ class MountedTree:
 
     def mounts_of(self, pid: int, fd: int) -> CallerMounts:
         """Read the mounts of a process that waits for our answer, and has the directory open as `fd`. Blocking."""
-        try:
+        with contextlib.suppress(OSError), self._cpu.working() as pause:
             held = descriptor_facts(pid, fd) if self.device else {}
             if "ino" not in held and not _has_fixed_mounts(pid):
                 return CallerMounts()
             found = self._selected(first := _table_of(pid), held)
-            tables = (_table_of(pid) for _ in range(_READINGS - 1))
-            return found if all(one == first or self._selected(one, held) == found for one in tables) else CallerMounts()
-        except OSError:
-            return CallerMounts()
+            for _ in range(_READINGS - 1 if found.roots else 0):
+                pause()
+                if (table := _table_of(pid)) != first and self._selected(table, held) != found:
+                    return CallerMounts()
+            return found
+        return CallerMounts()
 
     def _selected(self, raw: bytes, held: dict[str, str]) -> CallerMounts:
         """What a table says of the descriptor's mount; if that is unknown, of all that may be ours."""
@@ -139,12 +147,15 @@ class MountedTree:
         children = defaultdict[str, list[MountedAt]](list)
         for one in table:
             children[one.parent].append(one)
+        room = TABLE_BYTES_MAX  # each place repeats the root of its outer mount, which can have any length
         while own:
             outer = own.pop()
             for one in children.pop(outer.number, ()):
                 if not _closed(one.path).startswith(_closed(outer.path)):  # it was moved between the two lines
                     return CallerMounts()
                 place = _closed(outer.root) + _closed(one.path).removeprefix(_closed(outer.path))
+                if (room := room - len(place)) < 0:
+                    return CallerMounts()
                 hides = (one.device, _closed(one.root)) != (outer.device, place)
                 if hides or one.read_only:
                     inner.add(InnerMount(place, one.path, hides))

@@ -70,6 +70,7 @@ class _Channel:
         self._closed = asyncio.Event()
         tree.renames.begins.subscribe(self._before_rename)
         self._session: UserSession | None = None
+        self._has_tried = False
         self._opening = asyncio.Lock()
         self._exchanges: dict[int, _Exchange] = {}
         self._tasks = BackgroundTasks()
@@ -145,6 +146,9 @@ class _Channel:
     async def _execute(self, asked: command_pb2.CommandRequest) -> command_pb2.CommandReply:
         async with self._opening:
             if self._session is None:
+                if self._has_tried:  # each attempt may cost a long check and a connection
+                    raise FsError(errno.EINVAL, "this channel's session could not be opened; open another channel")
+                self._has_tried = True
                 if self.mounts is not None and not self._mount.attachment.snapshot:  # which UserSession refuses
                     ino = await self._tree.require_at(asked.open.place, self._mount, self.top)
                     self._read_only_part = self.mounts.read_only_part(os.fsdecode(asked.open.place), ino)
@@ -152,7 +156,7 @@ class _Channel:
                 mode = Mode.READ_ONLY if self._read_only_part else self.mode
                 self._session = await UserSession.open(self._mount, self._user, self.top, mode, asked.open)
                 return self._session.described()
-        return command_pb2.CommandReply(response=await self._session.relay(asked.request))
+        return command_pb2.CommandReply(response=await self._session.relay(asked.request, self._tree.listing_turns))
 
 
 def _failure(number: int, detail: str, exit_code: int = ExitCode.OK) -> command_pb2.CommandReply:
@@ -212,18 +216,20 @@ class CommandChannels:
         if name in self._channels:  # another call was faster
             raise FsError(attributes.NO_CHANNEL)
         own = sum(one.uid == caller.uid for one in self._channels.values())
-        if own >= USER_CHANNELS_MAX or len(self._channels) >= CHANNELS_MAX:
-            raise FsError(attributes.TOO_MANY)
+        if own >= USER_CHANNELS_MAX or len(self._channels) >= CHANNELS_MAX or caller.uid in self._tree.inspected_users:
+            raise FsError(attributes.TOO_MANY)  # the command tries again
         user = self._user_of(caller)
         user.limited = self._squash.maps(caller) or not permission.may_copy_everything(caller)
         channel = self._channels[name] = _Channel(self._mount, self._tree, caller.uid, ino, user)
+        self._tree.inspected_users.add(caller.uid)
         try:
             if self._squash.maps_all and self._tree.cannot_see(caller):
                 channel.mounts = None
             else:
-                with contextlib.closing(Workers("mounts", 1)) as thread:  # a long table must hold up only this caller
+                with contextlib.closing(Workers("mounts", 1)) as thread:  # others must not wait for all of a long table
                     channel.mounts = await thread.run(lambda: self._tree.mounts_of(caller.pid, fd))
         finally:  # only now can the channel end, so the limits on channels also bound these threads
+            self._tree.inspected_users.remove(caller.uid)
             self._tasks.start(channel.run()).add_done_callback(lambda _: self._channels.pop(name))
         return b""
 

@@ -9,6 +9,7 @@ they do not apply to tenants (invariant A7):
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import json
 import os
@@ -112,8 +113,8 @@ class UserSession:
         told = {"users": users, "groups": groups, "squash": True}
         return command_pb2.CommandReply(root=self._meta.root, terms_json=json.dumps(told))
 
-    async def relay(self, asked: pb.Request) -> pb.Response:
-        """Check a request, and return the servers' answer. Raises FsError."""
+    async def relay(self, asked: pb.Request, turns: asyncio.Lock) -> pb.Response:
+        """Check a request, and return the servers' answer. `turns`: one lock for all sessions. Raises FsError."""
         kind, request = self._rebuilt(asked)
         for use in REQUESTS[kind].uses:
             await self._require_known(getattr(getattr(request, kind), use.field))
@@ -124,6 +125,9 @@ class UserSession:
         response = await (self._meta.change(request) if kind in CHANGES else self._meta.read(request))
         if kind == "listxattr":
             response.data = b"".join(name + b"\0" for name in response.data.split(b"\0") if name.startswith(_XATTRS))
+        if response.entries or response.removed_entries or response.snapshots:
+            async with turns:  # the programs' requests must not wait behind the listings of many commands at once
+                await asyncio.sleep(0)
         self._learn(response)
         return response
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import FsError
-from keelfs.base.mount_table import FS_TYPE, mounts
+from keelfs.base.mount_table import FS_TYPE, parse_mounts, table_lines
 from keelfs.base.user_namespace import IdRange, id_ranges
 from keelfs.client.attr import Attr, inode_flags_of
 from keelfs.client.operations import APPEND_FL, FATTR_GID, FATTR_MODE, FATTR_UID, IMMUTABLE_FL, AttrChanges, Caller
@@ -201,10 +201,13 @@ def is_lent_root(caller: Caller) -> bool:
     return caller.uid == 0 and _Process(caller).is_borrowing()
 
 
-def has_only_mounts(pid: int, *, id_mapped: bool) -> bool:
-    """Whether a process's KeelFS mounts are all ID-mapped, or all not. False if /proc shows none."""
+def has_only_mounts(pid: int, *, id_mapped: bool, bytes_max: int = -1) -> bool:
+    """Whether a process's KeelFS mounts are all ID-mapped, or all not. False if /proc shows none, or a table of `bytes_max`."""
     try:
-        found = mounts(Path(f"/proc/{pid}/mountinfo"), type_prefix=FS_TYPE)
+        with open(f"/proc/{pid}/mountinfo", "rb") as file:
+            if len(raw := file.read(bytes_max)) == bytes_max:
+                return False
+        found = parse_mounts(table_lines(raw), FS_TYPE)
         return {"idmapped" in one.options for one in found if one.fstype == FS_TYPE} == {id_mapped}
     except OSError:
         return False
@@ -213,9 +216,9 @@ def has_only_mounts(pid: int, *, id_mapped: bool) -> bool:
 def is_identified(caller: Caller) -> bool:
     """Whether /proc shows the caller, with the IDs of its request. Only then are its groups and capabilities known. With the
     option `idmap`, those IDs are a guess, which is certain only if the process has no ID-mapped mount."""
-    if caller.id_map is not None and not has_only_mounts(caller.pid, id_mapped=False):
+    if ids_of(caller.pid) != (caller.uid, caller.gid):  # first: it refuses those who can make their own table long
         return False
-    return ids_of(caller.pid) == (caller.uid, caller.gid)
+    return caller.id_map is None or has_only_mounts(caller.pid, id_mapped=False)
 
 
 def overrides_permissions(caller: Caller) -> bool:

@@ -15,6 +15,7 @@ from typing import BinaryIO, Final
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
+from keelfs.base.rate import Pace
 from keelfs.base.workers import Workers
 
 #: The options that keep each program on one file system. rm accepts abbreviations. In rsync's, a value follows B, e, f, M or T.
@@ -26,6 +27,8 @@ _OPTIONS: Final = {
 #: A command line can have millions of arguments. In one piece, they would fill the memory and hold up the event loop.
 _PIECE_BYTES: Final = 16 << 10
 _PIECES_MAX: Final = (6 << 20) // _PIECE_BYTES  # the limit of execve(2)
+#: For all long command lines together: any user can have many of them searched again and again.
+_PACE: Final = Pace(16 << 20)
 _OPTION_BYTES_MAX: Final = 256
 _WALKS_MAX: Final = 16384
 
@@ -62,6 +65,7 @@ def stays_on_one_file_system(command: BinaryIO) -> bool:
             return True
         if not (piece := command.read(_PIECE_BYTES)):
             break
+        _PACE.take(len(piece))
         text = text[-_OPTION_BYTES_MAX:] + piece
     return False
 

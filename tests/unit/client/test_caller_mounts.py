@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import itertools
 import os
-from unittest.mock import Mock
+from functools import partial
+from unittest.mock import Mock, mock_open
 
 import pytest
 
+from keelfs.base import rate
 from keelfs.base.errors import ClientError
+from keelfs.base.user_namespace import IdRange
 from keelfs.client.commands import caller_mounts
 from keelfs.client.commands.caller_mounts import CallerMounts, MountedTree
+from keelfs.client.files import permission
+from keelfs.client.operations import UNKNOWN_ID, Caller
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.fuseclient.kernel import idmap
+from keelfs.fuseclient.kernel.protocol import Opcode
 
 URL = "keel://host/main/claim"
 DATA = f"2 1 0:9 / /data rw - fuse.keelfs {URL} rw\n"
@@ -54,3 +61,29 @@ def test_a_table_from_another_users_namespace_proves_nothing(monkeypatch: pytest
 def test_a_descriptor_of_another_directory_proves_nothing() -> None:
     with pytest.raises(ClientError, match="cannot verify"):
         CallerMounts(frozenset("/"), held=4).read_only_part("/a/", 5)
+
+
+def test_slow_tables_get_only_a_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses_s: list[float] = []
+    monkeypatch.setattr(rate, "time", Mock(thread_time_ns=itertools.count(step=10**9).__next__))  # a second for each reading
+    monkeypatch.setattr(rate, "Pace", partial(rate.Pace, clock=lambda: sum(pauses_s), sleep=pauses_s.append))
+    assert mounts_in(monkeypatch, DATA).roots
+    assert pauses_s == [5] * 15
+
+
+def test_a_long_root_with_many_inner_mounts_does_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    covers = "".join(f"{number} 2 0:5 / /data/{number} rw - tmpfs tmpfs rw\n" for number in range(3, 99))
+    assert not mounts_in(monkeypatch, DATA.replace(" / ", f" {'/deep' * 20_000} ") + covers).roots
+
+
+@pytest.mark.parametrize(("lines", "uid"), [(10, 0), (10_000, 70_000)])
+def test_the_option_idmap_reads_no_long_table_of_a_container(monkeypatch: pytest.MonkeyPatch, lines: int, uid: int) -> None:
+    opened = mock_open(read_data=(DATA.replace("rw", "rw,idmapped") + COVER * lines).encode())
+    monkeypatch.setattr(permission, "open", opened, raising=False)
+    monkeypatch.setattr(idmap, "shares_user_namespace", lambda _: False)
+    monkeypatch.setattr(idmap, "id_ranges", lambda *_: [IdRange(0, 70_000, 1000)])
+    monkeypatch.setattr(idmap, "ids_of", lambda _: (70_000, 70_000))
+    sent = Caller(UNKNOWN_ID, UNKNOWN_ID, os.getpid())
+    assert not permission.is_identified(idmap.identify(Opcode.GETXATTR, sent))
+    assert not opened.called
+    assert idmap.identify(Opcode.SETATTR, sent).uid == uid

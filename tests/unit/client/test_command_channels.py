@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
+import threading
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -49,8 +51,44 @@ async def test_a_session_remembers_a_large_listing_of_hard_links() -> None:
         return listing if request.HasField("readdir") else pb.Response(attr=bytes(ATTR_BYTES))
 
     session = UserSession(Mock(root=1, read=read), pb.Cred(uid=1))
-    await session.relay(pb.Request(readdir=pb.ReadDir(ino=1)))
-    await session.relay(pb.Request(getattr=pb.GetAttr(ino=2)))
+    await session.relay(pb.Request(readdir=pb.ReadDir(ino=1)), asyncio.Lock())
+    await session.relay(pb.Request(getattr=pb.GetAttr(ino=2)), asyncio.Lock())
     with pytest.raises(FsError) as refused:
-        await session.relay(pb.Request(getattr=pb.GetAttr(ino=3)))
+        await session.relay(pb.Request(getattr=pb.GetAttr(ino=3)), asyncio.Lock())
     assert refused.value.errno == errno.ENOENT
+
+
+async def test_a_user_has_one_table_of_mounts_read_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    may_end = threading.Event()
+    monkeypatch.setattr(MountedTree, "mounts_of", reading := Mock(side_effect=lambda *_: may_end.wait()))
+    channels = CommandChannels(Mock(), Squash("all"), MountedTree())
+
+    async def open_as(uid: int) -> bool:
+        with ignoring(attributes.TOO_MANY):
+            await result_of(channels.answer(1, ChannelCall(os.urandom(16).hex(), "open").encode(), Caller(uid, 1, os.getpid())))
+            return True
+        return False
+
+    opened = asyncio.gather(*map(open_as, (1, 1, 2)))
+    await until(lambda: reading.call_count >= 2)
+    may_end.set()
+    assert [*await opened, await open_as(1)] == [True, False, True, True]
+    await channels.close()
+
+
+async def test_a_channel_tries_to_open_its_session_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(UserSession, "open", attach := AsyncMock(side_effect=FsError(errno.ENOENT)))
+    channels = CommandChannels(Mock(), Squash("all"), MountedTree())
+    for verb, number in (("open", 1), ("put", 1), ("get", 1), ("put", 2), ("get", 2)):
+        await result_of(channels.answer(1, ChannelCall("0" * 32, verb, number).encode(), Caller(1, 1, 0)))
+    await channels.close()
+    assert attach.call_count == 1
+
+
+async def test_the_event_loop_runs_between_the_listings_of_commands() -> None:
+    listing, turns = pb.Response(entries=[{"ino": 2}]), asyncio.Lock()
+    session = UserSession(Mock(root=1, read=AsyncMock(return_value=listing)), pb.Cred(uid=1))
+    tasks = [asyncio.create_task(session.relay(pb.Request(readdir=pb.ReadDir(ino=1)), turns)) for _ in range(16)]
+    await tasks[0]
+    assert sum(task.done() for task in tasks) <= 2
+    await asyncio.gather(*tasks)

@@ -6,6 +6,7 @@ import asyncio
 import io
 import subprocess
 import tracemalloc
+from unittest.mock import Mock
 
 import pytest
 
@@ -57,3 +58,10 @@ def test_a_huge_command_line_takes_little_memory() -> None:
             assert tracemalloc.get_traced_memory()[1] < 2 << 20
         finally:
             tracemalloc.stop()
+
+
+@pytest.mark.parametrize(("arguments", "is_paced"), [(10, False), (100_000, True)])
+def test_only_long_command_lines_are_paced(monkeypatch: pytest.MonkeyPatch, arguments: int, is_paced: bool) -> None:
+    monkeypatch.setattr(walks, "_PACE", pace := Mock())
+    assert not walks.stays_on_one_file_system(io.BytesIO(b"rm" + b"\0a" * arguments))
+    assert pace.take.called == is_paced
