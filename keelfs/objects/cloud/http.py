@@ -86,23 +86,18 @@ class Http:
                 answer.close()  # the connection is back in its pool if the answer was complete
                 answer.release_conn()
         except (urllib3.exceptions.HTTPError, http.client.HTTPException, OSError) as error:
-            if isinstance(error, urllib3.exceptions.SSLError):
-                self._reload_authorities(url)
+            if isinstance(error.__context__, ssl.SSLCertVerificationError):  # the file of authorities may have changed
+                with contextlib.suppress(ObjectStoreError):  # it may be half written
+                    self._pool(url, anew=True)
             raise _failure(error, f"cannot {doing} at {_route(url)}") from None
 
     def close(self) -> None:
         for pool in list(self._pools.values()):
             pool.clear()
 
-    def _reload_authorities(self, url: str) -> None:
-        """Also trust the authorities that their file has now: the store's certificate may be from a new one."""
-        if (context := self._pool(url).connection_pool_kw["ssl_context"]) and (bundle := authorities()):
-            with contextlib.suppress(OSError):  # it may be half written
-                context.load_verify_locations(bundle)
-
-    def _pool(self, url: str) -> urllib3.PoolManager:
+    def _pool(self, url: str, *, anew: bool = False) -> urllib3.PoolManager:
         origin = "/".join(url.split("/", 3)[:3])
-        if origin not in self._pools:
+        if anew or origin not in self._pools:
             proxy = proxy_for(url)
             options: Any = {"maxsize": _CONNECTIONS, "ssl_context": _tls() if url.startswith("https:") else None}
             if proxy is None:

@@ -325,18 +325,18 @@ def test_a_private_authority(fake: FakeStore, connect: Connect, tmp_path: Path, 
         connect(url).probe()
 
 
+@pytest.mark.full
 def test_a_new_authority_needs_no_restart(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "new").mkdir()
     (bundle, _), (authority, certificate) = certificates(tmp_path), certificates(tmp_path / "new")
     monkeypatch.setenv("AWS_CA_BUNDLE", str(bundle))
     with FakeStore(certificate).running() as secure:
         store = connect(f"s3://bucket?endpoint={secure.endpoint}")
-        for text in (bundle.read_text(), authority.read_text()[:99]):
+        for text in (bundle.read_text(), authority.read_text()[:99], authority.read_text()):
             bundle.write_text(text)
             with pytest.raises(ObjectStoreError, match="not trusted"):
                 store.probe()
-        bundle.write_text(authority.read_text())
-        store.probe()
+        store.probe()  # the retry
 
 
 def test_an_upload_has_a_checksum_although_tls_may_end_at_a_proxy(
