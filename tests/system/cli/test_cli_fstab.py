@@ -41,7 +41,9 @@ def test_a_volume_is_mounted_from_fstab_without_an_environment(cluster: Cluster,
     files = own_certificates.remembered([cluster.address])
     assert isinstance(files, ClientTlsFiles)
     tls = f"tls_ca={files.ca},tls_cert={files.cert},tls_key={files.key}"
-    options = f"_netdev,nofail,x-systemd.automount,cache_size=0,{tls},credentials={home}/env"
+    options = (
+        f"_netdev,nofail,x-systemd.automount,default_permissions,attr_timeout=0.5,cache_size=0,{tls},credentials={home}/env"
+    )
     (home / "fstab").write_text(f"{cluster.url}/ {home}/boot keelfs {options} 0 0\n")
     command = ["unshare", "--mount", "--propagation", "private", "sh", "-c", SCRIPT, "sh", home, cluster.url]
     done = subprocess.run(command, env={"PATH": os.defpath}, capture_output=True, text=True, timeout=120, check=False)

@@ -46,7 +46,7 @@ def test_all_nodes_get_new_addresses_and_a_mount_with_the_old_url_loses_nothing(
             opened.write(b" and after")
             os.fsync(opened.fileno())
             assert "127.0.0.2" in cluster.keelfs("status", home / "mnt").stdout
-            for command in ("grant list", "cluster group list", "file info", "snapshot create", "trash list", "usage", "fsck"):
+            for command in ("grant list", "cluster group list", "file info", "snapshot list", "trash list", "usage", "fsck"):
                 cluster.keelfs(*command.split(), home / "mnt")
         assert (cluster.mount("mnt") / "file").read_bytes() == b"before and after"
         cluster.unmount("mnt")

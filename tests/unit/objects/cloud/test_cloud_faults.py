@@ -332,11 +332,12 @@ def test_a_new_authority_needs_no_restart(connect: Connect, tmp_path: Path, monk
     monkeypatch.setenv("AWS_CA_BUNDLE", str(bundle))
     with FakeStore(certificate).running() as secure:
         store = connect(f"s3://bucket?endpoint={secure.endpoint}")
-        for text in (bundle.read_text(), authority.read_text()[:99], authority.read_text()):
+        for text in (bundle.read_text(), authority.read_text()[:99]):
             bundle.write_text(text)
             with pytest.raises(ObjectStoreError, match="not trusted"):
                 store.probe()
-        store.probe()  # the retry
+        bundle.write_text(authority.read_text())
+        store.probe()
 
 
 def test_an_upload_has_a_checksum_although_tls_may_end_at_a_proxy(
