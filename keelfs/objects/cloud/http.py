@@ -6,6 +6,7 @@ takes as a whole. Bodies are sent from their buffers and received into one, so n
 
 from __future__ import annotations
 
+import contextlib
 import email.utils
 import http.client
 import importlib.resources
@@ -20,6 +21,7 @@ from urllib.parse import unquote, urlsplit
 
 import urllib3
 
+from keelfs.base import no_proxy
 from keelfs.base.buffers import Buffer, allocate
 from keelfs.base.log import quiet_library
 from keelfs.objects.object_store import ObjectStoreError
@@ -84,15 +86,18 @@ class Http:
                 answer.close()  # the connection is back in its pool if the answer was complete
                 answer.release_conn()
         except (urllib3.exceptions.HTTPError, http.client.HTTPException, OSError) as error:
+            if isinstance(error.__context__, ssl.SSLCertVerificationError):  # the file of authorities may have changed
+                with contextlib.suppress(ObjectStoreError):  # it may be half written
+                    self._pool(url, anew=True)
             raise _failure(error, f"cannot {doing} at {_route(url)}") from None
 
     def close(self) -> None:
         for pool in list(self._pools.values()):
             pool.clear()
 
-    def _pool(self, url: str) -> urllib3.PoolManager:
+    def _pool(self, url: str, *, anew: bool = False) -> urllib3.PoolManager:
         origin = "/".join(url.split("/", 3)[:3])
-        if origin not in self._pools:
+        if anew or origin not in self._pools:
             proxy = proxy_for(url)
             options: Any = {"maxsize": _CONNECTIONS, "ssl_context": _tls() if url.startswith("https:") else None}
             if proxy is None:
@@ -111,7 +116,7 @@ class Http:
 def proxy_for(url: str) -> str | None:
     """The proxy for a URL according to HTTPS_PROXY, HTTP_PROXY and NO_PROXY, if any."""
     parts = urlsplit(url)
-    proxy = None if urllib.request.proxy_bypass(parts.netloc) else urllib.request.getproxies().get(parts.scheme)
+    proxy = None if no_proxy.bypasses_proxy(parts.netloc) else urllib.request.getproxies().get(parts.scheme)
     return proxy if proxy is None or "://" in proxy else f"http://{proxy}"
 
 
