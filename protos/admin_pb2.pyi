@@ -3366,6 +3366,7 @@ class MemberStatus(_message.Message):
     MATCH_INDEX_FIELD_NUMBER: _builtins.int
     LAG_FIELD_NUMBER: _builtins.int
     IMAGE_FIELD_NUMBER: _builtins.int
+    UNFIT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     incarnation: _builtins.str
     peer: _builtins.str
@@ -3376,6 +3377,8 @@ class MemberStatus(_message.Message):
     match_index: _builtins.int
     lag: _builtins.int
     """as the answering node sees it; match and lag only at the leader"""
+    unfit: _builtins.bool
+    """it should not take the leadership from the answering node: it is silent, slow or full"""
     @_builtins.property
     def image(self) -> Global___ImageProgress:
         """only at the leader, and while the member waits for a state image"""
@@ -3393,10 +3396,11 @@ class MemberStatus(_message.Message):
         match_index: _builtins.int = ...,
         lag: _builtins.int = ...,
         image: Global___ImageProgress | None = ...,
+        unfit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "image", b"image", "incarnation", b"incarnation", "lag", b"lag", "match_index", b"match_index", "name", b"name", "peer", b"peer", "reachable", b"reachable", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "image", b"image", "incarnation", b"incarnation", "lag", b"lag", "match_index", b"match_index", "name", b"name", "peer", b"peer", "reachable", b"reachable", "unfit", b"unfit", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -195,6 +195,7 @@ class Attach(_message.Message):
     TRANSIENT_FIELD_NUMBER: _builtins.int
     DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     ANY_NODE_FIELD_NUMBER: _builtins.int
+    DETOUR_FIELD_NUMBER: _builtins.int
     ANY_PROXY_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
@@ -230,6 +231,8 @@ class Attach(_message.Message):
     """a new session that disturbs no mount: it recalls no lease, and replaces no session of its identity"""
     any_node: _builtins.bool
     """with `acknowledges`: a node that does not lead may serve this stream. The client obeys End.stays"""
+    detour: _builtins.bool
+    """the client cannot reach the leader: like `any_node`, if this node finds the leader alive"""
     any_proxy: _builtins.bool
     """the same, but only a node that serves mounts already: the client does not know the cluster yet"""
     process: _builtins.int
@@ -269,6 +272,7 @@ class Attach(_message.Message):
         transient: _builtins.bool = ...,
         diagnostic: _builtins.bool = ...,
         any_node: _builtins.bool = ...,
+        detour: _builtins.bool = ...,
         any_proxy: _builtins.bool = ...,
         process: _builtins.int = ...,
         search: _builtins.int = ...,
@@ -277,7 +281,7 @@ class Attach(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delegation", b"delegation", "on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18keelfs/protos/peer.proto\x12\x0ekeelfs.peer.v1\"\x89\x02\n\x05Hello\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\t\x12\r\n\x05start\x18\x05 \x01(\x04\x12\x13\n\x0bstart_nonce\x18\x06 \x01(\x0c\x12\x0c\n\x04term\x18\x07 \x01(\x04\x12\x12\n\nlast_index\x18\x08 \x01(\x04\x12\x11\n\tlast_term\x18\t \x01(\x04\x12\x18\n\x10membership_index\x18\n \x01(\x04\x12\x14\n\x0cstate_format\x18\x0b \x01(\r\x12\r\n\x04peer\x18\x98\x07 \x01(\t\x12\x0f\n\x06\x63lient\x18\x99\x07 \x01(\t\x12\x0e\n\x05\x61\x64min\x18\x9a\x07 \x01(\t\"\x19\n\x07Welcome\x12\x0e\n\x06serial\x18\x01 \x01(\x04\")\n\x07Refusal\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\"\xbf\x06\n\x05\x46rame\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12&\n\x05hello\x18\x02 \x01(\x0b\x32\x15.keelfs.peer.v1.HelloH\x00\x12*\n\x07refusal\x18\x03 \x01(\x0b\x32\x17.keelfs.peer.v1.RefusalH\x00\x12+\n\x08pre_vote\x18\x04 \x01(\x0b\x32\x17.keelfs.peer.v1.PreVoteH\x00\x12\x36\n\x0epre_vote_reply\x18\x05 \x01(\x0b\x32\x1c.keelfs.peer.v1.PreVoteReplyH\x00\x12$\n\x04vote\x18\x06 \x01(\x0b\x32\x14.keelfs.peer.v1.VoteH\x00\x12/\n\nvote_reply\x18\x07 \x01(\x0b\x32\x19.keelfs.peer.v1.VoteReplyH\x00\x12\x31\n\x0btimeout_now\x18\n \x01(\x0b\x32\x1a.keelfs.peer.v1.TimeoutNowH\x00\x12/\n\nread_index\x18\x0b \x01(\x0b\x32\x19.keelfs.peer.v1.ReadIndexH\x00\x12:\n\x10read_index_reply\x18\x0c \x01(\x0b\x32\x1e.keelfs.peer.v1.ReadIndexReplyH\x00\x12\x31\n\x0bimage_offer\x18\r \x01(\x0b\x32\x1a.keelfs.peer.v1.ImageOfferH\x00\x12/\n\nimage_pull\x18\x0e \x01(\x0b\x32\x19.keelfs.peer.v1.ImagePullH\x00\x12\x31\n\x0bimage_piece\x18\x0f \x01(\x0b\x32\x1a.keelfs.peer.v1.ImagePieceH\x00\x12,\n\x08\x64iverged\x18\x10 \x01(\x0b\x32\x18.keelfs.peer.v1.DivergedH\x00\x12$\n\x04ping\x18\x11 \x01(\x0b\x32\x14.keelfs.peer.v1.PingH\x00\x12$\n\x04pong\x18\x12 \x01(\x0b\x32\x14.keelfs.peer.v1.PingH\x00\x12*\n\x07welcome\x18\x13 \x01(\x0b\x32\x17.keelfs.peer.v1.WelcomeH\x00\x12\x33\n\x0cstate_report\x18\x14 \x01(\x0b\x32\x1b.keelfs.peer.v1.StateReportH\x00\x42\x06\n\x04kind\"\x12\n\x04Ping\x12\n\n\x02id\x18\x01 \x01(\x04\"0\n\x07PreVote\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\"\x1f\n\x0cPreVoteReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\"?\n\x04Vote\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\x12\x10\n\x08transfer\x18\x03 \x01(\x08\"\x1c\n\tVoteReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\"\x0c\n\nTimeoutNow\"\x17\n\tReadIndex\x12\n\n\x02id\x18\x01 \x01(\x04\"+\n\x0eReadIndexReply\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\"O\n\nImageOffer\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x12\n\nindex_term\x18\x02 \x01(\x04\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x04 \x01(\x0c\">\n\tImagePull\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x12\n\nindex_term\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\"M\n\nImagePiece\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x12\n\nindex_term\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"\x19\n\x08\x44iverged\x12\r\n\x05index\x18\x01 \x01(\x04\",\n\x0bStateReport\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\"5\n\nMembership\x12\'\n\x07members\x18\x01 \x03(\x0b\x32\x16.keelfs.peer.v1.Member\"g\n\x06Member\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0c\n\x04peer\x18\x03 \x01(\t\x12\x0e\n\x06\x63lient\x18\x04 \x01(\t\x12\r\n\x05\x61\x64min\x18\x05 \x01(\t\x12\r\n\x05voter\x18\x06 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18keelfs/protos/peer.proto\x12\x0ekeelfs.peer.v1\"\x89\x02\n\x05Hello\x12\x10\n\x08protocol\x18\x01 \x01(\r\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x13\n\x0bincarnation\x18\x04 \x01(\t\x12\r\n\x05start\x18\x05 \x01(\x04\x12\x13\n\x0bstart_nonce\x18\x06 \x01(\x0c\x12\x0c\n\x04term\x18\x07 \x01(\x04\x12\x12\n\nlast_index\x18\x08 \x01(\x04\x12\x11\n\tlast_term\x18\t \x01(\x04\x12\x18\n\x10membership_index\x18\n \x01(\x04\x12\x14\n\x0cstate_format\x18\x0b \x01(\r\x12\r\n\x04peer\x18\x98\x07 \x01(\t\x12\x0f\n\x06\x63lient\x18\x99\x07 \x01(\t\x12\x0e\n\x05\x61\x64min\x18\x9a\x07 \x01(\t\"\x19\n\x07Welcome\x12\x0e\n\x06serial\x18\x01 \x01(\x04\")\n\x07Refusal\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\"\x96\x07\n\x05\x46rame\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12&\n\x05hello\x18\x02 \x01(\x0b\x32\x15.keelfs.peer.v1.HelloH\x00\x12*\n\x07refusal\x18\x03 \x01(\x0b\x32\x17.keelfs.peer.v1.RefusalH\x00\x12+\n\x08pre_vote\x18\x04 \x01(\x0b\x32\x17.keelfs.peer.v1.PreVoteH\x00\x12\x36\n\x0epre_vote_reply\x18\x05 \x01(\x0b\x32\x1c.keelfs.peer.v1.PreVoteReplyH\x00\x12$\n\x04vote\x18\x06 \x01(\x0b\x32\x14.keelfs.peer.v1.VoteH\x00\x12/\n\nvote_reply\x18\x07 \x01(\x0b\x32\x19.keelfs.peer.v1.VoteReplyH\x00\x12\x31\n\x0btimeout_now\x18\n \x01(\x0b\x32\x1a.keelfs.peer.v1.TimeoutNowH\x00\x12/\n\nread_index\x18\x0b \x01(\x0b\x32\x19.keelfs.peer.v1.ReadIndexH\x00\x12:\n\x10read_index_reply\x18\x0c \x01(\x0b\x32\x1e.keelfs.peer.v1.ReadIndexReplyH\x00\x12\x31\n\x0bimage_offer\x18\r \x01(\x0b\x32\x1a.keelfs.peer.v1.ImageOfferH\x00\x12/\n\nimage_pull\x18\x0e \x01(\x0b\x32\x19.keelfs.peer.v1.ImagePullH\x00\x12\x31\n\x0bimage_piece\x18\x0f \x01(\x0b\x32\x1a.keelfs.peer.v1.ImagePieceH\x00\x12,\n\x08\x64iverged\x18\x10 \x01(\x0b\x32\x18.keelfs.peer.v1.DivergedH\x00\x12$\n\x04ping\x18\x11 \x01(\x0b\x32\x14.keelfs.peer.v1.PingH\x00\x12$\n\x04pong\x18\x12 \x01(\x0b\x32\x14.keelfs.peer.v1.PingH\x00\x12*\n\x07welcome\x18\x13 \x01(\x0b\x32\x17.keelfs.peer.v1.WelcomeH\x00\x12\x33\n\x0cstate_report\x18\x14 \x01(\x0b\x32\x1b.keelfs.peer.v1.StateReportH\x00\x12\'\n\x05probe\x18\xfc\x07 \x01(\x0b\x32\x15.keelfs.peer.v1.ProbeH\x00\x12,\n\x0bprobe_reply\x18\xfd\x07 \x01(\x0b\x32\x14.keelfs.peer.v1.PingH\x00\x42\x06\n\x04kind\"\x12\n\x04Ping\x12\n\n\x02id\x18\x01 \x01(\x04\"#\n\x05Probe\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06strain\x18\x02 \x01(\x04\"0\n\x07PreVote\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\"\x1f\n\x0cPreVoteReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\"?\n\x04Vote\x12\x12\n\nlast_index\x18\x01 \x01(\x04\x12\x11\n\tlast_term\x18\x02 \x01(\x04\x12\x10\n\x08transfer\x18\x03 \x01(\x08\"\x1c\n\tVoteReply\x12\x0f\n\x07granted\x18\x01 \x01(\x08\"\x0c\n\nTimeoutNow\"\x17\n\tReadIndex\x12\n\n\x02id\x18\x01 \x01(\x04\"+\n\x0eReadIndexReply\x12\n\n\x02id\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\"O\n\nImageOffer\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x12\n\nindex_term\x18\x02 \x01(\x04\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x04 \x01(\x0c\">\n\tImagePull\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x12\n\nindex_term\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\"M\n\nImagePiece\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x12\n\nindex_term\x18\x02 \x01(\x04\x12\x0e\n\x06offset\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"\x19\n\x08\x44iverged\x12\r\n\x05index\x18\x01 \x01(\x04\",\n\x0bStateReport\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\"5\n\nMembership\x12\'\n\x07members\x18\x01 \x03(\x0b\x32\x16.keelfs.peer.v1.Member\"g\n\x06Member\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0c\n\x04peer\x18\x03 \x01(\t\x12\x0e\n\x06\x63lient\x18\x04 \x01(\t\x12\r\n\x05\x61\x64min\x18\x05 \x01(\t\x12\r\n\x05voter\x18\x06 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,35 +38,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REFUSAL']._serialized_start=339
   _globals['_REFUSAL']._serialized_end=380
   _globals['_FRAME']._serialized_start=383
-  _globals['_FRAME']._serialized_end=1214
-  _globals['_PING']._serialized_start=1216
-  _globals['_PING']._serialized_end=1234
-  _globals['_PREVOTE']._serialized_start=1236
-  _globals['_PREVOTE']._serialized_end=1284
-  _globals['_PREVOTEREPLY']._serialized_start=1286
-  _globals['_PREVOTEREPLY']._serialized_end=1317
-  _globals['_VOTE']._serialized_start=1319
-  _globals['_VOTE']._serialized_end=1382
-  _globals['_VOTEREPLY']._serialized_start=1384
-  _globals['_VOTEREPLY']._serialized_end=1412
-  _globals['_TIMEOUTNOW']._serialized_start=1414
-  _globals['_TIMEOUTNOW']._serialized_end=1426
-  _globals['_READINDEX']._serialized_start=1428
-  _globals['_READINDEX']._serialized_end=1451
-  _globals['_READINDEXREPLY']._serialized_start=1453
-  _globals['_READINDEXREPLY']._serialized_end=1496
-  _globals['_IMAGEOFFER']._serialized_start=1498
-  _globals['_IMAGEOFFER']._serialized_end=1577
-  _globals['_IMAGEPULL']._serialized_start=1579
-  _globals['_IMAGEPULL']._serialized_end=1641
-  _globals['_IMAGEPIECE']._serialized_start=1643
-  _globals['_IMAGEPIECE']._serialized_end=1720
-  _globals['_DIVERGED']._serialized_start=1722
-  _globals['_DIVERGED']._serialized_end=1747
-  _globals['_STATEREPORT']._serialized_start=1749
-  _globals['_STATEREPORT']._serialized_end=1793
-  _globals['_MEMBERSHIP']._serialized_start=1795
-  _globals['_MEMBERSHIP']._serialized_end=1848
-  _globals['_MEMBER']._serialized_start=1850
-  _globals['_MEMBER']._serialized_end=1953
+  _globals['_FRAME']._serialized_end=1301
+  _globals['_PING']._serialized_start=1303
+  _globals['_PING']._serialized_end=1321
+  _globals['_PROBE']._serialized_start=1323
+  _globals['_PROBE']._serialized_end=1358
+  _globals['_PREVOTE']._serialized_start=1360
+  _globals['_PREVOTE']._serialized_end=1408
+  _globals['_PREVOTEREPLY']._serialized_start=1410
+  _globals['_PREVOTEREPLY']._serialized_end=1441
+  _globals['_VOTE']._serialized_start=1443
+  _globals['_VOTE']._serialized_end=1506
+  _globals['_VOTEREPLY']._serialized_start=1508
+  _globals['_VOTEREPLY']._serialized_end=1536
+  _globals['_TIMEOUTNOW']._serialized_start=1538
+  _globals['_TIMEOUTNOW']._serialized_end=1550
+  _globals['_READINDEX']._serialized_start=1552
+  _globals['_READINDEX']._serialized_end=1575
+  _globals['_READINDEXREPLY']._serialized_start=1577
+  _globals['_READINDEXREPLY']._serialized_end=1620
+  _globals['_IMAGEOFFER']._serialized_start=1622
+  _globals['_IMAGEOFFER']._serialized_end=1701
+  _globals['_IMAGEPULL']._serialized_start=1703
+  _globals['_IMAGEPULL']._serialized_end=1765
+  _globals['_IMAGEPIECE']._serialized_start=1767
+  _globals['_IMAGEPIECE']._serialized_end=1844
+  _globals['_DIVERGED']._serialized_start=1846
+  _globals['_DIVERGED']._serialized_end=1871
+  _globals['_STATEREPORT']._serialized_start=1873
+  _globals['_STATEREPORT']._serialized_end=1917
+  _globals['_MEMBERSHIP']._serialized_start=1919
+  _globals['_MEMBERSHIP']._serialized_end=1972
+  _globals['_MEMBER']._serialized_start=1974
+  _globals['_MEMBER']._serialized_end=2077
 # @@protoc_insertion_point(module_scope)

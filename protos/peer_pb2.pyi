@@ -153,6 +153,8 @@ class Frame(_message.Message):
     PONG_FIELD_NUMBER: _builtins.int
     WELCOME_FIELD_NUMBER: _builtins.int
     STATE_REPORT_FIELD_NUMBER: _builtins.int
+    PROBE_FIELD_NUMBER: _builtins.int
+    PROBE_REPLY_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello: ...
@@ -188,6 +190,10 @@ class Frame(_message.Message):
     def welcome(self) -> Global___Welcome: ...
     @_builtins.property
     def state_report(self) -> Global___StateReport: ...
+    @_builtins.property
+    def probe(self) -> Global___Probe: ...
+    @_builtins.property
+    def probe_reply(self) -> Global___Ping: ...
     def __init__(
         self,
         *,
@@ -209,12 +215,14 @@ class Frame(_message.Message):
         pong: Global___Ping | None = ...,
         welcome: Global___Welcome | None = ...,
         state_report: Global___StateReport | None = ...,
+        probe: Global___Probe | None = ...,
+        probe_reply: Global___Ping | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "probe", b"probe", "probe_reply", b"probe_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "probe", b"probe", "probe_reply", b"probe_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "refusal", "pre_vote", "pre_vote_reply", "vote", "vote_reply", "timeout_now", "read_index", "read_index_reply", "image_offer", "image_pull", "image_piece", "diverged", "ping", "pong", "welcome", "state_report"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "refusal", "pre_vote", "pre_vote_reply", "vote", "vote_reply", "timeout_now", "read_index", "read_index_reply", "image_offer", "image_pull", "image_piece", "diverged", "ping", "pong", "welcome", "state_report", "probe", "probe_reply"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -238,6 +246,28 @@ class Ping(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Ping: _TypeAlias = Ping  # noqa: Y015
+
+@_typing.final
+class Probe(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    STRAIN_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    strain: _builtins.int
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        strain: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "strain", b"strain"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Probe: _TypeAlias = Probe  # noqa: Y015
 
 @_typing.final
 class PreVote(_message.Message):

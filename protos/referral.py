@@ -13,3 +13,7 @@ REASON: Final = "elsewhere"
 #: Trailers of a refused call: the group's number, and its admin addresses, comma-separated.
 GROUP_KEY: Final = "keelfs-group"
 ADDRESSES_KEY: Final = "keelfs-group-addresses"
+#: In a call's metadata: the caller cannot reach the leader, so the node passes the call on (metaserver/admin/relay.py).
+RELAY: Final = ("keelfs-relay", "1")
+#: For so long, a caller keeps using that node before it tries the leader again.
+RELAY_S: Final = 60.0

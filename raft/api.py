@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from keelfs.raft.answers import Done
+from keelfs.raft.consensus.fitness import Wait
 from keelfs.raft.membership import Member, Membership
 
 #: See StateMachine.apply.
@@ -169,6 +170,9 @@ class ClusterControl(Protocol):
     def abstain(self) -> None:
         """Keep this node from becoming the leader, because it is about to stop."""
 
+    def record_wait(self, wait: Wait, seconds: float) -> None:
+        """Add evidence of this node's fitness to lead that only the owner can measure. Call it about once a second."""
+
     async def propose_marker(self, payload: bytes) -> int:
         """Log a marker for StateMachine.mark; returns its index."""
 
@@ -204,3 +208,4 @@ class PeerProgress:
     match_index: int  # 0 unless this node leads
     state_format: int = 0  # the newest that its state machine supports; 0: not known
     image: ImageProgress | None = None  # only while this node leads
+    unfit: bool = False  # it should not take the leadership from this node

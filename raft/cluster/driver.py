@@ -21,8 +21,10 @@ from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.raft.api import StateMachine
 from keelfs.raft.cluster.calls import PendingCall, PendingCalls
+from keelfs.raft.consensus.fitness import Wait
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.consensus.node import RaftNode
+from keelfs.raft.consensus.timing import waiting_clock
 from keelfs.raft.errors import ReplicationError, Stopped
 from keelfs.raft.log.syncer import Syncer
 from keelfs.raft.membership import Membership
@@ -74,6 +76,8 @@ class NodeDriver:
         self._batch_timer = Alarm(self._on_batch_timer)  # flushes what the node holds back
         self._batch_at = math.inf  # when it fires
         self._read_at = -math.inf
+        self._tick_due_s = math.inf  # by the waiting clock
+        self._awaited_since_s = math.inf  # likewise; infinite while no event is held back
 
     def close(self) -> None:
         """Stop ticking and flushing the node."""
@@ -114,11 +118,16 @@ class NodeDriver:
         """Tick the node now, and from then on whenever it asks for it."""
         self._next_tick.cancel()
         if not self._closed:
+            vitals, now_s = self.node.examination.vitals, waiting_clock()
+            vitals.record(Wait.LOOP, now_s - self._tick_due_s)
+            vitals.record(Wait.APPLY, now_s - self._awaited_since_s)
             self.input(self._tick)
 
     def _tick(self) -> None:
         delay = self.node.tick()
+        self.node.examine(waiting_clock)
         self.on_tick()
+        self._tick_due_s = waiting_clock() + delay
         self._next_tick.reset(delay)
 
     def _contained(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
@@ -167,7 +176,7 @@ class NodeDriver:
         if self.node.needs_sync:
             # A follower, or a leader with a lone writer, has nothing to do during the sync, so it may block the loop.
             idle = len(self._calls.open) <= 1 and time.monotonic() - self._read_at > _READERS_S
-            self._syncer.run(self._sync, self.node.raft_log.unsynced_bytes, self._synced, idle=idle)
+            self._syncer.run(self._sync, self.node.raft_log.unsynced_bytes, self._sync_ended, idle=idle)
         else:
             self._synced(None)
 
@@ -226,6 +235,10 @@ class NodeDriver:
         if (error := self.node.sync()) is not None:
             raise error
 
+    def _sync_ended(self, failure: Exception | None) -> None:
+        self.node.examination.vitals.record(Wait.SYNC, self._syncer.last_s)
+        self._synced(failure)
+
     def _synced(self, failure: Exception | None) -> None:
         """Finish the flush after a sync has succeeded or failed, then handle the inputs that have waited for it."""
         if failure is None or isinstance(failure, ReplicationError):
@@ -263,6 +276,7 @@ class NodeDriver:
         finally:
             self._handling = bool(events)
             awaited, self.awaited = self.awaited, None
+            self._awaited_since_s = math.inf if awaited is None else waiting_clock()
             if awaited is not None:
                 awaited.add_done_callback(lambda _: self._handle_some())
             elif events:

@@ -32,6 +32,7 @@ from keelfs.raft.cluster.calls import PendingCall, PendingCalls
 from keelfs.raft.cluster.driver import NodeDriver
 from keelfs.raft.cluster.events import EventHandler
 from keelfs.raft.cluster.installer import ImageInstaller
+from keelfs.raft.consensus.fitness import Wait
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
@@ -336,6 +337,9 @@ class ClusterReplicator:
     def abstain(self) -> None:
         self._node.abstains = True
 
+    def record_wait(self, wait: Wait, seconds: float) -> None:
+        self._node.examination.vitals.record(wait, seconds)
+
     async def propose_marker(self, payload: bytes) -> int:
         index: int = await self._ask(lambda call: self._node.propose(payload, call, MARKER))
         return index
@@ -358,6 +362,7 @@ class ClusterReplicator:
                 peers[name].match if name in peers else 0,
                 self._transport.state_format(name),
                 self._images.progress(peers[name].catch_up if name in peers else None),
+                self._node.is_unfit(name),
             )
             for name in [member.name for member in self._events.membership.members]
             if name != self._options.name

@@ -282,11 +282,15 @@ class Elections(Upstream):
             return self._transfer_until
         if not self.is_voter:
             return self._transfer_until
-        if now >= self._election_at and self.abstains:
+        if now >= self._election_at and self._stands_back():
             self._election_at = now + self._election_timeout()
         elif now >= self._election_at:
             self._ask()
         return min(self._election_at, self._transfer_until)
+
+    def _stands_back(self) -> bool:
+        """Whether this node leaves the election that is due to the others."""
+        return self.abstains
 
     def disconnected(self, name: str) -> None:
         super().disconnected(name)

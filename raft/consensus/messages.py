@@ -157,6 +157,21 @@ class StateReport:
     digest: bytes
 
 
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """A voter tells another one its `strain` (fitness.py), and times the answer. Its term has no effect."""
+
+    term: int
+    id: int
+    strain: int
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeReply:
+    term: int
+    id: int
+
+
 Message = (
     PreVote
     | PreVoteReply
@@ -172,4 +187,6 @@ Message = (
     | ImagePiece
     | DivergenceNotice
     | StateReport
+    | Probe
+    | ProbeReply
 )

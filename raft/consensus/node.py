@@ -1,4 +1,4 @@
-"""One node of a cluster: its complete interface, on top of elections.py and replication.py.
+"""One node of a cluster: its complete interface, on top of elections.py, replication.py and handover.py.
 
 Inputs are `receive`, `connected`, `disconnected`, `propose`, `change`, `read`, `transfer`, `applied`, `trim`, the state image
 calls, and `tick`. After any number of them the owner calls `flush` once: it sends, makes the log durable with one write,
@@ -25,6 +25,7 @@ from keelfs.raft import membership as members
 from keelfs.raft.consensus.agreement import Agreement
 from keelfs.raft.consensus.catch_up import CatchUp
 from keelfs.raft.consensus.elections import NEVER, NodeEvents
+from keelfs.raft.consensus.handover import Examination, Handover
 from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,
@@ -36,6 +37,8 @@ from keelfs.raft.consensus.messages import (
     Message,
     PreVote,
     PreVoteReply,
+    Probe,
+    ProbeReply,
     ReadIndex,
     ReadIndexReply,
     StateReport,
@@ -45,7 +48,6 @@ from keelfs.raft.consensus.messages import (
 )
 from keelfs.raft.consensus.progress import Progress
 from keelfs.raft.consensus.reads import Reads
-from keelfs.raft.consensus.replication import Replication
 from keelfs.raft.consensus.state_reports import StateReports
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
@@ -85,7 +87,7 @@ class ImagePort(Protocol):
         """Verify the received image and replace the state with it, in the background. Ends with `RaftNode.installed`."""
 
 
-class RaftNode(Replication):
+class RaftNode(Handover):
     def __init__(
         self,
         name: str,
@@ -102,6 +104,7 @@ class RaftNode(Replication):
     ) -> None:
         self.agreement = Agreement()
         self.state_reports = StateReports()
+        self.examination = Examination()
         self._images = images
         self._reads = Reads()
         self._unconfirmed: _Change | None = None  # the membership change that is not logged yet
@@ -226,7 +229,7 @@ class RaftNode(Replication):
         if (refusal := self._refusal()) is not None:
             self.events.rejected(token, refusal)
             return
-        name = name or self._best_voter()
+        name = name or self._best_voter(self._other_voters())
         if name not in self._other_voters() or not self.is_connected(name):
             self.events.rejected(token, Refused(EBUSY, f"node {name!r} cannot take over: it is not a reachable voter"))
             return
@@ -470,16 +473,10 @@ class RaftNode(Replication):
             token, self._change_token = self._change_token[1], None
             self.events.changed(token, self.members)
         if self.name not in self.members and self.commit_index >= self.members.index:
-            heir = self._best_voter()
+            heir = self._best_voter(self._other_voters())
             if heir:
                 self.send(heir, TimeoutNow(self.term))
             self._follow(self.term, None)  # thesis 4.2.2: the leader has removed itself
-
-    def _best_voter(self) -> str:
-        """The voter that can take over soonest; "" when no other voter is connected."""
-        able = {name: self.peers[name] for name in self._other_voters() if name in self.peers and self.is_connected(name)}
-        recent = self.commit_index - self.flow.transfer_lag
-        return max(able, key=lambda name: (able[name].has_applied(recent), able[name].match), default="")
 
     def _continue_transfer(self) -> None:
         """Tell the transfer's target to start an election, once it has the whole log and has applied most of it (thesis 3.10).
@@ -793,4 +790,6 @@ _HANDLERS: Final[dict[type, Callable[[RaftNode, str, Any], None]]] = {
     ImagePiece: RaftNode._on_image_piece,
     DivergenceNotice: RaftNode._on_diverged,
     StateReport: RaftNode._on_state_report,
+    Probe: RaftNode._on_probe,
+    ProbeReply: RaftNode._on_probe_reply,
 }

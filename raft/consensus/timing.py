@@ -7,8 +7,14 @@ while a leader is alive.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
+
+
+def waiting_clock() -> float:
+    """A clock that leaves out this process's CPU time, so that mere load does not look like waiting. It can go back."""
+    return time.monotonic() - time.process_time()
 
 
 def steady(clock: Callable[[], float]) -> Callable[[], float]:

@@ -34,6 +34,7 @@ class Syncer:
     def __init__(self, policy: SyncPolicy | None = None) -> None:
         self.counters = SyncCounters()
         self.busy = False
+        self.last_s = 0.0  # how long the last sync took
         self.in_thread = False  # where the last sync ran, or runs
         self._policy = policy or AdaptivePolicy()
         self._loop = asyncio.get_running_loop()
@@ -73,7 +74,7 @@ class Syncer:
         return error, time.perf_counter() - started
 
     def _end(self, synced: Synced, error: Exception | None, seconds: float) -> None:
-        self.busy = False
+        self.busy, self.last_s = False, seconds
         if error is None:
             self._policy.observe(seconds)
             self.counters.seconds += seconds

@@ -161,6 +161,8 @@ _ROWS: Final = (
     ),
     _Row(m.DivergenceNotice, "diverged", _SOME, {"index": _SOME}),
     _Row(m.StateReport, "state_report", _SOME, {"index": _SOME, "digest": _Bytes(least=1)}),
+    _Row(m.Probe, "probe", _ANY, {"id": _ANY, "strain": _ANY}),
+    _Row(m.ProbeReply, "probe_reply", _ANY, {"id": _ANY}),
     _Row(
         Hello,
         "hello",

@@ -1,0 +1,78 @@
+"""How fit a node is to lead, and which nodes are clearly fitter (docs/internals/decisions/0098-fit-to-lead.md). Pure.
+
+Every voter measures the same waits, whatever its role. A node's *strain* is its worst wait, in percent of what is tolerated.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import defaultdict, deque
+from collections.abc import Mapping
+from typing import Final
+
+TOLERATED: Final = 100
+#: The strain of a node whose disk is full. No wait counts for more than SLOWEST, so a full node is worse than any slow one.
+FULL: Final = 10**7
+SLOWEST: Final = 10**6
+MARGIN: Final = 4  # a successor has less than a quarter of the leader's strain
+_SAMPLES: Final = 15
+_MOST: Final = 10
+_SOME: Final = 4
+
+
+class Wait(enum.Enum):
+    """What a node waits for: a text for the log, and the tolerated seconds."""
+
+    SYNC = ("the syncs of its log are slow", 0.025)
+    LOOP = ("its event loop is blocked or gets too little CPU time", 0.025)
+    APPLY = ("reading its state from the disk is slow", 0.05)
+    MAJORITY = ("its round trips to a majority are slow", 0.1)
+    CHECKPOINT = ("saving its state to the disk is slow", 1.0)
+    SPACE = ("its disk is full", 1.0)  # infinite or 0
+
+    def __init__(self, text: str, tolerated_s: float) -> None:
+        self.text = text
+        self.tolerated_s = tolerated_s
+
+
+class Vitals:
+    """A node's recent waits. Only new measurements replace old ones: a disk that is idle has not proved to be fast again."""
+
+    def __init__(self) -> None:
+        self._totals: dict[Wait, tuple[float, int]] = {}  # seconds and count, since the last sample
+        self._samples: dict[Wait, deque[int]] = defaultdict(lambda: deque([0] * _SAMPLES, _SAMPLES))
+
+    def record(self, wait: Wait, seconds: float) -> None:
+        total_s, count = self._totals.get(wait, (0.0, 0))
+        self._totals[wait] = (total_s + max(seconds, 0.0), count + 1)
+
+    def sample(self) -> None:
+        """Turn the mean of each wait since the last call into a sample."""
+        for wait, (total_s, count) in self._totals.items():
+            strain = TOLERATED * total_s / count / wait.tolerated_s
+            self._samples[wait].append(int(min(strain, FULL if wait is Wait.SPACE else SLOWEST)))
+        self._totals.clear()
+
+    def clear(self) -> None:
+        self._samples.clear()
+
+    def proven(self) -> tuple[int, Wait]:
+        """The strain that most samples reach, and its cause. A leader is judged by this."""
+        return self._reached_by(_MOST)
+
+    def suspected(self) -> int:
+        """The strain that some samples reach. A successor is judged by this, so a fault of all nodes disqualifies it first."""
+        return self._reached_by(_SOME)[0]
+
+    def _reached_by(self, count: int) -> tuple[int, Wait]:
+        return max([(sorted(self._samples[wait])[-count], wait) for wait in Wait], key=lambda pair: pair[0])
+
+
+def fitter(strain: int, others: Mapping[str, int], quorum: int) -> list[str]:
+    """The voters that should lead rather than one with this strain. `others`: their strains, by name."""
+    if strain <= TOLERATED:
+        return []
+    # A leader with space accepts writes. They would use up the reserves of a full majority, and then even deletions would stop.
+    if strain >= FULL and sum(other < FULL for other in others.values()) < quorum:
+        return []
+    return [name for name, other in others.items() if other * MARGIN < strain]

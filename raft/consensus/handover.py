@@ -1,0 +1,142 @@
+"""A leader that cannot do its job hands over to a node that can, by the rule in fitness.py.
+
+Rules:
+- Each voter probes the others once a second. A probe carries the sender's strain, and its answers time a majority's round trip.
+  A node whose log hangs sends none, so it is no successor.
+- If the transfer fails, the leader steps down anyway: its fault may be what keeps the transfer from finishing.
+- A node that has handed over goes on reporting that strain for a while, in case the leadership itself has caused it.
+- A node that would have to hand over lets the others run for election first.
+
+One layer of the node, on top of replication.py. No guarantee depends on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.base.retry import RetryPolicy
+from keelfs.raft.consensus.elections import NEVER
+from keelfs.raft.consensus.fitness import MARGIN, SLOWEST, TOLERATED, Vitals, Wait, fitter
+from keelfs.raft.consensus.messages import Probe, ProbeReply
+from keelfs.raft.consensus.replication import Replication
+from keelfs.raft.consensus.upstream import LEADER
+
+log = get_logger(__name__)
+
+PROBE_S: Final = 1.0
+_REPORT_S: Final = 4 * PROBE_S  # how long a reported strain counts
+_DAY_S: Final = 86_400.0
+_PENALTY: Final = RetryPolicy(60.0, _DAY_S, growth=10.0)
+
+
+@dataclass(slots=True)
+class Examination:
+    """What a node knows about its own fitness and that of the other voters."""
+
+    vitals: Vitals = field(default_factory=Vitals)
+    reports: dict[str, tuple[int, float]] = field(default_factory=dict)  # by voter: its strain, and when it said so
+    probe: int = 0  # the newest one's id
+    probe_due_at: float = -NEVER
+    probe_wait_s: Callable[[], float] | None = None  # how long it has waited; None once a majority has answered
+    answered: set[str] = field(default_factory=set)
+    resigned_term: int = 0
+    resignations: int = 0
+    penalty: int = 0  # the strain at the last resignation
+    penalty_until: float = -NEVER
+
+
+class Handover(Replication):
+    examination: Examination
+
+    def examine(self, waiting_clock: Callable[[], float]) -> None:
+        """Probe the other voters if that is due, and hand over to a fitter one. Call it after each tick. `waiting_clock` stands
+        still while this process computes."""
+        exam, now = self.examination, self._clock()
+        if now < exam.probe_due_at or self.stopped is not None or not self.is_voter or self._alone:
+            return
+        self._end_probe()
+        exam.vitals.sample()
+        if self.role == LEADER and self._transfer_to is None:
+            self._resign_if_unfit(now)
+        began_s = waiting_clock()
+        exam.probe, exam.probe_due_at, exam.answered = exam.probe + 1, now + PROBE_S, {self.name}
+        exam.probe_wait_s = lambda: waiting_clock() - began_s
+        probe = Probe(self.term, exam.probe, self._strain())
+        for voter in self._other_voters():
+            self.send(voter, probe)
+
+    def is_unfit(self, name: str) -> bool:
+        """Whether this voter is silent, or so much more strained than this node that it might hand the leadership back."""
+        strain = self._strains().get(name)
+        return strain is None or strain > max(TOLERATED, self.examination.vitals.suspected() * MARGIN // 2)
+
+    def _strain(self) -> int:
+        exam = self.examination
+        return max(exam.vitals.suspected(), exam.penalty if self._clock() < exam.penalty_until else 0)
+
+    def _strains(self) -> dict[str, int]:
+        """What the other connected voters have reported recently."""
+        horizon, reports, voters = self._clock() - _REPORT_S, self.examination.reports.items(), self.members.voters
+        return {name: strain for name, (strain, at) in reports if at > horizon and name in voters and self.is_connected(name)}
+
+    def _on_probe(self, sender: str, message: Probe) -> None:
+        if sender in self.members.voters:
+            self.examination.reports[sender] = (message.strain, self._clock())
+        self.send(sender, ProbeReply(self.term, message.id))
+
+    def _on_probe_reply(self, sender: str, message: ProbeReply) -> None:
+        if message.id == self.examination.probe:
+            self.examination.answered.add(sender)
+            if self._is_majority(self.examination.answered):
+                self._end_probe()
+
+    def _end_probe(self) -> None:
+        exam = self.examination
+        if exam.probe_wait_s is not None:
+            exam.vitals.record(Wait.MAJORITY, exam.probe_wait_s())
+            exam.probe_wait_s = None
+
+    def _resign_if_unfit(self, now: float) -> None:
+        exam = self.examination
+        strain, cause = exam.vitals.proven()
+        recent = max(self.commit_index - self.flow.promote_lag, self.noop_index)
+        candidates = fitter(strain, self._strains(), self.members.quorum)
+        heir = self._best_voter(name for name in candidates if self.peers[name].match >= recent)
+        if not heir:
+            return
+        if exam.resigned_term == self.term:
+            log.warning("this node steps down, because %s and no other node has taken over", cause.text)
+            self._follow(self.term, None)
+            return
+        if now > exam.penalty_until + _DAY_S:
+            exam.resignations = 0
+        exam.penalty, exam.penalty_until = min(strain, SLOWEST), now + _PENALTY.delay_s(exam.resignations)
+        exam.resigned_term, exam.resignations = self.term, exam.resignations + 1
+        log.warning("this node hands the leadership over to %s, because %s; check its machine", heir, cause.text)
+        self.transfer(heir, None)
+
+    def _best_voter(self, among: Iterable[str]) -> str:
+        """The voter that can take over soonest, preferably a fit one; "" when none of them is connected."""
+        able = {name: self.peers[name] for name in among if name in self.peers and self.is_connected(name)}
+        recent, strains = self.commit_index - self.flow.transfer_lag, self._strains()
+
+        def rank(name: str) -> tuple[bool, bool, int]:
+            is_fit = not fitter(strains.get(name, 0), strains, quorum=0)
+            return is_fit, able[name].has_applied(recent), able[name].match
+
+        return max(able, key=rank, default="")
+
+    def _become_leader(self) -> None:
+        self.examination.vitals.clear()  # an operator may have chosen it after a repair that no sync has shown yet
+        super()._become_leader()
+
+    def _stands_back(self) -> bool:
+        # Only for one timeout: it may have the only log that can win.
+        is_early = self.alone_s() <= self.timing.election_max_s + self.timing.heartbeat_s
+        return super()._stands_back() or (is_early and bool(fitter(self._strain(), self._strains(), self.members.quorum)))
+
+    def transfer(self, name: str, token: object) -> None:
+        raise NotImplementedError
