@@ -3,6 +3,7 @@
 - Any node's address works: a node that does not lead names the leader, and the call goes there. While there is no leader (an
   election takes a second or two) the call is repeated, for up to ELECTION_S. For a long call, the time that a former
   leader worked on it does not count.
+- If the leader cannot be reached, a node that has named it relays the call.
 - A call is repeated on another node only if it certainly had no effect, or if it changes nothing.
 - A client belongs to one Raft group. A call about a volume or the catalog follows referrals to another. For other calls to
   another group, use `of_group`, `of_volume` or `each_group`.
@@ -130,7 +131,8 @@ class AdminClient(FileCalls):
         self._channels: dict[str, grpc.Channel] = {}
         self._made_with: object = None  # the certificates of the channels
         self._replaced: list[grpc.Channel] = []  # made with older certificates; streams may still use them
-        self._leader = ""
+        self._leader = ""  # or the node that relays to it
+        self._relays_until_s = 0.0
         self._served: set[str] = set()  # nodes that have answered, so their certificates are fine
         self.group = 1  # the Raft group, as far as it is known
         self._groups: dict[int, AdminClient] = {}  # the clients that referrals and `of_group` have made
@@ -540,7 +542,7 @@ class AdminClient(FileCalls):
         """The members as one node sees them. `at_leader`: ask the node that has last led for this client, if it answers."""
         if at_leader and self._leader:
             with suppress(_NotHere):
-                return self._at(self._leader, "Members", admin_pb2.MembersRequest(), None, reads=True)  # type: ignore[no-any-return]
+                return self._at(self._leader, "Members", admin_pb2.MembersRequest(), None, reads=True, relay=self._relays)  # type: ignore[no-any-return]
         return self._call_node("Members", admin_pb2.MembersRequest())  # type: ignore[no-any-return]
 
     def add_member(self, name: str, incarnation: str, peer: str, client: str, admin: str) -> admin_pb2.MembersReply:
@@ -579,9 +581,16 @@ class AdminClient(FileCalls):
 
     # how calls are made
 
-    def _options(self, timeout_s: float | None) -> dict[str, Any]:
+    @property
+    def _relays(self) -> bool:
+        return time.monotonic() < self._relays_until_s
+
+    def _options(self, timeout_s: float | None, *, relay: bool = False) -> dict[str, Any]:
         timeout_s = None if timeout_s == math.inf else timeout_s
-        return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": self.metadata}
+        return {
+            "timeout": self._timeout_s if self._hurried else timeout_s,
+            "metadata": self.metadata + (referral.RELAY,) * relay,
+        }
 
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:
         """The pieces of a streamed answer, from the node that `_call` would find. The stream has no deadline: the node ends one
@@ -608,18 +617,23 @@ class AdminClient(FileCalls):
             failures = next(rounds)
             line = [self._leader, *self.addresses] if self._leader else list(self.addresses)
             asked: dict[str, int] = {}
+            named: dict[str, str | None] = {}  # the leader according to each node; None if the node was not reached
             while line and sum(asked.values()) < len(self.addresses) + _HOPS_MAX:
                 node = line.pop(0)
                 if asked.get(node, 0) >= 2 or (node in asked and node != self._leader):
                     continue
                 asked[node] = asked.get(node, 0) + 1
                 try:
-                    return self._at(node, method, request, timeout_s, reads=reads)
+                    return self._at(node, method, request, timeout_s, reads=reads, relay=self._relays)
                 except _NotHere as refused:
                     failures.append(refused)
-                    self._leader = refused.leader or ""
-                    if refused.leader:
-                        line.insert(0, refused.leader)
+                    self._leader, named[node] = refused.leader or "", refused.leader
+                    followers = [other for other, leader in named.items() if leader and named.get(leader, "") is None]
+                    if followers and not self._relays:
+                        self._leader, self._relays_until_s = followers[0], time.monotonic() + referral.RELAY_S
+                    if self._leader:
+                        line.insert(0, self._leader)
+            self._relays_until_s = 0.0  # the leader is probably dead, and the next one within reach
 
     def _call_node(self, method: str, request: Any, timeout_s: float | None = None) -> Any:
         """Call the first node that answers. Waits for a starting node as long as for an election."""
@@ -647,14 +661,14 @@ class AdminClient(FileCalls):
                 time.sleep(_AGAIN_S)
             may_be_stale = False
 
-    def _at(self, node: str, method: str, request: Any, timeout_s: float | None, *, reads: bool) -> Any:
+    def _at(self, node: str, method: str, request: Any, timeout_s: float | None, *, reads: bool, relay: bool = False) -> Any:
         """Call this node. Raises _NotHere when the call had no effect (or only reads), otherwise ClientError."""
         self._reach(node)
         service, _, name = method.rpartition(".")
         call: Callable[..., Any] = getattr(_SERVICES.get(service, admin_pb2_grpc.AdminStub)(self._channel(node)), name)
         began_s = time.monotonic()
         try:
-            answer = call(request, **self._options(timeout_s or self._timeout_s))
+            answer = call(request, **self._options(timeout_s or self._timeout_s, relay=relay))
             if isinstance(call, grpc.UnaryStreamMultiCallable):  # a refusal comes in place of the first piece
                 answer = self._continued(node, list(itertools.islice(answer, 1)), answer)
         except grpc.RpcError as error:

@@ -29,6 +29,7 @@ from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.metaserver.admin import relay
 from keelfs.metaserver.admin.base_service import AdminPortService, abort
 from keelfs.metaserver.admin.call import AdminConnection, Call
 from keelfs.metaserver.admin.call_rules import LONG_READS, OF_CATALOG, RULES, VISITS, authorize, authorize_visit, volume_named
@@ -39,6 +40,7 @@ from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.lease.headroom import adjust
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import decoding
+from keelfs.protos.referral import RELAY
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from keelfs.raft.errors import ReplicationError
 
@@ -86,7 +88,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
         async def stream(request: Any, context: Any) -> None:
             async with admitted(request, context) as call, contextlib.aclosing(inner(request, call)) as pieces:
-                require_unmoved = self._watch_moves(method, request)
+                require_unmoved = self._watch_moves(method, request) if handler.response_streaming else lambda: None
                 async for piece in pieces:
                     if call.ended is not None:
                         raise call.ended
@@ -95,7 +97,15 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 require_unmoved()
 
         handler = handler._replace(request_deserializer=decoding.deserializer(handler.request_deserializer))
+        if not handler.request_streaming and (leader := self._relay_target(handler_call_details)):
+            inner = partial(relay.replies, leader, self._resources.config.tls, handler_call_details)
+            return grpc.unary_stream_rpc_method_handler(stream, handler.request_deserializer)  # the same on the wire as unary
         return handler._replace(**{kind: stream if inspect.isasyncgenfunction(inner) else answer})
+
+    def _relay_target(self, details: Any) -> str:
+        """The leader's admin address, if the caller has asked for a relay and another node leads; otherwise ""."""
+        leader = self._leadership.leader if RELAY in (details.invocation_metadata or ()) else None
+        return leader.admin if leader is not None and leader.name != self._resources.config.name else ""
 
     @contextlib.asynccontextmanager
     async def _admitted(self, method: str, request: Any, context: Any, *, streams: bool) -> AsyncIterator[Call]:
@@ -106,7 +116,9 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         caller = connection.caller
         try:
             with contextlib.ExitStack() as ending:
-                if ADDRESS_KEY in (metadata := dict(context.invocation_metadata() or ())):
+                metadata = dict(context.invocation_metadata() or ())
+                caller = relay.original_caller(self._policy, caller, metadata)
+                if ADDRESS_KEY in metadata:
                     caller = self._visitor(caller, metadata[ADDRESS_KEY][:_ADDRESS_MAX], metadata.get(LOGIN_KEY, ""))
                     authorize_visit(method, caller)
                 self._count(caller, ending)

@@ -41,6 +41,7 @@ from keelfs.raft.membership import SINGLE_NAME, Member
 _log = get_logger(__name__)
 
 _AGAIN_S: Final = 0.5
+_CONFIRM_S: Final = 2.0
 _REPLACED: Final = Ending(End.UNAVAILABLE, "starting", "this node has replaced its state to catch up; resume the session")
 
 
@@ -96,6 +97,16 @@ class Leadership:
             self.proxy_state.begin()
             self._subscribe()
         return self.proxy_state.stream_handler if self.proxy_state is not None else None
+
+    async def reaches_leader(self) -> bool:
+        """Whether the known leader is alive, and the state here has all that it has committed."""
+        leader = self.leader
+        try:
+            async with asyncio.timeout(_CONFIRM_S):
+                await self._replicator.read_barrier()
+        except (TimeoutError, ReplicationError):
+            return False
+        return self.leader == leader
 
     def may_stand_by(self, session: int, secret: bytes) -> bool:
         """Whether this node could take over the mount of this session."""

@@ -1,13 +1,14 @@
 """Calls to another cluster: from a mirror to its source, and from a new owner to the cluster that it replaced.
 
-Its leader answers; other nodes refer to the leader. Calls are made one at a time, so a cluster that does not answer blocks only
-the calling task.
+Its leader answers; other nodes refer to the leader, or relay the call if the leader cannot be reached. Calls are made one at a
+time, so a cluster that does not answer blocks only the calling task.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
@@ -16,6 +17,7 @@ from keelfs.metaserver.config import split_address
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2_grpc, meta_pb2
+from keelfs.protos.referral import RELAY, RELAY_S
 
 if TYPE_CHECKING:
     from keelfs.tls.contexts import PemBytes, TlsFiles
@@ -63,7 +65,7 @@ class CallFailed(MetaserverError):
 async def connected(address: str, tls: TlsFiles | None) -> AsyncIterator[grpc.aio.Channel]:
     """A channel to one node of another cluster. Its calls raise CallFailed."""
     try:
-        async with _open_channel(address, certificates(tls)) as channel:
+        async with open_channel(address, certificates(tls)) as channel:
             yield channel
     except grpc.aio.AioRpcError as error:
         raise CallFailed(error) from error
@@ -78,14 +80,15 @@ def certificates(tls: TlsFiles | None) -> PemBytes | None:
     return contexts_of(tls).pem()
 
 
-def _open_channel(address: str, pem: PemBytes | None) -> grpc.aio.Channel:
-    """Open a channel to another cluster's admin port."""
+def open_channel(address: str, pem: PemBytes | None, more_options: Sequence[tuple[str, int]] = ()) -> grpc.aio.Channel:
+    """Open a channel to another node's admin port."""
     options = [
         ("grpc.max_receive_message_length", _BATCH_BYTES_MAX),
         ("grpc.max_send_message_length", -1),
         ("grpc.enable_http_proxy", 0),
         ("grpc.initial_reconnect_backoff_ms", 200),
         ("grpc.max_reconnect_backoff_ms", 1000),  # by default, a node that is back is not tried for up to two minutes
+        *more_options,
     ]
     if pem is None:
         return grpc.aio.insecure_channel(address, options=options)
@@ -102,6 +105,7 @@ class OtherCluster:
         self.source = source
         self.leader = ""  # the node that answered last
         self._tls = tls
+        self._relays_until_s = 0.0
         self._open: dict[str, tuple[PemBytes | None, grpc.aio.Channel]] = {}  # by node
         self._replaced: list[grpc.aio.Channel] = []  # made with older certificates; calls may be running
 
@@ -117,37 +121,41 @@ class OtherCluster:
             return channel
         if channel is not None:
             self._replaced.append(channel)
-        self._open[node] = (pem, made := _open_channel(node, pem))
+        self._open[node] = (pem, made := open_channel(node, pem))
         return made
 
     async def call(self, method: str, request: Any, timeout_s: float = _NODE_S) -> Any:
         """Call a method on the leader. Raises CallFailed with the last refusal."""
         line = [*([self.leader] if self.leader else []), *self.source.split(",")]
         failure: CallFailed | None = None
-        hops = 0
+        hops, unreached = 0, set()
         while line:
             node = line.pop(0)
             try:
-                reply = await self.at(node, method, request, timeout_s)
+                reply = await self.at(node, method, request, timeout_s, relay=time.monotonic() < self._relays_until_s)
             except CallFailed as error:
                 if error.reason not in ("", "not-leader", "starting", "grants-unknown"):
                     raise
                 if failure is None or error.reason:
                     failure = error
-                if error.leader and hops < _HOPS_MAX:
+                if not error.reason:
+                    unreached.add(node)
+                elif error.leader and hops < _HOPS_MAX:
                     hops += 1
-                    line.insert(0, error.leader)
+                    if error.leader in unreached:
+                        self._relays_until_s = time.monotonic() + RELAY_S
+                    line[:0] = [node] if error.leader in unreached else [error.leader, node]
             else:
                 self.leader = node
                 return reply
-        self.leader = ""
+        self.leader, self._relays_until_s = "", 0.0
         assert failure is not None
         raise failure
 
-    async def at(self, node: str, method: str, request: Any, timeout_s: float = _NODE_S) -> Any:
-        """Call a method on one node. Raises CallFailed."""
+    async def at(self, node: str, method: str, request: Any, timeout_s: float = _NODE_S, *, relay: bool = False) -> Any:
+        """Call a method on one node, or with `relay` on the leader through that node. Raises CallFailed."""
         try:
-            return await getattr(self._stub(self._to(node)), method)(request, timeout=timeout_s)
+            return await getattr(self._stub(self._to(node)), method)(request, timeout=timeout_s, metadata=(RELAY,) * relay)
         except grpc.aio.AioRpcError as error:
             raise CallFailed(error) from error
 

@@ -40,7 +40,7 @@ from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, FrameTooLong, NotOurs, framed
-from keelfs.protos.meta_pb2 import End
+from keelfs.protos.meta_pb2 import Attach, End
 from keelfs.raft.consensus.notices import Notices
 
 _log = get_logger(__name__)
@@ -77,6 +77,7 @@ class ServingNode(Protocol):
 
     def current(self) -> SessionStreams | Ending: ...
     def proxy(self, *, if_in_use: bool) -> SessionStreams | None: ...
+    async def reaches_leader(self) -> bool: ...
     def downlinks(self) -> Downlinks | None: ...
     def may_stand_by(self, session: int, secret: bytes) -> bool: ...
 
@@ -130,7 +131,13 @@ class FramedListener(Listener):
         own = self.node.current()
         if own is not STARTING and (referral := self._refer(raw, who)) is not None:
             return referral
-        streams = self._proxy_for(raw) if isinstance(own, Ending) else own
+        attach, is_detour = _for_proxy(raw) if isinstance(own, Ending) else Attach(), False
+        if attach.detour:  # if the leader is dead, the client had better wait for the next one
+            is_detour = await self.node.reaches_leader()
+            own = self.node.current()
+        streams = None if isinstance(own, Ending) else own
+        if streams is None and (attach.any_node or attach.any_proxy or is_detour):
+            streams = self.node.proxy(if_in_use=not (attach.any_node or is_detour))
         if streams is None:
             assert isinstance(own, Ending)
             return self._redirect(own)
@@ -139,7 +146,8 @@ class FramedListener(Listener):
             return streams, *begun
         if (referral := self._refer(raw, who)) is not None:  # the state has changed meanwhile
             return referral
-        if isinstance(own, Ending) and begun.reason != "no-session":  # a proxy's state may be too old for other verdicts
+        # A proxy's state may be too old for other verdicts, unless it has just caught up for a detour.
+        if isinstance(own, Ending) and begun.reason != "no-session" and not is_detour:
             return own  # it does not count for `_sheds`: the mounts that it would turn away would all go to the leader
         if begun.reason in _REFUSED:
             self.refused[begun.reason] += 1
@@ -149,12 +157,14 @@ class FramedListener(Listener):
         self._redirects = int(time.monotonic()), self._redirected() + 1
         return ending
 
-    def _proxy_for(self, raw: bytes) -> SessionStreams | None:
-        with contextlib.suppress(wire.FrameError):
-            attach = wire.decode_frame(raw).attach
-            if (attach.any_node or attach.any_proxy) and attach.acknowledges and not attach.relayed:
-                return self.node.proxy(if_in_use=not attach.any_node)
-        return None
+
+def _for_proxy(raw: bytes) -> Attach:
+    """The attach in a first frame; an empty one if no proxy could serve it."""
+    with contextlib.suppress(wire.FrameError):
+        attach = wire.decode_frame(raw).attach
+        if attach.acknowledges and not attach.relayed:
+            return attach
+    return Attach()
 
 
 class _Refusals:

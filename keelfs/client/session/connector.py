@@ -127,11 +127,11 @@ class Connector:
 
     async def _run(self, stream: ClientStream) -> None:
         """Serve this stream and its successors until `close`."""
-        reviewing = BackgroundTasks()
-        if self._dialer.placement.wish != LEADER:
-            reviewing.start(self._review())
+        reviewing, review = BackgroundTasks(), None
         try:
             while True:
+                if review is None and (self._dialer.placement.wish != LEADER or self._dialer.is_proxied):
+                    review = reviewing.start(self._review())
                 for waiting in filter(None, self._events.before_stream.ask()):
                     with contextlib.suppress(TimeoutError):  # a request that needs the stream may be in the way
                         async with asyncio.timeout(CACHED_S):  # noqa: TID251  # no operation runs this
@@ -165,7 +165,7 @@ class Connector:
                 await self._clock.sleep(timeouts.return_s)  # the move may use the standby connection
             if self._receiver.connected:
                 await self._dialer.stand_by()
-            every_s = timeouts.review_s * placement.slowdown if placement.wish == AUTO else timeouts.return_s
+            every_s = timeouts.review_s * placement.slowdown if placement.wish in (AUTO, LEADER) else timeouts.return_s
             await self._clock.sleep(every_s * self._rng.uniform(0.5, 1.5))
             node = await self._dialer.better_node() if self._receiver.connected else None
             if node is not None and not self._sender.is_detaching:

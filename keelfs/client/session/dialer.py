@@ -4,6 +4,7 @@
               no answer yet, after stagger_s, or refused ──────────> the next address beside it
 
 - If no node serves, a mount tries the addresses in its note (node_note.py). There only the cluster that it has used answers.
+- If the leader cannot be reached, the nodes that have named it are asked again, for a *detour*: to serve as a proxy.
 - A client that spreads tries the nodes in the order of their rank. After a failure, it tries its standby's node first.
 - Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;
   the others are cancelled.
@@ -21,6 +22,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import itertools
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -93,6 +95,13 @@ class NotFound(ClientError):
 
 def _decides(ended: StreamEnded) -> bool:
     return ended.verdict and ended.end not in (StreamEnd.LOST, StreamEnd.FULL)
+
+
+def _detours(failures: Sequence[tuple[Address, StreamEnded]], *, is_overdue: bool) -> list[Address]:
+    """The nodes that have named a leader to which the client gets no connection. `is_overdue`: attempts that are still under
+    way count as failed."""
+    is_lost = {address: ended.end is StreamEnd.LOST and not ended.verdict for address, ended in failures}
+    return [address for address, ended in failures if ended.hint is not None and is_lost.get(ended.hint, is_overdue)]
 
 
 class Dialer:
@@ -175,7 +184,7 @@ class Dialer:
                 raise
             found = await self._search_noted(failed)
         self._use(found)
-        if is_first:
+        if is_first and not found.attach.detour:
             found = await self._settle(found)
             if self.placement.names_no_node(found.address):
                 nodes = ", ".join(map(str, self.placement.nodes))
@@ -274,15 +283,25 @@ class Dialer:
         turn = DialRound([first, *order] if first is not None and first != avoid else order)
         attempts: dict[asyncio.Task[AttachedStream], Address] = {}
         failures: list[tuple[Address, StreamEnded]] = []
+        may_detour, is_overdue = not (others_only or attach.any_node), False
         try:
-            while turn or attempts:
+            while True:
+                if may_detour and not turn and (followers := _detours(failures, is_overdue=is_overdue)):
+                    attach = copy.deepcopy(attach)  # attempts that are under way use the old one
+                    attach.detour, may_detour, base_s = True, False, self._timeouts.proxy_s
+                    turn.again(followers)
+                if not (turn or attempts):
+                    break
                 if turn:
                     address = turn.next()
                     is_connected = last is not None or (attach.any_node and address == self.standby.address)
                     stagger_s = base_s + self.crowd_s + (min(self.crowd_s, self._ttl_s * _TTL_PART) if is_connected else 0)
                     attempt = self._attempt(address, attach, self._attach_s, last)
                     attempts[asyncio.create_task(attempt, name=f"attach at {address}")], last = address, None
-                found = await self._outcome(attempts, turn, failures, avoid, stagger_s)
+                wait_s = stagger_s if turn else self._timeouts.proxy_s + 2 * self.crowd_s if may_detour else None
+                was_last, failed = not turn, len(failures)
+                found = await self._outcome(attempts, turn, failures, avoid, wait_s)
+                is_overdue = was_last and len(failures) == failed
                 if found is not None:
                     return found
                 if failures and _decides(failures[-1][1]):
@@ -333,10 +352,10 @@ class Dialer:
         turn: DialRound,
         failures: list[tuple[Address, StreamEnded]],
         avoid: Address | None,
-        stagger_s: float,
+        wait_s: float | None,
     ) -> AttachedStream | None:
         """Wait for an attempt to end, or until the next may begin. Records failures; returns the first that has attached."""
-        done, _ = await asyncio.wait(attempts, timeout=stagger_s if turn else None, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(attempts, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             address = attempts[task]
             try:

@@ -94,6 +94,10 @@ class DialRound:
             self._line.remove(hint)
         self._line.appendleft(hint)
 
+    def again(self, addresses: Iterable[Address]) -> None:
+        """Give these addresses one more try."""
+        self._line.extend(address for address in dict.fromkeys(addresses) if address not in self._under_way)
+
     def referred(self, address: Address, nodes: Sequence[Address]) -> None:
         """Try next the untried nodes that a referral names, because this node's Raft group lacks the volume."""
         self._under_way.discard(address)

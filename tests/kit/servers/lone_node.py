@@ -16,6 +16,9 @@ class LoneNode:
     def proxy(self, *, if_in_use: bool) -> None:
         return None
 
+    async def reaches_leader(self) -> bool:
+        return False
+
     def downlinks(self) -> None:
         return None
 

@@ -1,0 +1,105 @@
+"""Callers that reach only the followers: sessions take a detour, and admin calls are relayed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import json
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.client.session import dialer
+from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
+from keelfs.client.session.tls import ClientTlsFiles
+from keelfs.metaserver.admin import relay
+from keelfs.metaserver.mirror import other_cluster
+from keelfs.protos import admin_pb2, admin_pb2_grpc
+from keelfs.protos.referral import RELAY
+from keelfs.tls.certificates import make_client
+from tests.kit.servers.stream_peer import DEADLINE_S
+from tests.kit.waiting import until
+from tests.unit.metaserver.proxy.proxied_client import client, look, patient, site
+from tests.unit.metaserver.proxy_site import Site
+
+__all__ = ["patient", "site"]  # fixtures
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+CLOSED = "127.0.0.1:1"
+
+
+@pytest.fixture(autouse=True)
+def cut_off(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Admin clients and other clusters are refused at the leader."""
+    leader, connect, open_channel = site.leader.admin, socket.create_connection, other_cluster.open_channel
+    monkeypatch.setattr(socket, "create_connection", lambda to, *_: connect((to[0], 1) if leader.endswith(f":{to[1]}") else to))
+    monkeypatch.setattr(other_cluster, "open_channel", lambda to, pem: open_channel(CLOSED if to == leader else to, pem))
+
+
+@contextlib.contextmanager
+def admin_client(site: Site, name: str = "admin") -> Iterator[AdminClient]:
+    certs = site.leader.data.parent / "certs"
+    if name != "admin":
+        make_client(certs, name)
+    tls = ClientTlsFiles(certs / "ca.crt", certs / f"{name}.crt", certs / f"{name}.key")
+    with contextlib.closing(AdminClient([site.leader.admin, site.followers[0].admin], tls=tls)) as admin:
+        yield admin
+
+
+async def test_a_session_continues_at_a_follower_and_a_new_one_learns_its_verdict(site: Site, monkeypatch) -> None:
+    async def refused_at_leader(address, *rest):
+        if str(address) == site.leader.listen:
+            raise StreamEnded(StreamEnd.LOST, "refused")
+        return await open_stream(address, *rest)
+
+    async with client(site, site.leader, "auto") as meta:
+        session = meta.session_id
+        await look(meta)
+        monkeypatch.setattr(dialer, "open_stream", refused_at_leader)
+        meta.connector.reconnect("the test")
+        await until(lambda: meta.dialer.is_proxied, "a detour")
+        await look(meta)
+        assert meta.session_id == session
+    with pytest.raises(ClientError, match="no-volume"):
+        async with client(Site(site.nodes, "missing"), site.followers[0], "auto"):
+            pass
+
+
+async def test_a_follower_relays_changes_streams_and_errors(site: Site) -> None:
+    with admin_client(site) as admin:
+        assert (await asyncio.to_thread(admin.mark_digest)).index
+        assert (await asyncio.to_thread(admin.members, at_leader=True)).name == site.leader.name
+        assert (await asyncio.to_thread(admin.members)).name == site.followers[0].name
+        assert await asyncio.to_thread(list, admin._pieces("Dump", admin_pb2.DumpRequest(volume=site.volume)))  # noqa: SLF001
+        with pytest.raises(ClientError) as refusal:
+            await asyncio.to_thread(admin.set_volume, "missing", "{}")
+        assert refusal.value.errno == errno.ENOENT
+
+
+async def test_a_relayed_call_has_the_callers_rights_and_only_nodes_may_relay(site: Site) -> None:
+    with admin_client(site) as admin, admin_client(site, "eve") as eve:
+        await asyncio.to_thread(admin.add_grant, json.dumps({"name": "eve", "role": "operator"}))
+        eve.metadata = (RELAY,)
+        assert [json.loads(grant)["name"] for grant in await asyncio.to_thread(eve.own_grants)] == ["eve"]
+        eve.metadata = ((relay.CALLER_KEY, "127.0.0.1 admin"),)
+        with pytest.raises(ClientError, match="cannot make calls for others"):
+            await asyncio.to_thread(eve.own_grants)
+
+
+async def test_a_call_that_the_follower_could_not_send_is_repeated(site: Site, monkeypatch) -> None:
+    targets, open_channel = [CLOSED], relay.open_channel
+    monkeypatch.setattr(relay, "open_channel", lambda to, *rest: open_channel(targets.pop() if targets else to, *rest))
+    with admin_client(site) as admin:
+        await asyncio.to_thread(admin.finalize)
+    assert not targets
+
+
+async def test_another_cluster_reaches_the_leader_through_a_follower(site: Site) -> None:
+    follower = site.followers[0]
+    source = other_cluster.OtherCluster(follower.admin, follower.server.config.tls, admin_pb2_grpc.AdminStub)
+    async with contextlib.aclosing(source):
+        assert (await source.call("MarkDigest", admin_pb2.MarkDigestRequest(), DEADLINE_S)).index
