@@ -278,6 +278,8 @@ class Server:
         if is_single:
             self._leadership.switch(True)
             await self._leadership.settled()
+        else:
+            self._start_task(partial(space.report_disk, self.resources), "disk evidence")
         self._start_task(self._watch_log, "log")
         self._start_task(partial(space.make_room, self.resources), "disk space")
         self._start_task(self._time.run, "time")

@@ -84,6 +84,7 @@ class ClusterAdmin(AdminPortService):
                 admin=member.admin,
                 voter=member.voter,
                 reachable=known.reachable,
+                unfit=known.unfit,
                 match_index=known.match_index,
                 lag=max(log.index_last - known.match_index, 0) if reply.leader == name else 0,  # only the leader can tell
                 image=known.image and admin_pb2.ImageProgress(**asdict(known.image)),

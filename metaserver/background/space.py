@@ -7,6 +7,8 @@ then exceed the reserve by a margin, or the server would switch back and forth w
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
 import os
 from pathlib import Path
 from typing import Final
@@ -14,6 +16,8 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.ballast import Ballast
+from keelfs.metaserver.store.errors import StoreError
+from keelfs.raft.consensus.fitness import Wait
 
 _log = get_logger(__name__)
 
@@ -50,6 +54,18 @@ async def make_room(resources: ServerResources) -> None:
                     resources.changelog.shrink(lacking)
             except OSError as error:
                 _log.warning("the changelog cannot be shortened", why=str(error))
+
+
+async def report_disk(resources: ServerResources) -> None:
+    """Tell the replicator whether the state's disk is slow or full, until cancelled. Runs on every node of a cluster."""
+    checkpointer, replicator = resources.pressure, resources.replicator
+    while True:
+        await asyncio.sleep(INTERVAL_S)
+        replicator.record_wait(Wait.CHECKPOINT, checkpointer.wait_s)
+        with contextlib.suppress(OSError, StoreError):  # a broken disk stops the node at its next write
+            # The margin covers that of SpaceWatch, and rules out a successor that is about to be full as well.
+            is_full = checkpointer.full or room_bytes(resources) < resources.config.reserve_bytes * 9 // 8
+            replicator.record_wait(Wait.SPACE, math.inf if is_full else 0.0)
 
 
 class SpaceWatch:

@@ -32,6 +32,7 @@ from keelfs.base.clock import Alarm, Clock
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.raft.consensus.timing import waiting_clock
 
 #: The share of the memory limits for background work by default. More makes checkpoints long, which slows the event loop.
 _SPARE: Final = 0.25
@@ -92,6 +93,13 @@ class Checkpointer:
         self._failed: StoreError | None = None
         self._full: StoreFull | None = None
         self._closing = False
+        self._began_s: float | None = None  # of the running checkpoint, by the waiting clock
+        self._last_wait_s = 0.0
+
+    @property
+    def wait_s(self) -> float:
+        """How long the running checkpoint has waited for the disk, or the last one if that was longer. 0 if none runs."""
+        return 0.0 if self._began_s is None else max(waiting_clock() - self._began_s, self._last_wait_s)
 
     @property
     def full(self) -> bool:
@@ -196,6 +204,7 @@ class Checkpointer:
         async with self._one_at_a_time:
             if self._failed is not None or self._store.is_clean:
                 return self._failed
+            self._began_s = began_s = waiting_clock()
             try:
                 await self._checkpoint()
             except StoreFull as e:
@@ -208,6 +217,7 @@ class Checkpointer:
                 failure.__cause__ = e
                 return self._fail(failure)
             finally:
+                self._began_s, self._last_wait_s = None, waiting_clock() - began_s
                 self._moved.set()
             return None
 

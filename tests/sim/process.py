@@ -127,6 +127,7 @@ class Process:
             for job in jobs:
                 job()
             self._plan_tick(self.node.tick())
+            self.node.examine(lambda: self.world.now)
             self.node.flush()
             self._plan_tick(max(self.node.flush_in(), 0.001))
         except PowerLoss:

@@ -179,9 +179,7 @@ class GroupKeeper(threading.Thread):
         if self.process is not None and self._group in self._first.layout.groups and not self._keep_members(seen):
             return False
         if (heir := self._handover.due(seen, time.monotonic())) is not None:
-            with closing(client_of(self._made, heir.admin)) as other:
-                if not other.status(brief=True).read_only:
-                    self._own.transfer(heir.name)
+            self._own.transfer(heir.name)
         return True
 
     def _has_data(self) -> bool:

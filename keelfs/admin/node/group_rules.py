@@ -10,8 +10,8 @@ Members
 
 Leaders
 - The preferred leader of group N is the Nth of its voters by name, counted round.
-- Another leader hands over when the preferred one has been reachable and caught up for STEADY_S. That time doubles with each
-  attempt, so that a node that fails again and again gets few.
+- Another leader hands over when the preferred one has been reachable, fit and caught up for STEADY_S. That time doubles with
+  each attempt, so that a node that fails again and again gets few.
 - A leader that an operator has chosen keeps the group for CHOSEN_S.
 """
 
@@ -106,7 +106,7 @@ class LeaderHandover:
             self._steady_since_s = None
             return None
         heir = find(reply, self._preferred)
-        if heir is None or heir.name == reply.name or not heir.reachable or heir.lag > CLOSE or heir.HasField("image"):
+        if heir is None or heir.name == reply.name or not counts(heir.name, reply) or heir.lag > CLOSE or heir.unfit:
             self._steady_since_s = None
             return None
         if now_s - self._attempt_s > 2 * CHOSEN_S:

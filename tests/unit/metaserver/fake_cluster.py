@@ -168,6 +168,8 @@ class FakeReplicator:
     def alone_s(self):
         return 0.0
 
+    def record_wait(self, wait, seconds): ...
+
     def abstain(self):
         """Elections are the test's."""
 

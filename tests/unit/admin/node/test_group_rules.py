@@ -19,10 +19,11 @@ FIRST = {"a": True, "b": True, "c": True, "d": False}
 
 
 def seen(members: str, leader: str = "a") -> admin_pb2.MembersReply:
-    """By node a. After a name: ? is a learner, ! is unreachable, ~ is behind."""
+    """By node a. After a name: ? is a learner, ! is unreachable, ~ is behind, * is unfit."""
     reply = admin_pb2.MembersReply(name="a", leader=leader)
     for word in members.split():
         reply.members.add(name=word[0], voter="?" not in word, reachable="!" not in word, lag=10**6 * ("~" in word))
+        reply.members[-1].unfit = "*" in word
     return reply
 
 
@@ -89,7 +90,7 @@ def waited_s(handover: LeaderHandover, reply: admin_pb2.MembersReply, start_s: i
     return next((at for at in range(2 * int(CHOSEN_S)) if handover.due(reply, start_s + at)), None)
 
 
-@pytest.mark.parametrize("members", ["a b! c", "a b~ c", "a"])
+@pytest.mark.parametrize("members", ["a b! c", "a b~ c", "a b* c", "a"])
 def test_no_handover_to_a_node_that_is_not_ready(members: str) -> None:
     assert waited_s(LeaderHandover(2), seen(members)) is None
 
