@@ -33,6 +33,7 @@ from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecu
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protocol.file_calls import FileCalls
+from keelfs.protocol.grpc_errors import NOT_SENT, is_interruption, trailers_of
 from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
     activity_pb2,
@@ -72,8 +73,6 @@ _NOT_DONE: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls"
 _OTHERS_MAY: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
 
 _BROKE: Final = "broke, and the command may have taken effect"
-#: gRPC's text for a call that never had a connection.
-_NOT_SENT: Final = "failed to connect"
 #: gRPC's text when it closed a connection after a long silence.
 _GIVEN_UP: Final = "FD Shutdown"
 _CALL_NAME: Final = re.compile(r"^\w+\.\w+(?= needs the role)")  # it means nothing to a user
@@ -587,10 +586,8 @@ class AdminClient(FileCalls):
 
     def _options(self, timeout_s: float | None, *, relay: bool = False) -> dict[str, Any]:
         timeout_s = None if timeout_s == math.inf else timeout_s
-        return {
-            "timeout": self._timeout_s if self._hurried else timeout_s,
-            "metadata": self.metadata + (referral.RELAY,) * relay,
-        }
+        metadata = (*self.metadata, referral.RELAY) if relay else self.metadata
+        return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": metadata}
 
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:
         """The pieces of a streamed answer, from the node that `_call` would find. The stream has no deadline: the node ends one
@@ -675,9 +672,9 @@ class AdminClient(FileCalls):
             failure = self._failure(node, error, reads=reads)
             if isinstance(failure.error, _Referred):
                 raise failure.error from None
-            if (timeout_s or 0) >= _LONG_S and _is_interruption(error):  # other calls must not repeat a slow refusal
+            if (timeout_s or 0) >= _LONG_S and is_interruption(error):  # other calls must not repeat a slow refusal
                 failure.worked_s = time.monotonic() - began_s
-            may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or _NOT_SENT in (error.details() or ""))
+            may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or NOT_SENT in (error.details() or ""))
             if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 may_resend, self.addresses = True, tuple(sorted(self.addresses, key=lambda one: one == node))
             if failure.leader is not None or may_resend:
@@ -735,7 +732,7 @@ class AdminClient(FileCalls):
     def _failure(self, node: str, error: grpc.RpcError, *, reads: bool) -> _NotHere:
         """Interpret a node's error or silence. `leader` is set when asking again makes sense."""
         code, details = error.code(), error.details() or ""
-        trailers = _trailers(error)
+        trailers = trailers_of(error)
         if code is grpc.StatusCode.UNAVAILABLE and "keelfs-reason" not in trailers and "keelfs-leader" not in trailers:
             if node in self._channels:
                 self._channels.pop(node).close()  # so that the next call checks again whether the node listens
@@ -775,17 +772,6 @@ class AdminClient(FileCalls):
             why = f"{node} accepts connections but does not answer; check whether its server hangs or is overloaded"
             return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
         return admin_port_failure(tls.files, node, details)
-
-
-def _trailers(error: grpc.RpcError) -> dict[str, str]:
-    metadata: Any = error.trailing_metadata() or ()
-    return {key: str(value) for key, value in metadata}
-
-
-def _is_interruption(error: grpc.RpcError) -> bool:
-    """Whether the node may have worked on the call until it lost its leadership, the volume, or the connection."""
-    was_sent = error.code() is grpc.StatusCode.UNAVAILABLE and _NOT_SENT not in (error.details() or "")
-    return was_sent and _trailers(error).get("keelfs-reason") in ("not-leader", "moving", None)
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

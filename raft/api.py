@@ -170,6 +170,9 @@ class ClusterControl(Protocol):
     def abstain(self) -> None:
         """Keep this node from becoming the leader, because it is about to stop."""
 
+    def is_stuck(self) -> bool:
+        """Whether this node has waited for its disk for so long that another one leads, whatever `on_leading` has said."""
+
     def record_wait(self, wait: Wait, seconds: float) -> None:
         """Add evidence of this node's fitness to lead that only the owner can measure. Call it about once a second."""
 

@@ -89,8 +89,14 @@ class AdminPortService:
         leader = self._leadership.leader
         return leader.admin if leader is not None else ""
 
+    def _require_unstuck(self) -> None:
+        """Send the caller to the other nodes, instead of letting it wait for a disk that hangs."""
+        if self._resources.replicator.is_stuck():
+            raise AdminError(errno.EAGAIN, "not-leader", "this node's disk does not answer; check it, and ask another node")
+
     def _leader_state(self) -> LeaderState | MirrorState:
         """The leader's state. Raises AdminError on other nodes."""
+        self._require_unstuck()
         leader_state = self._leadership.leader_state
         if leader_state is None:
             raise not_leader(self.leader_admin())
@@ -173,6 +179,7 @@ class AdminPortService:
 
     async def _current(self) -> None:
         """Return when the state includes every operation acknowledged before the call. Raises ReplicationError."""
+        self._require_unstuck()
         wait_max_s = self._resources.config.wait_max_s
         try:
             async with asyncio.timeout(wait_max_s):

@@ -17,6 +17,7 @@ from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.admin.base_service import not_leader
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.mirror.other_cluster import certificates, open_channel
+from keelfs.protocol.grpc_errors import NOT_SENT, trailers_of
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 
 if TYPE_CHECKING:
@@ -54,10 +55,10 @@ async def replies(leader: str, tls: TlsFiles | None, details: Any, request: Any,
             async for reply in method(request.SerializeToString(), metadata=metadata):
                 yield reply
     except grpc.aio.AioRpcError as error:
-        trailers, text = dict(error.trailing_metadata() or ()), error.details() or ""
+        trailers, text = trailers_of(error), error.details() or ""
         if error.code() is not grpc.StatusCode.UNAVAILABLE or "keelfs-reason" in trailers:
             await call.abort(error.code(), text, tuple(trailers.items()))
-        if "failed to connect" in text:  # the call was not sent
+        if NOT_SENT in text:
             raise not_leader(leader) from error
         why = f"the connection to the leader at {leader} broke, and the command may have taken effect"
         raise AdminError(errno.EAGAIN, "no-quorum", f"{why}; check before you repeat it") from error

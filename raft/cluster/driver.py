@@ -85,6 +85,15 @@ class NodeDriver:
         for alarm in (self._next_tick, self._batch_timer, self._relief):
             alarm.close()
 
+    def is_stuck(self) -> bool:
+        """See api.ClusterControl."""
+        node = self.node
+        if self._syncer.busy and len(node.members.voters) > 1:
+            since_s = self._tick_due_s  # it has sent no heartbeat since then
+        else:
+            since_s = math.inf if node.leader == node.name else self._awaited_since_s
+        return waiting_clock() - since_s > node.timing.election_max_s
+
     # -- inputs ----------------------------------------------------------------------------------------------------------------
 
     def propose(self, payload: bytes, call: PendingCall) -> None:

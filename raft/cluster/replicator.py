@@ -337,6 +337,9 @@ class ClusterReplicator:
     def abstain(self) -> None:
         self._node.abstains = True
 
+    def is_stuck(self) -> bool:
+        return self._calls.stopped is None and self._driver.is_stuck()
+
     def record_wait(self, wait: Wait, seconds: float) -> None:
         self._node.examination.vitals.record(wait, seconds)
 

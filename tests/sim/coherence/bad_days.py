@@ -21,6 +21,7 @@ from pathlib import Path
 
 from keelfs.api.async_volume import AsyncVolume
 from keelfs.metaserver.background import space
+from keelfs.metaserver.errors import AdminError
 from tests.sim.coherence.cluster import Cluster, Node, replace_surroundings
 from tests.sim.coherence.hosts import Host, pause
 from tests.sim.coherence.mounts import Mount
@@ -150,7 +151,14 @@ class Day:
         globals()[sickness](self.nodes[0], lambda: True)
         assert (elections := self._wait(30)) == 1, elections
         assert [member.name for member in self._members() if member.unfit] == ["n1"]
+        self.cluster.complete(self.nodes[0].host.create_task(self._require_refusal()), "an admin call")
         self._require_service()
+
+    async def _require_refusal(self) -> None:
+        """Require that n1 sends commands elsewhere, even if its fault keeps it from noticing its successor."""
+        with contextlib.suppress(AdminError):
+            self.nodes[0].server.admin._leader_state()
+            raise AssertionError("n1 still takes the leader's calls")
 
     def _members(self):
         async def ask():  # on the node's host, for its clock

@@ -7,6 +7,7 @@ A seed repeats the faults of a run, though not their moments.
 
 from __future__ import annotations
 
+import fcntl
 import random
 import time
 from collections.abc import Callable, Iterator
@@ -171,20 +172,20 @@ def test_an_isolated_node_answers_no_read(net: NetworkCluster) -> None:
     comes_back(net, away)
 
 
-def test_a_client_that_misses_only_the_leader_waits_without_an_error(net: NetworkCluster) -> None:
-    """The others cannot serve it: they send it to the leader. It is as if the leader were slow."""
-    with SteadyWriter(mountpoint(net) / "client") as writer:
+def test_a_client_that_misses_only_the_leader_goes_on_with_its_locks(net: NetworkCluster) -> None:
+    other = net.mount("other")
+    with SteadyWriter(mountpoint(net) / "client") as writer, open(mountpoint(net) / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
         writer.more(20)
         leader, before = net.leader(), term(net)
         net.lab.cut(CLIENT, [leader])
-        let_pass(1, "what was on the way arrives")
-        done = writer.done
-        let_pass(11, "a client gives up a silent stream sooner, and a session lives longer")
-        writer.check()
-        assert writer.done == done, "somebody who does not lead has answered"
+        writer.more(50)
+        with open(other / "lock") as rival, pytest.raises(BlockingIOError):
+            fcntl.flock(rival, fcntl.LOCK_EX | fcntl.LOCK_NB)
         assert (net.leader(), term(net)) == (leader, before)
         net.lab.heal()
         writer.more(50)
+    net.unmount("other")
 
 
 def flap(cluster: NetworkCluster, load: Load, rng: random.Random, seconds: float) -> None:

@@ -168,6 +168,9 @@ class FakeReplicator:
     def alone_s(self):
         return 0.0
 
+    def is_stuck(self):
+        return False
+
     def record_wait(self, wait, seconds): ...
 
     def abstain(self):

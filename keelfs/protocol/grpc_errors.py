@@ -1,0 +1,21 @@
+"""What the error of a call to an admin port says about that call."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import grpc
+
+#: gRPC's text for a call that never had a connection.
+NOT_SENT: Final = "failed to connect"
+
+
+def trailers_of(error: grpc.RpcError) -> dict[str, str]:
+    metadata: Any = error.trailing_metadata() or ()
+    return {key: str(value) for key, value in metadata}
+
+
+def is_interruption(error: grpc.RpcError) -> bool:
+    """Whether the node may have worked on the call until it lost its leadership, the volume, or the connection."""
+    was_sent = error.code() is grpc.StatusCode.UNAVAILABLE and NOT_SENT not in (error.details() or "")
+    return was_sent and trailers_of(error).get("keelfs-reason") in ("not-leader", "moving", None)
