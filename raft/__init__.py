@@ -7,6 +7,7 @@ Each row imports only from the rows below:
     consensus/                elections, replication and commitment
     log/, api                 what a node keeps on disk; the protocols that the server uses and implements
     membership, answers       a cluster's members as a value; how a call is answered
+    fitness                   which node is fit to lead
     errors
 """
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from keelfs.raft.answers import Done
-from keelfs.raft.consensus.fitness import Wait
+from keelfs.raft.fitness import Wait
 from keelfs.raft.membership import Member, Membership
 
 #: See StateMachine.apply.

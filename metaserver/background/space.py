@@ -17,7 +17,7 @@ from keelfs.base.log import get_logger
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.ballast import Ballast
 from keelfs.metaserver.store.errors import StoreError
-from keelfs.raft.consensus.fitness import Wait
+from keelfs.raft.fitness import Wait
 
 _log = get_logger(__name__)
 

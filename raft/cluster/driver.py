@@ -21,11 +21,11 @@ from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.raft.api import StateMachine
 from keelfs.raft.cluster.calls import PendingCall, PendingCalls
-from keelfs.raft.consensus.fitness import Wait
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import waiting_clock
 from keelfs.raft.errors import ReplicationError, Stopped
+from keelfs.raft.fitness import Wait
 from keelfs.raft.log.syncer import Syncer
 from keelfs.raft.membership import Membership
 from keelfs.raft.peer.peer_transport import HelloState

@@ -32,11 +32,11 @@ from keelfs.raft.cluster.calls import PendingCall, PendingCalls
 from keelfs.raft.cluster.driver import NodeDriver
 from keelfs.raft.cluster.events import EventHandler
 from keelfs.raft.cluster.installer import ImageInstaller
-from keelfs.raft.consensus.fitness import Wait
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import LogCorrupt, NotLeader, Refused, ReplicationError, Stopped
+from keelfs.raft.fitness import Wait
 from keelfs.raft.image.transfer import ImageTransfer, free_bytes
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import Disk, RealDisk

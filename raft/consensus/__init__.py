@@ -16,5 +16,5 @@ Separate objects would each hold a reference to all the others. A class calls th
     Handover    -> RaftNode      transfer; Handover extends _become_leader and _stands_back
 
 Only RaftNode is instantiated. Rules that need none of those fields are plain objects that the node owns: progress.py,
-batching.py, reads.py, catch_up.py, agreement.py, fitness.py and state_reports.py. Put a new rule there if you can.
+batching.py, reads.py, catch_up.py, agreement.py and state_reports.py. Put a new rule there if you can.
 """

@@ -19,10 +19,10 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
 from keelfs.raft.consensus.elections import NEVER
-from keelfs.raft.consensus.fitness import MARGIN, SLOWEST, TOLERATED, Vitals, Wait, fitter
 from keelfs.raft.consensus.messages import Probe, ProbeReply
 from keelfs.raft.consensus.replication import Replication
 from keelfs.raft.consensus.upstream import LEADER
+from keelfs.raft.fitness import MARGIN, SLOWEST, TOLERATED, Vitals, Wait, fitter
 
 log = get_logger(__name__)
 

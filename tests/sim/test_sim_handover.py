@@ -6,8 +6,8 @@ import math
 
 import pytest
 
-from keelfs.raft.consensus.fitness import Wait
 from keelfs.raft.consensus.messages import TimeoutNow
+from keelfs.raft.fitness import Wait
 from tests.sim.cluster import Cluster
 from tests.sim.hazards import started
 

@@ -123,8 +123,8 @@ async def test_hints_to_ever_new_addresses_come_to_an_end(nodes: list[FakeMeta])
     nodes[0].refuse_attach = lambda attach: (pb.End.UNAVAILABLE, "not-leader", next(lies))  # type: ignore[return-value]
     with pytest.raises(ClientError, match="Is the server running"):
         await asyncio.wait_for(MetaClient.connect(url_of(nodes[0]), "test", timeouts=QUICK), 60)
-    assert len(nodes[0].attaches) == 1
-    assert next(lies) == "127.0.0.1:2"
+    assert [attach.detour for attach in nodes[0].attaches] == [False, True]
+    assert next(lies) == "127.0.0.1:3"
 
 
 @pytest.mark.parametrize("hint", ["not an address", "host:99999", "x" * 5000, "\n", "192.0.2.1:7420"])
