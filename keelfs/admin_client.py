@@ -3,6 +3,7 @@
 - Any node's address works: a node that does not lead names the leader, and the call goes there. While there is no leader (an
   election takes a second or two) the call is repeated, for up to ELECTION_S. For a long call, the time that a former
   leader worked on it does not count.
+- If the leader cannot be reached, a node that has named it relays the call.
 - A call is repeated on another node only if it certainly had no effect, or if it changes nothing.
 - A client belongs to one Raft group. A call about a volume or the catalog follows referrals to another. For other calls to
   another group, use `of_group`, `of_volume` or `each_group`.
@@ -32,6 +33,7 @@ from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecu
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protocol.file_calls import FileCalls
+from keelfs.protocol.grpc_errors import NOT_SENT, is_interruption, trailers_of
 from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
     activity_pb2,
@@ -71,8 +73,6 @@ _NOT_DONE: Final = ("not-leader", "starting", "grants-unknown", "too-many-calls"
 _OTHERS_MAY: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.OUT_OF_RANGE, grpc.StatusCode.DATA_LOSS)
 
 _BROKE: Final = "broke, and the command may have taken effect"
-#: gRPC's text for a call that never had a connection.
-_NOT_SENT: Final = "failed to connect"
 #: gRPC's text when it closed a connection after a long silence.
 _GIVEN_UP: Final = "FD Shutdown"
 _CALL_NAME: Final = re.compile(r"^\w+\.\w+(?= needs the role)")  # it means nothing to a user
@@ -130,7 +130,8 @@ class AdminClient(FileCalls):
         self._channels: dict[str, grpc.Channel] = {}
         self._made_with: object = None  # the certificates of the channels
         self._replaced: list[grpc.Channel] = []  # made with older certificates; streams may still use them
-        self._leader = ""
+        self._leader = ""  # or the node that relays to it
+        self._relays_until_s = 0.0
         self._served: set[str] = set()  # nodes that have answered, so their certificates are fine
         self.group = 1  # the Raft group, as far as it is known
         self._groups: dict[int, AdminClient] = {}  # the clients that referrals and `of_group` have made
@@ -540,7 +541,7 @@ class AdminClient(FileCalls):
         """The members as one node sees them. `at_leader`: ask the node that has last led for this client, if it answers."""
         if at_leader and self._leader:
             with suppress(_NotHere):
-                return self._at(self._leader, "Members", admin_pb2.MembersRequest(), None, reads=True)  # type: ignore[no-any-return]
+                return self._at(self._leader, "Members", admin_pb2.MembersRequest(), None, reads=True, relay=self._relays)  # type: ignore[no-any-return]
         return self._call_node("Members", admin_pb2.MembersRequest())  # type: ignore[no-any-return]
 
     def add_member(self, name: str, incarnation: str, peer: str, client: str, admin: str) -> admin_pb2.MembersReply:
@@ -579,9 +580,14 @@ class AdminClient(FileCalls):
 
     # how calls are made
 
-    def _options(self, timeout_s: float | None) -> dict[str, Any]:
+    @property
+    def _relays(self) -> bool:
+        return time.monotonic() < self._relays_until_s
+
+    def _options(self, timeout_s: float | None, *, relay: bool = False) -> dict[str, Any]:
         timeout_s = None if timeout_s == math.inf else timeout_s
-        return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": self.metadata}
+        metadata = (*self.metadata, referral.RELAY) if relay else self.metadata
+        return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": metadata}
 
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:
         """The pieces of a streamed answer, from the node that `_call` would find. The stream has no deadline: the node ends one
@@ -608,18 +614,23 @@ class AdminClient(FileCalls):
             failures = next(rounds)
             line = [self._leader, *self.addresses] if self._leader else list(self.addresses)
             asked: dict[str, int] = {}
+            named: dict[str, str | None] = {}  # the leader according to each node; None if the node was not reached
             while line and sum(asked.values()) < len(self.addresses) + _HOPS_MAX:
                 node = line.pop(0)
                 if asked.get(node, 0) >= 2 or (node in asked and node != self._leader):
                     continue
                 asked[node] = asked.get(node, 0) + 1
                 try:
-                    return self._at(node, method, request, timeout_s, reads=reads)
+                    return self._at(node, method, request, timeout_s, reads=reads, relay=self._relays)
                 except _NotHere as refused:
                     failures.append(refused)
-                    self._leader = refused.leader or ""
-                    if refused.leader:
-                        line.insert(0, refused.leader)
+                    self._leader, named[node] = refused.leader or "", refused.leader
+                    followers = [other for other, leader in named.items() if leader and named.get(leader, "") is None]
+                    if followers and not self._relays:
+                        self._leader, self._relays_until_s = followers[0], time.monotonic() + referral.RELAY_S
+                    if self._leader:
+                        line.insert(0, self._leader)
+            self._relays_until_s = 0.0  # the leader is probably dead, and the next one within reach
 
     def _call_node(self, method: str, request: Any, timeout_s: float | None = None) -> Any:
         """Call the first node that answers. Waits for a starting node as long as for an election."""
@@ -647,23 +658,23 @@ class AdminClient(FileCalls):
                 time.sleep(_AGAIN_S)
             may_be_stale = False
 
-    def _at(self, node: str, method: str, request: Any, timeout_s: float | None, *, reads: bool) -> Any:
+    def _at(self, node: str, method: str, request: Any, timeout_s: float | None, *, reads: bool, relay: bool = False) -> Any:
         """Call this node. Raises _NotHere when the call had no effect (or only reads), otherwise ClientError."""
         self._reach(node)
         service, _, name = method.rpartition(".")
         call: Callable[..., Any] = getattr(_SERVICES.get(service, admin_pb2_grpc.AdminStub)(self._channel(node)), name)
         began_s = time.monotonic()
         try:
-            answer = call(request, **self._options(timeout_s or self._timeout_s))
+            answer = call(request, **self._options(timeout_s or self._timeout_s, relay=relay))
             if isinstance(call, grpc.UnaryStreamMultiCallable):  # a refusal comes in place of the first piece
                 answer = self._continued(node, list(itertools.islice(answer, 1)), answer)
         except grpc.RpcError as error:
             failure = self._failure(node, error, reads=reads)
             if isinstance(failure.error, _Referred):
                 raise failure.error from None
-            if (timeout_s or 0) >= _LONG_S and _is_interruption(error):  # other calls must not repeat a slow refusal
+            if (timeout_s or 0) >= _LONG_S and is_interruption(error):  # other calls must not repeat a slow refusal
                 failure.worked_s = time.monotonic() - began_s
-            may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or _NOT_SENT in (error.details() or ""))
+            may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or NOT_SENT in (error.details() or ""))
             if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 may_resend, self.addresses = True, tuple(sorted(self.addresses, key=lambda one: one == node))
             if failure.leader is not None or may_resend:
@@ -721,7 +732,7 @@ class AdminClient(FileCalls):
     def _failure(self, node: str, error: grpc.RpcError, *, reads: bool) -> _NotHere:
         """Interpret a node's error or silence. `leader` is set when asking again makes sense."""
         code, details = error.code(), error.details() or ""
-        trailers = _trailers(error)
+        trailers = trailers_of(error)
         if code is grpc.StatusCode.UNAVAILABLE and "keelfs-reason" not in trailers and "keelfs-leader" not in trailers:
             if node in self._channels:
                 self._channels.pop(node).close()  # so that the next call checks again whether the node listens
@@ -761,17 +772,6 @@ class AdminClient(FileCalls):
             why = f"{node} accepts connections but does not answer; check whether its server hangs or is overloaded"
             return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
         return admin_port_failure(tls.files, node, details)
-
-
-def _trailers(error: grpc.RpcError) -> dict[str, str]:
-    metadata: Any = error.trailing_metadata() or ()
-    return {key: str(value) for key, value in metadata}
-
-
-def _is_interruption(error: grpc.RpcError) -> bool:
-    """Whether the node may have worked on the call until it lost its leadership, the volume, or the connection."""
-    was_sent = error.code() is grpc.StatusCode.UNAVAILABLE and _NOT_SENT not in (error.details() or "")
-    return was_sent and _trailers(error).get("keelfs-reason") in ("not-leader", "moving", None)
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

@@ -36,6 +36,7 @@ from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import LogCorrupt, NotLeader, Refused, ReplicationError, Stopped
+from keelfs.raft.fitness import Wait
 from keelfs.raft.image.transfer import ImageTransfer, free_bytes
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import Disk, RealDisk
@@ -336,6 +337,12 @@ class ClusterReplicator:
     def abstain(self) -> None:
         self._node.abstains = True
 
+    def is_stuck(self) -> bool:
+        return self._calls.stopped is None and self._driver.is_stuck()
+
+    def record_wait(self, wait: Wait, seconds: float) -> None:
+        self._node.examination.vitals.record(wait, seconds)
+
     async def propose_marker(self, payload: bytes) -> int:
         index: int = await self._ask(lambda call: self._node.propose(payload, call, MARKER))
         return index
@@ -358,6 +365,7 @@ class ClusterReplicator:
                 peers[name].match if name in peers else 0,
                 self._transport.state_format(name),
                 self._images.progress(peers[name].catch_up if name in peers else None),
+                self._node.is_unfit(name),
             )
             for name in [member.name for member in self._events.membership.members]
             if name != self._options.name
