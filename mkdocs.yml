@@ -148,6 +148,7 @@ nav:
   - Reference:
       - reference/commands.md
       - reference/filesystem.md
+      - reference/copies.md
       - reference/limits.md
       - reference/python.md
       - reference/fsspec.md

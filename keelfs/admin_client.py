@@ -368,9 +368,10 @@ class AdminClient(FileCalls):
 
     # junctions
 
-    def set_junction(self, volume: str, path: bytes, target: str) -> None:
-        """Attach the volume `target` at a path. An empty `target` detaches."""
-        self._call("SetJunction", admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target), timeout_s=_LONG_S)
+    def set_junction(self, volume: str, path: bytes, target: str) -> str:
+        """Attach the volume `target` at a path, or detach with "". Returns which of the directory's protection that hides."""
+        request = admin_pb2.SetJunctionRequest(volume=volume, path=path, target=target)
+        return str(self._call("SetJunction", request, timeout_s=_LONG_S).hides)
 
     def set_policy(self, volume: str, path: bytes, policy: str, ino: int = 0) -> None:
         self._call("SetPolicy", policy_pb2.SetPolicyRequest(volume=volume, path=path, policy=policy, ino=ino))

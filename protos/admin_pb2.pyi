@@ -1520,17 +1520,20 @@ class Junction(_message.Message):
 
     PATH_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
+    HIDES_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     target: _builtins.str
+    hides: _builtins.str
     def __init__(
         self,
         *,
         path: _builtins.bytes = ...,
         target: _builtins.str = ...,
+        hides: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hides", b"hides", "path", b"path", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

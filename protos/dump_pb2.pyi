@@ -36,6 +36,7 @@ class Header(_message.Message):
     NODES_MAX_FIELD_NUMBER: _builtins.int
     ORIGINS_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """of this dump and no other"""
     volume: _builtins.str
@@ -57,6 +58,10 @@ class Header(_message.Message):
     def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___Origin]:
         """where the objects of slices are, by the upper 16 bits of a slice's number"""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """what a subdirectory had only from the directories above it"""
+
     def __init__(
         self,
         *,
@@ -70,10 +75,11 @@ class Header(_message.Message):
         nodes_max: _builtins.int = ...,
         origins: _abc.Iterable[Global___Origin] | None = ...,
         release: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "id", b"id", "index", b"index", "nodes_max", b"nodes_max", "now_ns", b"now_ns", "origins", b"origins", "path", b"path", "release", b"release", "settings_json", b"settings_json", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "id", b"id", "index", b"index", "nodes_max", b"nodes_max", "now_ns", b"now_ns", "origins", b"origins", "path", b"path", "release", b"release", "settings_json", b"settings_json", "volume", b"volume", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

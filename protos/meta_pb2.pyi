@@ -2013,9 +2013,11 @@ class RmDir(_message.Message):
     name: _builtins.bytes
     mark: _builtins.bytes
     mark_value: _builtins.bytes
-    """if set: ENODATA unless the directory has this "user." attribute with this value"""
+    """if set: ENODATA unless the directory has this "user." attribute with this value,"""
     in_trash: _builtins.bool
-    """as in Unlink"""
+    """and EPERM if it has protection that a new directory would lack
+    as in Unlink
+    """
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2053,7 +2055,7 @@ class Rename(_message.Message):
     parent2: _builtins.int
     name2: _builtins.bytes
     flags: _builtins.int
-    """of renameat2(2): RENAME_NOREPLACE 1, RENAME_EXCHANGE 2, RENAME_WHITEOUT 4"""
+    """of renameat2(2): RENAME_NOREPLACE 1, RENAME_EXCHANGE 2, RENAME_WHITEOUT 4; or RENAME_RESTORE of core/model.py"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2936,10 +2938,13 @@ class Clone(_message.Message):
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     """where it is to be; EEXIST when there is something"""
+    losses: _builtins.str
+    """set by the leader: what the copy lacks (core/inode/protection.py) -> detail"""
     @_builtins.property
     def cred(self) -> Global___Cred:
         """with `enforce`: no kernel has looked at what is below the directory"""
@@ -2951,10 +2956,11 @@ class Clone(_message.Message):
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
+        losses: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino", "losses", b"losses", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,6 +21,7 @@ from keelfs.api.lent import Lent
 from keelfs.api.options import config_of
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import DOTS, PathResolver, encoded, is_directory
+from keelfs.api.protection import report
 from keelfs.api.runner import in_daemon_thread, on_loop, runner
 from keelfs.base import eager
 from keelfs.base.eager import shielded
@@ -33,6 +34,7 @@ from keelfs.client.snapshot_diff import DiffEntry, diff
 from keelfs.client.snapshot_restore import FileRestoreOptions, RestoredFiles, restore
 from keelfs.client.snapshots import SnapshotDetails, Snapshots
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.inode.protection import Losses
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -434,7 +436,8 @@ class AsyncVolume:
         async def clone(attr: Attr) -> None:
             place = await paths.free(dst, directory=is_directory(attr))
             await paths.files.syncfs()
-            await shielded(paths.files.names.clone(attr.ino, place.parent.ino, place.name, paths.caller))
+            losses = await shielded(paths.files.names.clone(attr.ino, place.parent.ino, place.name, paths.caller))
+            report(Losses().add_encoded(losses, encoded(dst)))
 
         with OsErrors(src, dst):
             paths = await self._paths()

@@ -131,6 +131,16 @@ class PathResolver:
         """The attributes of what exists at a path."""
         return (await self.place(path, follow=follow or os.fsencode(path).endswith(b"/"))).existing()
 
+    async def way(self, path: AnyPath) -> list[Attr]:
+        """The attributes from the root down to what exists at a path, after following all symbolic links."""
+        place = await self.place(path, follow=True)
+        way = [await result_of(self.files.attributes.getattr(self.files.root, None))]
+        for name in place.way:
+            if (attr := await result_of(self.files.names.lookup(way[-1].ino, name, self.caller))) is None:
+                raise FsError(errno.ENOENT)
+            way.append(attr)
+        return way if place.name in DOTS else [*way, place.existing()]
+
     async def at(self, path: AnyPath, act: Callable[[Attr], Awaitable[T]], *, follow: bool = True) -> T:
         """Act on what exists at a path. If another client replaces it meanwhile, act on its successor."""
         attr = await self.find(path, follow=follow)

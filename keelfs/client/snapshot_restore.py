@@ -15,7 +15,7 @@ import os
 import secrets
 import stat
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -23,8 +23,9 @@ from keelfs.base.errors import FsError, ignoring
 from keelfs.client.attr import Attr, inode_flags_of, lacks_xattrs, mode_of, parse, times_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_UID
 from keelfs.client.snapshots import Snapshots
-from keelfs.core.inode import xattrs
+from keelfs.core.inode import acl, protection, xattrs
 from keelfs.core.inode.inode_flags import JUNCTION, TRASH
+from keelfs.core.inode.protection import SETTINGS, Loss, Losses, Permissions
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.schedule import UNDO
 from keelfs.protos import meta_pb2 as pb
@@ -42,11 +43,13 @@ _PAGE: Final = 1024
 
 class RestoredFiles(NamedTuple):
     """A restore's result. `restored`: the files and whole trees that were put back. `removed`: the files and directories that
-    had to go. `undo`: the name of the snapshot that has what was replaced or removed, or empty if nothing was."""
+    had to go. `undo`: the name of the snapshot that has what was replaced or removed, or empty if nothing was.
+    `warnings`: what is not as the snapshot has it, and where access has widened."""
 
     restored: int
     removed: int
     undo: str
+    warnings: tuple[str, ...] = ()
 
 
 class FileRestoreOptions(NamedTuple):
@@ -63,7 +66,7 @@ async def restore(meta: CommandSession, cred: pb.Cred, wanted: FileRestoreOption
     """Restore files from a snapshot. Raises FsError, whose detail names the file and the undo snapshot."""
     if (terms := meta.terms).squash:
         cred = pb.Cred(uid=terms.users[0], gid=terms.groups[0], groups=terms.groups, enforce=True)
-    tree, path = _Tree(meta, cred), _names(wanted.path)
+    tree, path = _Tree(meta, cred, Losses()), _names(wanted.path)
     files = _outermost([_names(one) for one in wanted.files])
     if wanted.to is not None and len(files) > 1:
         raise FsError(errno.EINVAL, "only one file or directory can be restored to another place")
@@ -76,8 +79,8 @@ async def restore(meta: CommandSession, cred: pb.Cred, wanted: FileRestoreOption
         to = _names(wanted.to)
         if not to or await tree.lookup(parent := await tree.parent_of(to), to[-1]) is not None:
             raise FsError(errno.EEXIST, "the new place exists; name one that does not")
-        await tree.clone(ways[0][-1], parent, to[-1])
-        return RestoredFiles(1, 0, "")
+        await tree.clone(ways[0][-1], parent, to[-1], to[-1])
+        return RestoredFiles(1, 0, "", tuple(tree.losses.lines()))
     walk = _Walk(tree, at)
     for names, way in zip(files, ways, strict=True):
         if not live:
@@ -86,7 +89,7 @@ async def restore(meta: CommandSession, cred: pb.Cred, wanted: FileRestoreOption
             await walk.run(partial(walk.descend, live, names, way[1:]))
         else:
             await walk.run(partial(walk.merge, root, live, b""))
-    return RestoredFiles(walk.restored, walk.removed, walk.undo)
+    return RestoredFiles(walk.restored, walk.removed, walk.undo, tuple(tree.losses.lines()))
 
 
 def _names(path: bytes) -> _Names:
@@ -123,6 +126,7 @@ class _Tree(NamedTuple):
 
     meta: CommandSession
     cred: pb.Cred
+    losses: Losses
 
     async def getattr(self, ino: int) -> Attr:
         return parse((await self.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr)
@@ -170,18 +174,34 @@ class _Tree(NamedTuple):
         return found
 
     async def xattrs(self, attr: Attr) -> dict[bytes, bytes]:
-        """The inode's extended attributes that the user may set, with the ACLs."""
+        """The inode's extended attributes that the user may set, except the ACLs."""
         if lacks_xattrs(attr):
             return {}
         names = (await self.meta.read(pb.Request(listxattr=pb.ListXattr(ino=attr.ino)))).data.split(b"\0")
         return {
             name: (await self.meta.read(pb.Request(getxattr=pb.GetXattr(ino=attr.ino, name=name, cred=self.cred)))).data
             for name in names
-            if name and (self.cred.uid == 0 or name.startswith((xattrs.USER, xattrs.SYSTEM)))
+            if name and name not in acl.NAMES and (self.cred.uid == 0 or name.startswith(xattrs.USER))
         }
 
-    async def clone(self, old: Attr, parent: int, name: bytes) -> int:
+    async def permissions(self, attr: Attr) -> Permissions:
+        lists = [] if lacks_xattrs(attr) else [await self._value(attr, name) for name in acl.NAMES]
+        return Permissions(attr.fields.uid, attr.fields.gid, mode_of(attr), *lists)
+
+    async def own_protection(self, directory: Attr) -> list[Loss]:
+        return protection.named_in(await self._value(directory, protection.ATTRIBUTE))
+
+    async def _value(self, attr: Attr, name: bytes) -> bytes:
+        with ignoring(errno.ENODATA, errno.EOPNOTSUPP, errno.EACCES):  # an ACL can always be read
+            return (await self.meta.read(pb.Request(getxattr=pb.GetXattr(ino=attr.ino, name=name, cred=self.cred)))).data
+        return b""
+
+    def note(self, losses: Iterable[Loss], path: bytes) -> None:
+        self.losses.add(losses, path.lstrip(b"/"))
+
+    async def clone(self, old: Attr, parent: int, name: bytes, path: bytes) -> int:
         made = await self.meta.change(pb.Request(clone=pb.Clone(ino=old.ino, parent=parent, name=name, cred=self.cred)))
+        self.losses.add_encoded(made.detail, path.lstrip(b"/"))
         return parse(made.attr).ino
 
     async def unlink(self, parent: int, name: bytes) -> None:
@@ -223,11 +243,11 @@ class _Walk:
         """Restore the last name of a path, and create the directories before it that are missing."""
         path = b"/".join(names)
         with self._about(path):
-            for name, old in zip(names[:-1], way, strict=False):
+            for depth, (name, old) in enumerate(zip(names[:-1], way, strict=False), 1):
                 if (live := await self._tree.lookup(parent, name)) is None:
                     made = pb.MkDir(parent=parent, name=name, mode=stat.S_IRWXU, cred=self._cred)
                     live = parse((await self._change(pb.Request(mkdir=made))).attr)
-                    self._steps.append(partial(self._attributes, old, live.ino, path, is_new=True))
+                    self._steps.append(partial(self._attributes, old, live.ino, b"/".join(names[:depth]), is_new=True))
                 elif not _is_directory(live):
                     raise _not_a_directory(name)
                 parent = live.ino
@@ -236,12 +256,41 @@ class _Walk:
     async def merge(self, old: Attr, ino: int, path: bytes) -> None:
         with self._about(path):
             then, now = await self._tree.entries(old.ino), await self._tree.entries(ino)
+            await self._close(old, ino, path)
         self._steps.append(partial(self._attributes, old, ino, path, is_new=False))
         for name, attr in reversed(then.items()):
             self._plan(attr, now.pop(name, None), ino, name, path + b"/" + name)
         for name, attr in now.items():  # these run first, and so free quota
             if not (_is_directory(attr) and inode_flags_of(attr) & TRASH):  # no snapshot has it, so it stays
                 self._plan(None, attr, ino, name, path + b"/" + name)
+
+    async def _close(self, old: Attr, ino: int, path: bytes) -> None:
+        """Make a directory private until its files are back, if it admits more users than it did then."""
+        then, now = await self._tree.permissions(old), await self._tree.permissions(await self._tree.getattr(ino))
+        if self._cred.uid not in (0, now.uid):
+            return
+        self._note_reopened(then, now, path)
+        if now.admitted_beyond(then, os.R_OK | os.X_OK) or (self._cred.uid == 0 and now.uid != then.uid):
+            await self._save()
+            await self._make_private(ino, now, self._settable(then, now))
+
+    def _note_reopened(self, then: Permissions, now: Permissions, path: bytes) -> None:
+        if then.mode & ~now.mode & 0o077 or then.admitted_beyond(now, os.R_OK | os.X_OK):
+            self._tree.note([Loss.REOPENED], path)
+
+    def _settable(self, then: Permissions, now: Permissions) -> Permissions:
+        """As much of a directory's old permissions as the user may give it."""
+        if self._cred.uid == 0:
+            return then
+        groups = self._cred.gid, *self._cred.groups
+        wanted = then.owned_by(now.uid, then.gid if then.gid in groups else now.gid)
+        keeps_setgid = wanted == now or wanted.gid in groups  # a chmod by somebody outside the group clears it
+        return wanted if keeps_setgid else wanted._replace(mode=wanted.mode & ~stat.S_ISGID)
+
+    async def _make_private(self, ino: int, now: Permissions, owners: Permissions) -> None:
+        valid, mode = FATTR_MODE | FATTR_UID | FATTR_GID, now.mode & 0o7000 | stat.S_IRWXU
+        change = pb.SetAttr(ino=ino, valid=valid, mode=mode, uid=owners.uid, gid=owners.gid, cred=self._cred)
+        await self._change(pb.Request(setattr=change))
 
     def _plan(self, old: Attr | None, live: Attr | None, parent: int, name: bytes, path: bytes) -> None:
         """Push the steps for one name, the last one first. A junction stays as it is."""
@@ -251,7 +300,7 @@ class _Walk:
             if _is_directory(old):
                 self._steps.append(partial(self.merge, old, live.ino, path))
             elif (_original(old), old.version) != (live.ino, live.version):
-                self._steps.append(partial(self._replace, old, parent, name, path))
+                self._steps.append(partial(self._replace, old, live, parent, name, path))
             return
         if old is not None:
             self._steps.append(partial(self._add, old, parent, name, path))
@@ -262,18 +311,18 @@ class _Walk:
 
     async def _add(self, old: Attr, parent: int, name: bytes, path: bytes) -> None:
         with self._about(path):
-            await self._copy(old, parent, name)
+            await self._copy(old, parent, name, path)
         self.restored += 1
 
-    async def _copy(self, old: Attr, parent: int, name: bytes) -> None:
+    async def _copy(self, old: Attr, parent: int, name: bytes, path: bytes) -> None:
         if ino := self._links.get(old.ino):
             await self._change(pb.Request(link=pb.Link(ino=ino, parent=parent, name=name, cred=self._cred)))
             return
-        ino = await self._tree.clone(old, parent, name)
+        ino = await self._tree.clone(old, parent, name, path)
         if old.fields.nlink > 1 and not _is_directory(old):
             self._links[old.ino] = ino
 
-    async def _replace(self, old: Attr, parent: int, name: bytes, path: bytes) -> None:
+    async def _replace(self, old: Attr, live: Attr, parent: int, name: bytes, path: bytes) -> None:
         """Replace a file atomically by its old version, so that programs always find one version or the other."""
         staged = STAGED + b"%x" % _original(old)  # the same in each run, which so removes what a crash has left
         with self._about(path):
@@ -281,7 +330,9 @@ class _Walk:
             if await self._tree.lookup(parent, staged) is not None:
                 await self._require_saved(parent, staged)
                 await self._tree.unlink(parent, staged)
-            await self._copy(old, parent, staged)
+            with ignoring(errno.ENOENT):  # another program has removed it
+                self._note_reopened(await self._tree.permissions(old), await self._tree.permissions(live), path)
+            await self._copy(old, parent, staged, path)
             try:
                 await self._require_saved(parent, name)
                 moving = pb.Rename(parent=parent, name=staged, parent2=parent, name2=name, cred=self._cred)
@@ -301,30 +352,41 @@ class _Walk:
         with self._about(path):
             await self._require_saved(parent, name)
             if _is_directory(live):
+                self._tree.note([loss for loss in await self._tree.own_protection(live) if loss in SETTINGS], path)
                 await self._change(pb.Request(rmdir=pb.RmDir(parent=parent, name=name, cred=self._cred)))
             else:
                 await self._tree.unlink(parent, name)
         self.removed += 1
 
     async def _attributes(self, old: Attr, ino: int, path: bytes, *, is_new: bool) -> None:
-        """Give a directory the attributes of then, if the user may. Only root changes its owner and group."""
+        """Give a directory the attributes of then, as far as the user may. It keeps its present quota and policy."""
         with self._about(path):
-            live, cred = await self._tree.getattr(ino), self._cred
-            if cred.uid not in (0, live.fields.uid):
+            tree, cred = self._tree, self._cred
+            live = await tree.getattr(ino)
+            if _original(old) != ino and (settings := await tree.own_protection(old)):
+                kept = await tree.own_protection(live)
+                tree.note([loss for loss in settings if loss not in kept], path)
+            before, present = await tree.permissions(old), await tree.permissions(live)
+            if cred.uid not in (0, present.uid):
+                tree.note(before.lost_in(present, Loss.PERMISSIONS), path)
                 return
-            then, now = await self._tree.xattrs(old), await self._tree.xattrs(live)
-            uid, gid, mtime_ns = old.fields.uid, old.fields.gid, times_of(old)[1]
-            valid = FATTR_MODE if then != now or mode_of(old) != mode_of(live) else 0
-            if cred.uid == 0 and (uid, gid) != (live.fields.uid, live.fields.gid):
-                valid |= FATTR_UID | FATTR_GID
-            if valid and not is_new:
+            wanted, mtime_ns = self._settable(before, present), times_of(old)[1]
+            tree.note(before.lost_in(wanted), path)
+            then, now = await tree.xattrs(old), await tree.xattrs(live)
+            if (then, wanted) != (now, present) and not is_new:
                 await self._save()
+            if wanted != present:
+                if wanted._replace(mode=present.mode) != present:  # a mixture of old and new could admit more than either
+                    await self._make_private(ino, present, wanted)
+                lists = (acl.DEFAULT, wanted.default, present.default), (acl.ACCESS, wanted.access, present.access)
+                then |= {name: value or acl.encode(()) for name, value, other in lists if value != other}
             for name in now.keys() - then.keys():
                 await self._change(pb.Request(removexattr=pb.RemoveXattr(ino=ino, name=name, cred=cred)))
-            for name, value in then.items() - now.items():
-                await self._change(pb.Request(setxattr=pb.SetXattr(ino=ino, name=name, value=value, cred=cred)))
-            if valid or mtime_ns != times_of(live)[1]:
-                change = pb.SetAttr(ino=ino, valid=valid | FATTR_MTIME, mode=mode_of(old) & 0o7777, uid=uid, gid=gid, cred=cred)
+            for name, value in then.items():
+                if value != now.get(name):
+                    await self._change(pb.Request(setxattr=pb.SetXattr(ino=ino, name=name, value=value, cred=cred)))
+            if (valid := FATTR_MODE if wanted != present else 0) or mtime_ns != times_of(live)[1]:
+                change = pb.SetAttr(ino=ino, valid=valid | FATTR_MTIME, mode=wanted.mode & 0o7777, cred=cred)
                 change.mtime_s, change.mtime_ns = wide_times.split(mtime_ns)
                 await self._change(pb.Request(setattr=change))
 

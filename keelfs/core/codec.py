@@ -609,7 +609,7 @@ _INODE_FIELDS: Final = (1, 2, 4, 8)
 _HAS_ERROR: Final = 16
 _HAS_NUMBERS: Final = 32
 _EXISTED: Final = 64
-_MASK_MAX: Final = 127
+_HAS_DETAIL: Final = 128
 _ino_pack: Final = _INO.pack
 
 
@@ -630,6 +630,9 @@ def encode_result(result: Result) -> bytes:
     if first or count:
         mask |= _HAS_NUMBERS
         body += _NUMBERS.pack(first, count)
+    if detail:
+        mask |= _HAS_DETAIL
+        body += _ERROR.pack(0, len(text := detail.encode())) + text
     return _HEAD.pack(VERSION, mask) + body
 
 
@@ -643,7 +646,7 @@ def decode_result(value: bytes) -> Result:
 def _decode_result(value: bytes) -> Result:
     version, mask = _HEAD.unpack_from(value)
     at = _HEAD.size
-    if version != VERSION or mask > _MASK_MAX:
+    if version != VERSION:
         raise _corrupt("result", value)
     if mask & _HAS_ERROR:
         errno, length = _ERROR.unpack_from(value, at)
@@ -664,7 +667,11 @@ def _decode_result(value: bytes) -> Result:
     if mask & _HAS_NUMBERS:
         first, count = _NUMBERS.unpack_from(value, at)
         at += _NUMBERS.size
+    detail = ""
+    if mask & _HAS_DETAIL:
+        detail = value[at + _ERROR.size :].decode()
+        at += _ERROR.size + _ERROR.unpack_from(value, at)[1]
     if at != len(value):
         raise _corrupt("result", value)
     inode, parent, parent2, other = inodes
-    return Result(0, "", inode, parent, parent2, other, bool(mask & _EXISTED), first, count)
+    return Result(0, detail, inode, parent, parent2, other, bool(mask & _EXISTED), first, count)

@@ -494,6 +494,7 @@ class Clone(Op):
     parent: Ino
     name: bytes
     cred: Cred
+    losses: str = ""
 
 
 @operation("create_snapshot", "ops.snapshot.create", Does.SUM_UP, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,

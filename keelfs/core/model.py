@@ -72,6 +72,8 @@ SYMLINK_TYPE: Final = stat.S_IFLNK >> 12
 RENAME_NOREPLACE: Final = 1
 RENAME_EXCHANGE: Final = 2
 RENAME_WHITEOUT: Final = 4
+#: KeelFS's own: like RENAME_NOREPLACE, and an entry of the trash admits nobody whom its former directories kept out.
+RENAME_RESTORE: Final = 1 << 16 | RENAME_NOREPLACE
 
 
 class Inode(NamedTuple):

@@ -97,7 +97,8 @@ def _restore_snapshot(client: AdminClient, query: FormFields, _: FormFields) -> 
         client.snapshots("RestoreSnapshot", query.text("volume"), query.raw("path"), query.raw("snapshot")).response
     )
     undo = f" The snapshot {done['undo']} has the state before." if done["undo"] else ""
-    return f"{done['restored']:,} restored and {done['removed']:,} removed.{undo}"
+    warnings = "".join(f" Warning: {line}." for line in done["warnings"])
+    return f"{done['restored']:,} restored and {done['removed']:,} removed.{undo}{warnings}"
 
 
 def _snapshot(query: FormFields) -> str:

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import errno
 import io
+import os
 import posixpath
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
 from fsspec.spec import AbstractBufferedFile
 
+from keelfs.api import names
+from keelfs.api.client import Client
+from keelfs.api.errors import OsErrors
 from keelfs.api.files import BUFFER_BYTES, RawFile
+from keelfs.api.paths import PathResolver
+from keelfs.api.protection import Origin, Protector
 from keelfs.api.runner import may_wait, runner
 
 if TYPE_CHECKING:
@@ -30,16 +36,28 @@ class UnnamedFile:
     volume: AsyncVolume
     path: str  # that it will have
     replace: bool
+    origins: tuple[Origin, ...] = ()
 
     async def publish(self) -> None:
         try:
             await self.volume.makedirs(posixpath.dirname(self.path), exist_ok=True)
+            with OsErrors(self.path):
+                await self.volume.run(self._protect)
             await self.file.publish(self.path, replace=self.replace)
         except OSError as error:
             error.filename = self.file.name
             raise
         finally:
             await self.file.close()
+
+    async def _protect(self, client: Client) -> None:
+        paths = PathResolver(client)
+        place, old = await paths.place(self.path), await names.found(paths, self.path) if self.replace else None
+        origins = self.origins
+        if old is not None and place.attr is not None and old.ino != place.attr.ino:
+            # A symbolic link is replaced. Its target only limits access, because whoever made the link chose it.
+            old, origins = None, (*origins, Origin(await Protector(paths).permissions(old), [], True, []))
+        await Protector(paths).protect_file(self.file.ino, place.parent, os.fsencode(self.path), old, origins)
 
     def commit(self) -> None:
         runner().call(self.publish)

@@ -26,6 +26,8 @@ from keelfs.api.errors import OsErrors
 from keelfs.api.files import RawFile, layered
 from keelfs.api.options import Options
 from keelfs.api.parallel import for_each
+from keelfs.api.paths import PathResolver, umask
+from keelfs.api.protection import Origin, Protector
 from keelfs.api.runner import runner
 from keelfs.client.volume_url import SCHEME
 from keelfs.fsspec import patterns
@@ -41,6 +43,8 @@ if TYPE_CHECKING:
 
     from keelfs.api.async_file import AsyncFile
     from keelfs.api.async_volume import AsyncVolume
+    from keelfs.api.client import Client
+    from keelfs.client.attr import Attr
     from keelfs.fsspec.volumes import Top
 
 Info = dict[str, Any]
@@ -302,21 +306,16 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     # writing whole files
 
-    async def _draft(self, path: str, *, replace: bool) -> UnnamedFile:
+    async def _draft(self, path: str, *origins: Origin, replace: bool) -> UnnamedFile:
         async with self._at(path, changes=True) as (volume, inner):
-            permissions = 0o666
             with contextlib.suppress(FileNotFoundError):
                 old = (await volume.stat(inner)).st_mode
                 if not replace or stat.S_ISDIR(old):
                     number = errno.EISDIR if replace else errno.EEXIST
                     raise OSError(number, os.strerror(number), inner)
-                permissions = old & 0o777  # a private file stays private
-            directory = posixpath.dirname(inner)
-            while directory != "/" and not await volume.isdir(directory):
-                directory = posixpath.dirname(directory)
-            file = await volume.open_unnamed(directory, permissions=permissions)
+            file = await volume.open_unnamed(await _nearest_directory(volume, inner))
         file.name = self.unstrip_protocol(path)
-        return UnnamedFile(file, volume, inner, replace)
+        return UnnamedFile(file, volume, inner, replace, origins)
 
     def _running(self) -> Transaction | None:
         return self.transaction if self._intrans else None
@@ -336,14 +335,55 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _copy(self, path1: Any, path2: Any, recursive: bool = False, *more: Any, **options: Any) -> Any:
         options = self._bound(options)
         paths = await patterns.pairs(self._names, path1, self._names, path2, recursive, options.get("maxdepth"))
-        return await super()._copy(*paths, recursive, *more, **options)
+        if "plan" not in options and (recursive or isinstance(paths[0], list)):
+            # fsspec copies all at once, so a file would create its directory with the default permissions.
+            plan: list[_Move] = []
+            await super()._copy(*paths, recursive, *more, plan=plan, **options)
+            for target, source in sorted((pair.target, pair.source) for pair in plan if pair.info["type"] == "directory"):
+                await self._copy_directory(source, target)
+            files = [pair for pair in plan if pair.info["type"] != "directory"]
+            paths = [pair.source for pair in files], [pair.target for pair in files]
+        return await super()._copy(*paths, recursive, *more, **options) if paths[0] else None
+
+    async def _origin(self, source: str, target: str) -> Origin:
+        """What protects the source of a copy."""
+
+        async def way(path: str, client: Client) -> tuple[Protector, list[Attr]]:
+            with OsErrors(path):
+                return Protector(paths := PathResolver(client)), await paths.way(path)
+
+        async with self._at(target, changes=True) as (volume, inner):
+            writer, entered = await volume.run(partial(way, await _nearest_directory(volume, inner)))
+        async with self._at(source) as (volume, inner):
+            reader, left = await volume.run(partial(way, inner))
+            with OsErrors(inner):
+                return await volume.run(lambda _: reader.origin(left, entered, writer))
+
+    async def _copy_directory(self, source: str, target: str) -> None:
+        """Create a directory with the permissions of another. One that exists keeps its own."""
+
+        async def create(client: Client) -> None:
+            with OsErrors(inner):
+                place = await (paths := PathResolver(client)).free(inner, directory=True)
+                await Protector(paths).copy_directory(origin, place.parent, place.name, umask())
+
+        origin = await self._origin(source, target)
+        async with self._at(target, changes=True) as (volume, inner):
+            await volume.makedirs(posixpath.dirname(inner), exist_ok=True)
+            try:
+                await volume.run(create)
+            except FileExistsError:
+                if not await volume.isdir(inner):
+                    raise
 
     @contextlib.asynccontextmanager
-    async def _writing(self, path: str, mode: str, transaction: Transaction | None) -> AsyncIterator[AsyncFile]:
+    async def _writing(
+        self, path: str, mode: str, transaction: Transaction | None, *origins: Origin
+    ) -> AsyncIterator[AsyncFile]:
         """A file that appears whole, after the block or with the transaction."""
         if mode not in ("create", "overwrite"):
             raise ValueError(f"the mode must be 'create' or 'overwrite', not {mode!r}")
-        draft = await self._draft(path, replace=mode == "overwrite")
+        draft = await self._draft(path, *origins, replace=mode == "overwrite")
         try:
             yield draft.file
             await draft.file.fsync()
@@ -381,12 +421,13 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             plan.append(_Move(info["name"], self._strip_protocol(path2), info))
             return
         if info["type"] == "directory":
-            await self._makedirs(path2, exist_ok=True)
+            await self._copy_directory(path1, path2)
             return
         with contextlib.suppress(FileNotFoundError):
             if (await self._info(path2))["etag"] == info["etag"]:  # or a move would remove the only copy
                 raise shutil.SameFileError(f"{path1} and {path2} are the same file")
-        async with await self.open_async(path1) as source, self._writing(path2, "overwrite", transaction) as file:
+        origin = await self._origin(path1, path2)
+        async with await self.open_async(path1) as source, self._writing(path2, "overwrite", transaction, origin) as file:
             await file.copy_from(source)
 
     # names
@@ -494,6 +535,14 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                     raise
                 return False
         return True
+
+
+async def _nearest_directory(volume: AsyncVolume, path: str) -> str:
+    """The nearest directory above a path that exists."""
+    directory = posixpath.dirname(path)
+    while directory != "/" and not await volume.isdir(directory):
+        directory = posixpath.dirname(directory)
+    return directory
 
 
 def _check(plan: list[_Move]) -> None:

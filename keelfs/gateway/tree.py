@@ -23,6 +23,7 @@ from keelfs.api.entries import NameOrder, place
 from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import PathResolver, is_directory
+from keelfs.api.protection import Origin, Protector
 from keelfs.base.buffers import Buffer, joined
 from keelfs.base.errors import FsError, ignoring
 from keelfs.base.tasks import result_of
@@ -30,6 +31,7 @@ from keelfs.client.attr import Attr, data_version_of, inode_flags_of, lacks_xatt
 from keelfs.client.files.locks import LAST, LOCK_RECORD
 from keelfs.client.files.namespace import NAME_MAX, RENAME_NOREPLACE, STAGED, cred_of
 from keelfs.client.operations import FIXED_FL, DirItem, LockRange
+from keelfs.core.inode.protection import UMASK, names_of
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.protos import meta_pb2 as pb
 
@@ -49,7 +51,6 @@ Condition = Callable[[Attr | None], Awaitable[None]]
 STAGED_S: Final = 60  # a hidden name of `link_over` that is older has been left by a crash
 LOCK_WAIT_S: Final = 20.0
 GONE: Final = (errno.ENOENT, errno.ESTALE)
-_UMASK: Final = 0o022
 #: The types of entries that a gateway shows.
 _SHOWN: Final = (stat.S_IFREG >> 12, stat.S_IFDIR >> 12)
 _LOOKUPS: Final = 256  # at a time
@@ -70,6 +71,7 @@ class GatewayFile(FileHandle):
         self._caller = caller
         self.attr = attr
         self.size = size_of(attr)
+        self.origins: list[Origin] = []  # the files from which its data was copied
 
     async def read_exactly(self, offset: int, size: int) -> Sequence[Buffer]:
         """Read a range as views of the client's memory. ESTALE if a mount has changed the contents."""
@@ -129,6 +131,10 @@ class Tree:
         return self._paths.caller
 
     @property
+    def protector(self) -> Protector:
+        return Protector(self._paths)
+
+    @property
     def is_connected(self) -> bool:
         return self._meta.connected
 
@@ -140,16 +146,27 @@ class Tree:
     # reading
 
     async def find(self, names: Names) -> Attr | None:
-        """The attributes at a path, or None. Each request begins with this, so it also checks the lease and the grant."""
+        """The attributes at a path, or None."""
+        way = await self._way(names)
+        return way[-1] if len(way) > len(names) else None
+
+    async def origin(self, source: Names, attr: Attr, target: Names) -> Origin:
+        """What protects the source of a copy, which has these attributes."""
+        if len(above := await self._way(source[:-1])) < len(source):
+            raise FsError(errno.ESTALE, "the source was moved while it was copied")
+        return await self.protector.origin([*above, attr], await self._way(target[:-1]), self.protector)
+
+    async def _way(self, names: Names) -> list[Attr]:
+        """The attributes along a path, as far as it exists. Each request begins here, so it checks the lease and the grant."""
         self._files.check_lease()
         if self._terms != self._meta.terms:  # the grant may name another user now
             self._terms, self._paths = self._meta.terms, PathResolver(self._client)
-        found: Attr | None = await result_of(self._files.attributes.getattr(self._meta.root, None))
+        way = [await result_of(self._files.attributes.getattr(self._meta.root, None))]
         for name in names:
-            if found is None or not is_directory(found):
-                return None
-            found = await self.child(found, name)
-        return found
+            if not is_directory(way[-1]) or (child := await self.child(way[-1], name)) is None:
+                break
+            way.append(child)
+        return way
 
     async def child(self, parent: Attr, name: bytes) -> Attr | None:
         found = await self._look_up(parent, name) if is_name(name) else None
@@ -235,13 +252,21 @@ class Tree:
         await self._files.attributes.setxattr(attr.ino, name, value, flags, self._caller)
 
     async def make_directory(self, parent: Attr, name: bytes) -> Attr:
-        return await self._files.names.mkdir(parent.ino, _valid(name), 0o777, _UMASK, self._caller)
+        return await self._files.names.mkdir(parent.ino, _valid(name), 0o777, UMASK, self._caller)
+
+    async def copy_directory(self, origin: Origin, parent: Attr, name: bytes) -> Attr:
+        return await self.protector.copy_directory(origin, parent, _valid(name), UMASK)
 
     async def remove_directory(self, parent: Attr, name: bytes) -> None:
         await self._files.names.rmdir(parent.ino, _valid(name), self._caller)
 
+    async def require_plain(self, directory: Attr, name: bytes) -> None:
+        """Raise EPERM if a directory has protection that a new one would lack."""
+        if losses := await self.protector.own_protection(directory):
+            raise FsError(errno.EPERM, f"{name.decode()} would lose its protection ({names_of(losses)}); remove it on a mount")
+
     async def remove_marked(self, parent: Attr, name: bytes, attribute: bytes, value: bytes) -> None:
-        """Remove a directory. ENODATA unless its attribute has this value at that moment."""
+        """Remove a directory. ENODATA unless its attribute has this value then; EPERM if it has its own protection."""
         await self._files.names.rmdir_marked(parent.ino, _valid(name), attribute, value, self._caller)
 
     async def move(self, parent: Attr, name: bytes, parent2: Attr, name2: bytes, *, replace: bool) -> None:
@@ -253,11 +278,11 @@ class Tree:
 
     async def unnamed(self, directory: Attr) -> GatewayFile:
         """A new file, with the group and the ACL that this directory gives it."""
-        attr, opened = await self._files.io.tmpfile(directory.ino, stat.S_IFREG | 0o666, _UMASK, os.O_RDWR, self._caller)
+        attr, opened = await self._files.io.tmpfile(directory.ino, stat.S_IFREG | 0o666, UMASK, os.O_RDWR, self._caller)
         return GatewayFile(self._files, self._caller, attr, opened.fh)
 
     async def publish(self, file: GatewayFile, parent: Attr, name: bytes, condition: Condition) -> None:
-        """Give a synced file its name in one step. EISDIR if something other than a file has the name."""
+        """Give a synced file its permissions, and then its name. EISDIR if something other than a file has the name."""
         attempts = Attempts()
         while True:
             await attempts.wait()
@@ -265,9 +290,11 @@ class Tree:
                 meta = self._files.client_at(parent.ino).meta
                 session = meta.session_id
                 await condition(old)
+                # The hidden name would have to stay.
+                if old is not None and (not meta.terms.read_write or inode_flags_of(parent) & FIXED_FL):
+                    raise FsError(errno.EPERM, "files may only be added here")
+                await self.protector.protect_file(file.ino, parent, name, old, file.origins)
                 if old is not None:
-                    if not meta.terms.read_write or inode_flags_of(parent) & FIXED_FL:  # the hidden name would have to stay
-                        raise FsError(errno.EPERM, "files may only be added here")
                     _require_session(meta, session)
                     return await self._files.names.link_over(file.attr.ino, parent.ino, name, self._caller)
                 with ignoring(errno.EEXIST):

@@ -150,6 +150,7 @@ _LIMITS: Final = {
     **dict.fromkeys(("Repack.inodes", "Repack.chunks"), (repack.CHUNKS_MAX, errno.E2BIG)),
     "Repack.copies": (repack.EXTENTS_MAX, errno.E2BIG),
     "AllocateIds.returned": (RETURNED_MAX, errno.E2BIG),
+    "Clone.losses": (0, errno.EINVAL),  # only the leader sets it
     "CommitSlices.slices": (SLICES_MAX, errno.E2BIG),
     "FinishDeletes.slices": (FINISHED_MAX, errno.E2BIG),
     **dict.fromkeys(("NoteReads.inodes", "NoteReads.used"), (READS_MAX, errno.E2BIG)),
@@ -490,6 +491,8 @@ def encode_success(response: meta_pb2.Response, result: ops.Result, shift: int) 
         response.parent2_attr = encode_attr(result.parent2, shift)
     if result.other is not None:
         response.other_attr = encode_attr(result.other, shift)
+    if result.detail:
+        response.detail = result.detail
     if result.existed:
         response.existed = True
     if result.first:

@@ -136,9 +136,7 @@ class Import:
                 raise Skipped("a file with another size or time has its name; --overwrite replaces it")
         choice = "--copy was given" if self._options.copy else await self._in_place.decide(found)
         if not self._options.dry_run:
-            # A private file stays private.
-            mode = existing.fields.mode & 0o777 if existing is not None and stat.S_ISREG(existing.fields.mode) else 0o666
-            with await self._tree.unnamed(parent, mode) as file:
+            with await self._tree.unnamed(parent, 0o666) as file:
                 if isinstance(choice, Pinned):
                     await self._in_place.fill(file.ino, choice, self._parts, self._report.advance)
                     mtime_ns = choice.mtime_ns

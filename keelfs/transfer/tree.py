@@ -17,6 +17,7 @@ from typing import Final
 from keelfs.api.entries import NO_CHANGES, batches
 from keelfs.api.file_handle import FileHandle
 from keelfs.api.paths import PathResolver, is_directory, umask
+from keelfs.api.protection import Protector
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, times_of
@@ -138,7 +139,10 @@ class TransferTree:
             raise FsError(errno.EIO, "written data was lost")
 
     async def publish(self, file: FileHandle, mtime_ns: int, parent: int, name: bytes, *, replace: bool) -> None:
-        """Store an unnamed file, and give it its time and then its name."""
+        """Store an unnamed file, and give it its time, the permissions of a file that it replaces, and then its name."""
         await file.fsync()
         await file.setattr(NO_CHANGES._replace(valid=FATTR_MTIME, mtime_ns=mtime_ns), self._caller)
+        if replace:
+            directory = await result_of(self._files.attributes.getattr(parent, None))
+            await Protector(self._paths).protect_file(file.ino, directory, name, await self.find(parent, name))
         await (self._files.names.link_over if replace else self._files.names.link)(file.ino, parent, name, self._caller)

@@ -26,7 +26,7 @@ from keelfs.core.inode.ancestors import REACH
 from keelfs.core.inode.inode_flags import APPEND, require_unprotected
 from keelfs.core.inode.permission import EXEC, READ, WRITE, without_suid
 from keelfs.core.lock.locks import F_UNLCK
-from keelfs.core.model import NAME_MAX, Inode
+from keelfs.core.model import NAME_MAX, RENAME_RESTORE, Inode
 from keelfs.core.operations import REQUESTS
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots
@@ -242,7 +242,7 @@ def _rename(guard: Guard, m: pb.Rename) -> None:
     """Check that a rename's source is inside the grant, or is one of the grant's own entries of the trash."""
     if guard.subtree.may_enter(m.parent):
         return
-    is_plain = m.flags == RENAME_NOREPLACE and 0 < len(m.name) <= NAME_MAX
+    is_plain = m.flags in (RENAME_NOREPLACE, RENAME_RESTORE) and 0 < len(m.name) <= NAME_MAX
     entry = directory.find(guard.txn, m.parent, m.name) if is_plain else None
     inode = None if entry is None else footprint.find(guard.txn, entry.ino)
     if inode is None or not OwnTrash(guard.txn, guard.subtree).contains(inode):

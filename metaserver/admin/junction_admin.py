@@ -12,9 +12,10 @@ from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode import junctions
+from keelfs.core.inode.protection import names_of
 from keelfs.core.model import NAME_MAX, Volume
 from keelfs.core.space import quotas
-from keelfs.core.tree import directory
+from keelfs.core.tree import barriers, directory
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import require_success
@@ -40,9 +41,12 @@ async def change(
     parent = reads.at_path(txn, volume.root, above)
     entry = directory.find(txn, parent.ino, name[: NAME_MAX + 1])
     claims.require_settled(volume.id, [parent.ino] if entry is None else [parent.ino, entry.ino])
+    covered = None if entry is None else reads.getattr(txn, entry.ino)
+    is_plain_directory = covered is not None and covered.is_dir and not reads.is_junction(covered)
+    hides = names_of(barriers.own_protection(txn, parent, covered, ops.ROOT)) if covered and is_plain_directory else ""
     result = await writes.call(ops.SetJunction(parent.ino, name, request.target), by=by)
     require_success(result)
-    return admin_pb2.Junction(path=b"/" + request.path.strip(b"/"), target=request.target)
+    return admin_pb2.Junction(path=b"/" + request.path.strip(b"/"), target=request.target, hides=hides)
 
 
 async def below(txn: ReadTxn, volume: int, top: int) -> AsyncGenerator[tuple[str, int], None]:

@@ -91,7 +91,7 @@ async def restore(resources: ServerResources, volume: str, path: bytes, name: by
     async with child_process.running(command, env=child_process.environment(resources.config), piped=True) as process:
         if await process.wait():  # its few lines of output fit into the pipes
             raise FsError(errno.EIO, (await process.complaint()).removeprefix("keelfs: "))
-        return await process.read(4096)
+        return await process.read(16384)
 
 
 def _decoded(encoded: bytes, kinds: tuple[str, ...]) -> tuple[pb.Request, str]:

@@ -15,7 +15,7 @@ from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import TRASH
-from keelfs.core.model import NAME_MAX, Ino, Volume
+from keelfs.core.model import NAME_MAX, RENAME_RESTORE, Ino, Volume
 from keelfs.core.reads import ListingEntry
 from keelfs.core.space import quotas
 from keelfs.core.tree import trash
@@ -122,7 +122,7 @@ async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.Mo
         return ops.Result(gone.errno, gone.detail)
     if not source.flags & TRASH or {source.volume, target.volume} != {volume.id}:
         return ops.Result(errno.EINVAL, f"directory {move.directory} is not in the volume's trash")
-    result = await writes.call(ops.Rename(source.ino, move.entry, target.ino, move.name, ops.RENAME_NOREPLACE, ops.ROOT), by=by)
+    result = await writes.call(ops.Rename(source.ino, move.entry, target.ino, move.name, RENAME_RESTORE, ops.ROOT), by=by)
     if not result.errno and len(move.entry) == NAME_MAX and result.inode is not None:
         await writes.call(ops.RemoveXattr(Ino(result.inode.ino), trash.FULL_NAME, ops.ROOT))  # ENODATA: it fitted exactly
     return result

@@ -19,6 +19,7 @@ import asyncio
 import contextlib
 import errno
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
@@ -27,22 +28,28 @@ from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import entry as ops
-from keelfs.core import keys, machine, volumes
+from keelfs.core import footprint, keys, machine, volumes
+from keelfs.core.context import load_volume
+from keelfs.core.data import extents
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
+from keelfs.core.inode.protection import Losses, Permissions
 from keelfs.core.inode.usage import Cost
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.model import ClonePiece, Inode
 from keelfs.core.paging import Paged
+from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.snapshots.namespace import WithSnapshots, split
 from keelfs.core.snapshots.view import SnapshotView
-from keelfs.core.tree import clone_admission, clone_walk
+from keelfs.core.tree import barriers, clone_admission, clone_walk
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.replica.background_share import BACKLOG_FULL, BackgroundShare
 from keelfs.metaserver.replica.writes import Done, VolumeFrozen, Writes
 from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.answers import settle
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 
@@ -54,6 +61,7 @@ STEP_PIECES: Final = 128
 STEP_BYTES: Final = 512 << 10
 #: A file may leave its directory just before that gets its snapshot.
 _ATTEMPTS: Final = 3
+_PARENTS_MAX: Final = 4  # of a file with several names, whose barriers are compared
 RETRY_S: Final = 1.0
 
 _Key = tuple[int, int]
@@ -223,8 +231,8 @@ class Clones:
                     if source is not None:
                         if tight:
                             await self._require_space(clone, source, op.cred)
-                        await self._copy(clone, source, op.cred)
-                        return await self._place(clone)
+                        losses = await self._copy(clone, source, op)
+                        return await self._place(clone, replace(op, losses=losses.encode()))
             return Result(errno.EAGAIN, "the source keeps moving between directories; try again")
         except FsError as refusal:
             return Result(refusal.errno, refusal.detail)
@@ -250,15 +258,21 @@ class Clones:
             total = size
         clone_admission.require_volume(self._txn, clone.volume, total)
 
-    async def _copy(self, clone: _Clone, source: _Source, cred: ops.Cred) -> None:
+    async def _copy(self, clone: _Clone, source: _Source, op: ops.Clone) -> Losses:
         cost = clone_admission.cost_of_copy(source.view, source.top())
         clone.progress = CloneCounts(0, cost.files + cost.dirs)
-        walk, used = source.pieces(cred), 0
+        has_classes, losses = slice_classes.has_any(self._txn), Losses()
+
+        def is_archived(chunk: bytes) -> bool:
+            return has_classes and any(slice_classes.is_archived(self._txn, held.slice) for held in extents.slices(chunk))
+
+        left = _barriers_left(self._txn, source, op)
+        walk, used = clone_walk.pieces(Paged(source.view), source.top(), op.cred, left, losses, is_archived), 0
         while True:
             async with self._share.step(BACKLOG_FULL):  # a program waits for the clone, however small
                 source.top()
                 if not (batch := _next_step(walk)):
-                    return
+                    return losses
                 if clone.cancelled:
                     raise FsError(errno.ECANCELED, "the session has ended")
                 grow = ops.GrowClone(*clone.key, clone.volume, clone.progress.total, used, batch)
@@ -268,9 +282,12 @@ class Clones:
             used, names = result.count, sum([1 for piece in batch if piece.name or piece.inode is not None])
             clone.progress = clone.progress._replace(done=clone.progress.done + names)
 
-    async def _place(self, clone: _Clone) -> Result:
+    async def _place(self, clone: _Clone, op: ops.Clone) -> Result:
+        """Log the client's operation. It has the losses, so that a repeated request learns them from any leader."""
+        request = pb.Request.FromString(clone.request)
+        request.clone.losses = op.losses
         answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self._writes.submit(clone.item, clone.request, partial(settle, answer), clone.volume)
+        self._writes.submit(clone.item._replace(op=op), request.SerializeToString(), partial(settle, answer), clone.volume)
         return await answer
 
     async def _drop(self, key: _Key) -> None:
@@ -285,6 +302,25 @@ class Clones:
             except ReplicationError as error:
                 _log.warning("an unfinished clone cannot be removed yet", reason=str(error))
                 await asyncio.sleep(RETRY_S)
+
+
+def _barriers_left(txn: ReadTxn, source: _Source, op: ops.Clone) -> list[Permissions]:
+    """The barriers above a source: in its snapshot, and on the way to the snapshot. A file's most open directory counts."""
+    view, top, snapshot = source.view, source.top(), source.view.snapshot
+    parents = list(ancestors.parents_of(view, top)) or [0]
+    if op.parent in parents and snapshot.scope is not Scope.USER:
+        return []
+    root, live = load_volume(txn, top.volume).root, footprint.find(txn, snapshot.directory)
+    if live is not None and live.nlink and (live.parent or live.ino == root):
+        outside = list(barriers.way_up(txn, live.ino, root))
+    else:
+        outside = [footprint.find(txn, ino) for ino in snapshot.above]
+    target = list(barriers.way_up(txn, op.parent, root))
+    if top.ino == snapshot.directory:
+        return barriers.between(txn, outside, target, op.cred.uid)
+    tried = [op.parent] if op.parent in parents else parents[:_PARENTS_MAX]
+    ways = ([*barriers.way_up(view, parent, snapshot.directory), *outside] for parent in tried)
+    return min((barriers.between(txn, way, target, op.cred.uid) for way in ways), key=len)
 
 
 def _directory_for(txn: ReadTxn, inode: Inode) -> int:

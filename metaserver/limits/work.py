@@ -25,7 +25,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.acl import NAMES
 from keelfs.core.lock import lock_table
-from keelfs.core.model import CHUNK_BYTES, CLOSING, FILE_SIZE_MAX, NAME_MAX
+from keelfs.core.model import CHUNK_BYTES, CLOSING, FILE_SIZE_MAX, NAME_MAX, RENAME_RESTORE
 from keelfs.core.operations import OPERATIONS, types_that
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
@@ -40,6 +40,7 @@ _NAME: Final = 1.2
 _LEVELS_FREE: Final = 32
 _SIZE: Final = int(ops.SetAttrValid.SIZE)
 _CHUNK_EXTENTS: Final = 4  # a record is as much work as this many of its extents
+_BARRIERS: Final = 128  # to compare the directories above two places (core/tree/barriers.py)
 _LOCK_BYTES: Final = 37
 
 
@@ -162,6 +163,8 @@ class Work:
         depth = max(self._depth(op.parent), self._depth(op.parent2))
         self._moved += depth
         units = 3 * max(depth - _LEVELS_FREE, 0) * _LEVEL
+        if op.flags == RENAME_RESTORE and not op.name.startswith(b"%d-" % op.parent2):  # not to its former directory
+            units += _BARRIERS
         for parent, name in ((op.parent, op.name), (op.parent2, op.name2)):
             entry = directory.find(self._txn, parent, name[: NAME_MAX + 1])
             if entry is not None and (value := self._txn.get(keys.tree(entry.ino))) is not None:

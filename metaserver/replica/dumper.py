@@ -18,10 +18,12 @@ from pathlib import Path
 
 from keelfs.core import keys, machine, reads
 from keelfs.core.cluster import succession
+from keelfs.core.inode.protection import Losses
 from keelfs.core.model import Ino
 from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.view import SnapshotView
+from keelfs.core.tree import barriers
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica import state_reader, tree_dump
 from keelfs.metaserver.store.lmdb_store import LmdbStore
@@ -45,7 +47,15 @@ def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int 
     about.now_ns = time.time_ns()
     if number:  # its inodes either still exist, or are saved under one of the volume's snapshots
         about.nodes_max += catalog.saved_inodes(store, volume.id)
-    pieces = tree_dump.file_of(txn, about, root)
+    above = list(barriers.way_up(store, root.parent, volume.root)) if root.parent else []
+    own = barriers.permissions_of(txn, root)
+    confined = own.behind(barriers.between(store, above, (), 0))
+    losses = Losses().add(own.lost_in(confined), b"the volume's root")
+    for directory in above:
+        if directory is not None and directory.nlink:
+            losses.add(barriers.settings_of(store, directory), b"a directory above the dumped one")
+    about.warnings.extend(losses.lines())
+    pieces = tree_dump.file_of(txn, about, root, confined)
     yield next(pieces)  # no renewal before the first batch: the ACLs of `root` may get other numbers
     for piece in pieces:
         yield piece

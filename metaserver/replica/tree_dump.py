@@ -22,6 +22,7 @@ from keelfs.core.data import digests, extents
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import acl_store
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
+from keelfs.core.inode.protection import Permissions
 from keelfs.core.lifecycle import slice_classes
 from keelfs.core.model import Inode, Volume
 from keelfs.core.numbers import counter
@@ -62,12 +63,14 @@ def header(txn: ReadTxn, volume: Volume, root: Inode, *, path: bytes, index: int
     return made
 
 
-def file_of(txn: ReadTxn, about: Header, root: Inode) -> Iterator[bytes]:
-    """The whole dump, in pieces."""
+def file_of(txn: ReadTxn, about: Header, root: Inode, permissions: Permissions | None = None) -> Iterator[bytes]:
+    """The whole dump, in pieces. `permissions` replace those of the root."""
     writer = dump_frames.FrameWriter()
     walk = TreeWalk(txn, root)
     yield writer.start() + writer.frame(dump_frames.HEADER, about.SerializeToString())
     for batch in walk.batches():
+        if permissions is not None and walk.end.batches == 1:
+            batch.nodes[0].mode, batch.nodes[0].acl = permissions.mode, permissions.access
         yield writer.frame(dump_frames.BATCH, batch.SerializeToString())
     yield writer.frame(dump_frames.END, walk.end.SerializeToString())
 

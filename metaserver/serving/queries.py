@@ -19,15 +19,18 @@ from keelfs.core import name_order, reads
 from keelfs.core.codec import KeptAccount
 from keelfs.core.context import gone
 from keelfs.core.data import digests
+from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import protection
 from keelfs.core.inode.permission import READ, WRITE, require
 from keelfs.core.lifecycle import new_data
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import Inode
 from keelfs.core.operations import READS
 from keelfs.core.ops.lock import requested
-from keelfs.core.snapshots.namespace import WithSnapshots, is_live
+from keelfs.core.snapshots.namespace import WithSnapshots, is_live, split
 from keelfs.core.space import quotas
+from keelfs.core.tree import barriers
 from keelfs.core.tree.directory import find as find_entry
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.data import object_requests
@@ -293,12 +296,21 @@ def _read_digests(query: Queries, session: LiveSession, stream: Stream, r: meta_
     return 16 * len(found) + sum(map(len, found.values()))
 
 
+def _own_protection(txn: WithSnapshots, directory: Inode, cred: Cred) -> list[protection.Loss]:
+    if txn.is_read_only(directory.ino):  # only the snapshot's own view shows quotas
+        view = txn.view_of(directory.ino)
+        return barriers.settings_of(view, reads.getattr(view, split(directory.ino)[1])) if view else []
+    return barriers.own_protection(txn, reads.getattr(txn, directory.parent or directory.ino), directory, cred)
+
+
 def _getxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
     m = r.getxattr
     inode = _shown(query, session, stream, m.ino)
     virtual = _VIRTUAL.get(m.name)
     if m.name == new_data.ATTRIBUTE and inode.is_dir and not query.txn.is_read_only(inode.ino):
         value = new_data.class_below(query.txn, inode).encode()
+    elif m.name == protection.ATTRIBUTE and inode.is_dir and inode.nlink:
+        value = protection.names_of(_own_protection(query.txn, inode, wire.decode_cred(m.cred))).encode()
     elif virtual is None:
         value = reads.getxattr(query.txn, m.ino, m.name, wire.decode_cred(m.cred))
     elif inode.is_dir and inode.nlink:

@@ -36,6 +36,7 @@ class Loaded(NamedTuple):
     nodes: int
     skipped: int  # batches loaded by an earlier attempt
     detached: list[str]  # the volumes to which it had junctions
+    warnings: list[str]
 
 
 def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *, adopt: bool, force: bool = False) -> Loaded:
@@ -47,6 +48,7 @@ def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *,
         if begun is None:
             begun = _begin(client, frame, name, store, adopt, force)
             client = client.of_volume(name)
+            warnings = [*Header.FromString(frame.message).warnings]
         elif frame.kind == dump_frames.BATCH:
             message = frame.message if adopt else _without_junctions(frame.message, detached)
             if batch >= begun.batches:
@@ -55,7 +57,7 @@ def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *,
         else:
             end = End.FromString(frame.message)
             finish = functools.partial(client.finish_load, begun.volume_id, batch, end.nodes)
-            return Loaded(patiently(finish, PATIENCE_S), end.nodes, begun.batches, detached)
+            return Loaded(patiently(finish, PATIENCE_S), end.nodes, begun.batches, detached, warnings)
     raise ClientError("the dump has no end")  # the source of the frames reports this first
 
 

@@ -24,6 +24,7 @@ from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
 from keelfs.config.target import inode_at, located, located_name
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.inode.junctions import TARGET
+from keelfs.core.inode.protection import Losses
 from keelfs.core.snapshots.numbering import is_live
 from keelfs.mount_client import mount_for
 from keelfs.protos import meta_pb2 as pb
@@ -58,6 +59,7 @@ class ClonePath:
 class Cloned:
     ino: int
     inodes: int
+    warnings: tuple[str, ...] = ()
 
 
 def existing(text: str) -> ClonePath:
@@ -115,7 +117,8 @@ async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int
                 progress = await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))
                 on_progress(progress.count, progress.first)
             made = await answer
-        return Cloned(Attr(made.attr).fields.ino, made.count)
+        losses = Losses().add_encoded(made.detail, os.fsencode(target.text))
+        return Cloned(Attr(made.attr).fields.ino, made.count, tuple(losses.lines()))
     except FsError as error:
         what = f"{target.text} exists" if error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
         more = f"; {_NEXT[error.errno]}" if error.errno in _NEXT else ""

@@ -18,7 +18,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import NS, Attr
 from keelfs.client.session.terms import own_cred
 from keelfs.config.target import volume_path
-from keelfs.core.model import NAME_MAX, RENAME_NOREPLACE
+from keelfs.core.model import NAME_MAX, RENAME_RESTORE
 from keelfs.core.tree import trash_names
 from keelfs.mount_client import mount_for
 from keelfs.protos import admin_pb2
@@ -123,7 +123,7 @@ class SessionTrash:
             name=move.entry,
             parent2=move.parent,
             name2=move.name,
-            flags=RENAME_NOREPLACE,
+            flags=RENAME_RESTORE,
             cred=self._cred,
         )
         try:
@@ -134,4 +134,4 @@ class SessionTrash:
             with contextlib.suppress(FsError):  # the name fitted exactly, or the grant cannot see the attribute
                 unneeded = pb.RemoveXattr(ino=Attr(moved.attr).ino, name=trash_names.FULL_NAME)
                 await self._client.change(pb.Request(removexattr=unneeded))
-        return admin_pb2.Moved()
+        return admin_pb2.Moved(detail=moved.detail)

@@ -40,3 +40,5 @@ def clone(
     else:
         what = counted(made.inodes, "inode", "inodes")
         say(f"{source} is cloned to {target} ({what})")
+    for line in made.warnings:
+        say(f"warning: {line}")

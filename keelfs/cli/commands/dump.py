@@ -98,5 +98,7 @@ def load(
             f"volume {name} is ready, with {done.nodes} files and directories; "
             f"mount it with: {command('mount', url)} MOUNTPOINT"
         )
+    for line in done.warnings:
+        say(f"warning: {line}")
     tell_detached(done.detached)
     require_data(url, admin_at)

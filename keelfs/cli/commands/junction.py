@@ -50,9 +50,11 @@ def attach(
     url, path = _junction_at(target)
     with asked(str(url), admin_at, target) as client:
         client.volume(volume)  # a junction knows only a name, so the servers would accept any
-        client.set_junction(url.volume, path, volume)
+        hidden = client.set_junction(url.volume, path, volume)
     say(f"volume {volume} is attached at {target}")
     say("warning: programs see no mount point there, so removing a directory above it can empty the volume")
+    if hidden:
+        say(f"warning: the directory's own protection ({hidden}) does not apply to the volume; set it again on {target}")
 
 
 def detach(target: _PlaceArgument, admin_at: AdminOption = "") -> None:

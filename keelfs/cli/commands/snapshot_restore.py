@@ -48,6 +48,8 @@ def restore(
     else:
         undo = f"; the snapshot {done.undo} has the state before" if done.undo else ""
         say(f"{done.restored} restored and {done.removed} removed in {target}{undo}")
+    for line in done.warnings:
+        say(f"warning: {line}")
 
 
 async def _restore(target: str, name: str, files: list[str], to: str | None, cred: pb.Cred) -> RestoredFiles:

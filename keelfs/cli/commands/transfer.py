@@ -132,6 +132,8 @@ def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
         emit_json(_describe(report, seconds))
     else:
         _show(report, seconds, dry_run=options.dry_run)
+    if options.exports and report.files[Outcome.COPIED]:
+        say("note: objects keep no owner, group, mode, ACL, quota or policy; the bucket decides who can read them")
     if report.stopped:
         fail(f"stopped early: {report.stopped}. The same command continues")
     if report.stopped or report.files[Outcome.FAILED]:

@@ -21,6 +21,7 @@ from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.target import entered, link_advice, located, located_name, require_mount, settings_for, volume_path
+from keelfs.core.inode.protection import Losses
 from keelfs.mount_client import mount_for
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protos import admin_pb2
@@ -244,6 +245,12 @@ def _tell(outcomes: list[MoveOutcome], as_json: bool) -> None:
             say(f"{os.fsdecode(one.path)}: {_WHY.get(one.errno, one.detail)}")
         if len(failed) > _FAILURES_SHOWN:
             say(f"... and {len(failed) - _FAILURES_SHOWN} more")
+    losses = Losses()
+    for outcome in outcomes:
+        if not outcome.errno:
+            losses.add_encoded(outcome.detail, outcome.path)
+    for line in losses.lines():
+        say(f"warning: {line}")
     if failed:
         raise typer.Exit(ExitCode.PARTIAL if len(failed) < len(outcomes) else ExitCode.FAILURE)
 

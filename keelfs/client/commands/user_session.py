@@ -25,6 +25,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import SUBDIR_MAX
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Mode, Role
+from keelfs.core.inode import protection
 from keelfs.core.model import DEPTH_MAX
 from keelfs.core.operations import CHANGES, REQUESTS
 from keelfs.protos import command_pb2
@@ -55,7 +56,7 @@ _FIELDS: Final = {
     "delete_snapshot": "number",
 }
 #: The other extended attributes need capabilities that root lacks in a container.
-_XATTRS: Final = (b"user.", b"system.")
+_XATTRS: Final = (b"user.", b"system.", protection.ATTRIBUTE)
 _SETTABLE: Final = FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_MTIME
 _BITMAPS_MAX: Final = 16_384
 _BITMAP_BITS: Final = 512

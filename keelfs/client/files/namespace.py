@@ -192,10 +192,12 @@ class Namespace:
             file.unlinked = False
         return self._cache.local(attr)
 
-    async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
-        """Clone a file or a tree to a new name. Only the Python API calls this: the kernel has no such request."""
-        await self.make(pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=name, cred=cred_of(caller))), parent, name)
+    async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> str:
+        """Clone a file or a tree, and return the encoded Losses. Only the Python API calls this."""
+        request = pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=name, cred=cred_of(caller)))
+        _, response = await self.make(request, parent, name)
         self._times.note_use(ino)
+        return response.detail
 
     async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
         await self._remove(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=cred_of(caller))), parent, name)

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from keelfs.base.errors import ARCHIVE_CLASSES
 from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.paging import Paged
@@ -63,6 +64,14 @@ def find(txn: ReadTxn, slice_id: int) -> SliceClass | None:
         return None
     found = decode(value)
     return found if found.stores_left == _stores_left(txn.get(keys.volume(found.volume))) else None
+
+
+def is_archived(txn: ReadTxn, slice_id: int) -> bool:
+    """Whether a slice is in an archive class by its record, or on its way there. Raises CorruptState."""
+    if (stored := find(txn, slice_id)) is None:
+        return False
+    change = change_of(txn, stored.volume, slice_id)
+    return stored.name in ARCHIVE_CLASSES or (change is not None and change.name in ARCHIVE_CLASSES)
 
 
 def has_any(txn: ReadTxn) -> bool:

@@ -44,4 +44,4 @@ def apply(txn: WriteTxn, ctx: Context, op: Clone) -> Result:
     directory.store(txn, top)
     parent = directory.touched(parent, ctx, subdirs=int(top.is_dir), next_cookie=cookie + 1)
     directory.store(txn, parent)
-    return Result(0, "", top, parent, first=cookie, count=clone.used)
+    return Result(0, op.losses, top, parent, first=cookie, count=clone.used)

@@ -4,6 +4,7 @@ Result: inode (the target), other (the source), count: bytes copied. Fewer bytes
 the target may not grow further, or one operation's limit is reached. At or beyond the source's end, nothing is copied or
 changed. Holes are copied as holes. Ranges in the same file may not overlap (EINVAL). Every copy is charged in full to its
 volume. If a record would hold too much inline data, the result is EOPNOTSUPP, and the caller copies the bytes instead.
+The same holds for archived data, so that the caller either fails to read it, or gets a copy that can be read.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from keelfs.core.data import ranges
 from keelfs.core.entry import CopyRange, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import require_mutable
+from keelfs.core.lifecycle import slice_classes
 from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX
 from keelfs.core.tree import contents
 from keelfs.core.txn import WriteTxn
@@ -43,6 +45,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CopyRange) -> Result:
     length = ranges.reach(txn, target, op.offset2, length)
     # Read before anything is replaced: source and target may be the same file.
     copied = ranges.read(txn, source, op.offset, length) if source.allocated else []
+    if any(slice_classes.is_archived(txn, number) for number in {part.extent.slice for part in copied}):
+        raise FsError(errno.EOPNOTSUPP, "archived data is not shared")
     shift = op.offset2 - op.offset
     changes = ranges.replace(txn, target, op.offset2, length, [one._replace(offset=one.offset + shift) for one in copied])
     more = sum(change.allocated for change in changes)

@@ -12,9 +12,10 @@ from keelfs.core import keys
 from keelfs.core.entry import RemoveTree, Result, RmDir, Unlink
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import TRASH
+from keelfs.core.inode.protection import names_of
 from keelfs.core.model import DIRECTORY_TYPE, Dentry, Inode
 from keelfs.core.naming import RMDIR, UNLINK, require_name
-from keelfs.core.tree import directory, trash, tree_removal
+from keelfs.core.tree import barriers, directory, trash, tree_removal
 from keelfs.core.tree.open_run import OpenDirectory, OpenRun, RunOfOne
 
 
@@ -29,7 +30,7 @@ def unlink(run: OpenRun, op: Unlink) -> Result:
 
 @RunOfOne
 def rmdir(run: OpenRun, op: RmDir) -> Result:
-    """Remove an empty directory."""
+    """Remove an empty directory. With a mark, only one that the caller could create again as it is."""
     place, entry, inode = _find(run, op, RMDIR)
     if not inode.is_dir:
         raise FsError(errno.ENOTDIR, f"inode {inode.ino} is not a directory")
@@ -37,6 +38,8 @@ def rmdir(run: OpenRun, op: RmDir) -> Result:
         raise FsError(errno.ENOTEMPTY, f"directory {inode.ino} is not empty")
     if op.mark and run.txn.get(keys.xattr(inode.ino, op.mark)) != op.mark_value:
         raise FsError(errno.ENODATA, f"directory {inode.ino} does not have the mark")
+    if op.mark and (losses := barriers.own_protection(run.txn, place.inode, inode, op.cred)):
+        raise FsError(errno.EPERM, f"directory {inode.ino} has its own {names_of(losses)}")
     return _removed(run, place, op.name, entry, trash.lose_name(run, inode, place, op.name))
 
 

@@ -23,17 +23,18 @@ from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.permission import WRITE, require
+from keelfs.core.inode.protection import Loss, Losses
 from keelfs.core.inode.usage import Cost
-from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, LINK_MAX, Dentry, Inode
+from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, LINK_MAX, RENAME_RESTORE, Dentry, Inode
 from keelfs.core.naming import MAKE, RENAME, refuse_dots, require_name
-from keelfs.core.tree import directory, trash
+from keelfs.core.tree import barriers, directory, trash
 from keelfs.core.tree.inode_creation import Template
 from keelfs.core.tree.open_run import OpenDirectory, OpenRun, RunOfOne
 from keelfs.core.txn import ReadTxn
 
 _DIR: Final = 4
 _CHARACTER_DEVICE: Final = 0o020000
-_FLAGS: Final = (0, RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT, RENAME_NOREPLACE | RENAME_WHITEOUT)
+_FLAGS: Final = (0, RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT, RENAME_NOREPLACE | RENAME_WHITEOUT, RENAME_RESTORE)
 
 
 class _Move(NamedTuple):
@@ -68,6 +69,10 @@ def apply(run: OpenRun, op: Rename) -> Result:
         _require_depth(txn, ctx, inode, source.inode, target.inode)
         if exchange and victim is not None:
             _require_depth(txn, ctx, victim, target.inode, source.inode)
+    if op.flags == RENAME_RESTORE and inode.flags & TRASHED:
+        confined = barriers.confine_restored(txn, ctx, inode, op.parent2, op.cred.uid)
+        losses = Losses().add([Loss.NARROWED] if confined != inode else [])
+        return _replace(run, op, move._replace(inode=confined), None)._replace(detail=losses.encode())
     return _exchange(run, op, move) if exchange else _replace(run, op, move, whiteout)
 
 

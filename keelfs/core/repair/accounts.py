@@ -15,7 +15,7 @@ _EMPTY: Final = KeptAccount(0, 0, 0, 0, None, 0, False)
 
 
 def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
-    _recount_trees(planned, state)
+    _recount_trees(planned, state, notes)
     for key, size in list(accounts.mischarged(state)):
         planned.put(key, codec.encode_names(codec.decode_names(state.get(key) or b"").number, size))
     for key in list(accounts.stray_backlogs(state)):
@@ -31,7 +31,7 @@ def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
         planned.put(key, codec.encode_account(_with(_EMPTY, 0, cost, planned)))
 
 
-def _recount_trees(planned: PlannedChanges, state: State) -> None:
+def _recount_trees(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     table, limited = state.inodes, set()
     sums = accounts.below(state)
     heights = _heights(state, sums)
@@ -49,6 +49,8 @@ def _recount_trees(planned: PlannedChanges, state: State) -> None:
             limited.add(keys.limited(table.volume[row], ino))
     for key, _ in state.pairs(keys.LIMITED):
         if key not in limited:
+            if table.is_living_directory(table.find(ino := keys.number_at(key, 5))):
+                notes.lost(f"the quota of directory {ino}; set it again with `keelfs quota set`")
             planned.delete(key)
     for key in limited:
         planned.put(key, codec.MARK)

@@ -1,6 +1,6 @@
 """Repairs extended attributes, link targets and ACLs (I18, I19, I21 to I24).
 
-Losing an ACL never grants more access: the mode's group bits were its mask, so they are cleared.
+Losing an access ACL never grants more access: the inode becomes private, because the ACL may have shut anybody out.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _Lists = dict[int, tuple[int, Acl]]
 
 #: The new target of a symbolic link whose target is lost.
 LOST_TARGET: Final = b"(target lost)"
-_GROUP_BITS: Final = 0o070
+_SHARED_BITS: Final = 0o077
 
 
 def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
@@ -100,14 +100,14 @@ def _with_lists(inode: Inode, lists: _Lists, notes: RepairNotes) -> Inode:
         kept = lists.get(inode.default_acl)
         fits = kept is not None and kept[0] == inode.volume and inode.is_dir
         after = after._replace(default_acl=same[kept] if kept is not None and fits else 0)
+        if inode.is_dir and not fits:
+            notes.lost(f"the default ACL of directory {inode.ino}; set it again before anybody creates files there")
     if inode.acl:
         kept = lists.get(inode.acl)
         found = kept[1] if kept is not None and kept[0] == inode.volume else None
         if found is None and not inode.is_symlink:
-            # With an ACL the group bits are its mask. Without it they would give the owning group rights that it may never have
-            # had.
-            notes.lost(f"the access control list of inode {inode.ino}; its group has no access now, so check its mode")
-            after = after._replace(acl=0, mode=after.mode & ~_GROUP_BITS)
+            notes.lost(f"the access control list of inode {inode.ino}; only its owner has access now, so check its mode")
+            after = after._replace(acl=0, mode=after.mode & ~_SHARED_BITS)
         elif found is None or inode.is_symlink:
             after = after._replace(acl=0)
         else:

@@ -153,14 +153,14 @@ def name_again(planned: PlannedChanges, state: State, notes: RepairNotes) -> Non
         if named[row] or is_removed(state, row) or ino in roots:
             continue
         found, volume = planned.inode(ino), _volume_of(state, row)
-        target = _lost_and_found(planned, state, volume) if volume else None
+        place, target = _lost_and_found(planned, state, volume) if volume else (NAME, None)
         if found is None or target is None:
             continue
         found = found._replace(volume=volume)
         name = b"#%d" % ino
         if planned.get(keys.dentry(target.ino, name)) is None:
             _enter(planned, target, name, found)
-            notes.made(f"inode {ino} had no name; it is {(NAME + b'/' + name).decode()} of volume {found.volume} now")
+            notes.made(f"inode {ino} had no name; it is {(place + b'/' + name).decode()} of volume {found.volume} now")
 
 
 def _volume_of(state: State, row: int) -> int:
@@ -174,22 +174,23 @@ def _volume_of(state: State, row: int) -> int:
     return _lacking(state)
 
 
-def _lost_and_found(planned: PlannedChanges, state: State, volume: int) -> Inode | None:
-    """A volume's lost+found, created if missing. If the name is in use by something else, another one is used."""
+def _lost_and_found(planned: PlannedChanges, state: State, volume: int) -> tuple[bytes, Inode | None]:
+    """The name and inode of lost+found, created if missing. If the name is in use by something else, or by a directory that is
+    not private to root, another one is used: a lost file may have been protected only by its directory."""
     root = planned.inode(state.volumes[volume].root)
     if root is None or not root.is_dir:
-        return None
+        return NAME, None
     for name in (NAME, *(NAME + b".%d" % number for number in range(1, _NAMES_MAX))):
         entry = directory.find(planned, root.ino, name)
         if entry is None:
             ino = next_free(planned, keys.NEXT_INO, start=counter(planned, keys.NEXT_INO) + AHEAD)
             planned.put(keys.NEXT_INO, codec.encode_counter(ino + 1))
             _enter(planned, root, name, blank(planned, ino, DIRECTORY, volume, 0))
-            return planned.inode(ino)
+            return name, planned.inode(ino)
         target = planned.inode(entry.ino)
-        if target is not None and target.is_dir and target.nlink:
-            return target
-    return None
+        if target is not None and target.is_dir and target.nlink and not target.uid and not target.mode & 0o077:
+            return name, target
+    return NAME, None
 
 
 def _enter(planned: PlannedChanges, parent: Inode, name: bytes, inode: Inode) -> None:

@@ -5,6 +5,8 @@ Permissions
  - Root's copy keeps owners and everything else. Any other user owns the copy, as with `cp -a`: it has the user's uid, the
    file's group if the user is in it and otherwise the user's, no setuid and setgid bits where an owner changed, and no
    attributes and flags that only root may set. Only root can copy device nodes (EPERM).
+ - The copy admits nobody whom the source, or a directory above it, kept out (inode/protection.py).
+ - Quotas and policies are for administrators to set, so no copy has them.
  - A container's root (`Cred.limited`) keeps owners and modes, and is otherwise like any other user.
 
 The walk is depth first, entries in the order of their cookies. Memory holds only the current path and the files with several
@@ -14,7 +16,7 @@ names.
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys
@@ -22,10 +24,12 @@ from keelfs.core.context import load_known
 from keelfs.core.data import extents
 from keelfs.core.entry import Cred
 from keelfs.core.errors import FsError
-from keelfs.core.inode import acl_store, junctions, xattrs
+from keelfs.core.inode import junctions, xattrs
 from keelfs.core.inode.inode_flags import JUNCTION, PRIVILEGED, UNOWNED
-from keelfs.core.inode.permission import EXEC, READ, S_ISGID, S_ISUID, allowed, in_group
+from keelfs.core.inode.permission import EXEC, READ, allowed, in_group
+from keelfs.core.inode.protection import Loss, Losses, Permissions
 from keelfs.core.model import ClonePiece, Inode
+from keelfs.core.tree import barriers
 from keelfs.core.txn import ReadTxn
 
 #: An inode whose attributes and extents are larger is split into several pieces.
@@ -36,6 +40,7 @@ _WORK_BYTES: Final = 1024
 _INODE_BYTES: Final = 256
 _FIELD_BYTES: Final = 20
 _SHOWN_BYTES: Final = 4096  # of a path in an error
+_SHOWN_LEVELS: Final = 32  # of a path in Losses
 _DIR: Final = 0o4
 _DEVICES: Final = (0o2, 0o6)
 _ROOTS_OWN: Final = (xattrs.SECURITY, xattrs.TRUSTED)
@@ -49,10 +54,28 @@ class _Level(NamedTuple):
     entries: Iterator[tuple[bytes, bytes]]
 
 
-def pieces(txn: ReadTxn, top: Inode, cred: Cred) -> Iterator[ClonePiece]:
-    """All pieces of the copy, the top first. Raises FsError if `cred` may not read something, even if it does not enforce."""
-    require_readable(txn, top, cred)
-    yield from _inode(txn, top, cred, ClonePiece(0))
+def pieces(
+    txn: ReadTxn,
+    top: Inode,
+    cred: Cred,
+    left: Sequence[Permissions] = (),
+    losses: Losses | None = None,
+    is_archived: Callable[[bytes], bool] = lambda chunk: False,
+) -> Iterator[ClonePiece]:
+    """All pieces of the copy, the top first. Raises FsError if `cred` may not read something, even if it does not enforce.
+    `left`: the barriers that the copy leaves. `losses` gets what the copy lacks."""
+
+    def copy(inode: Inode, first: ClonePiece, trail: Sequence[_Level]) -> Iterator[ClonePiece]:
+        require_readable(txn, inode, cred, trail, first.name)
+        first, lost = _protected(txn, inode, cred, first, () if trail else left)
+        for piece in _inode(txn, inode, cred, first):
+            if Loss.ARCHIVED not in lost and any(is_archived(chunk) for _, chunk in piece.chunks):
+                lost.append(Loss.ARCHIVED)
+            yield piece
+        if lost and losses is not None:
+            losses.add(lost, b"/".join([*[level.name for level in trail[-_SHOWN_LEVELS:] if level.name], first.name]))
+
+    yield from copy(top, ClonePiece(0), ())
     if not top.is_dir:
         return
     used = 1
@@ -67,8 +90,7 @@ def pieces(txn: ReadTxn, top: Inode, cred: Cred) -> Iterator[ClonePiece]:
                 yield ClonePiece(number, level.number, name)
                 continue
             inode = load_known(txn, ino)
-            require_readable(txn, inode, cred, trail, name)
-            yield from _inode(txn, inode, cred, ClonePiece(used, level.number, name))
+            yield from copy(inode, ClonePiece(used, level.number, name), trail)
             used += 1
             if kind == _DIR:
                 trail.append(_Level(used - 1, name, txn.scan(keys.listings(ino))))
@@ -120,25 +142,26 @@ def _shown(trail: Sequence[_Level], name: bytes) -> str:
     return path[-_SHOWN_BYTES:].decode("utf-8", "backslashreplace") or "it"
 
 
-def _owned(inode: Inode, cred: Cred) -> Inode:
-    """The inode as it is in the copy. The trash's own directories, its entries and junctions become ordinary ones."""
-    if inode.flags & (UNOWNED | JUNCTION):
-        inode = inode._replace(flags=0)
-    if cred.uid == 0:
-        return inode._replace(flags=inode.flags & ~PRIVILEGED) if cred.limited else inode
-    gid = inode.gid if in_group(cred, inode.gid) else cred.gid
-    mode = inode.mode
-    if not inode.is_dir and (inode.uid, inode.gid) != (cred.uid, gid):
-        mode &= ~(S_ISUID | S_ISGID)
-    elif inode.gid != gid:
-        mode &= ~S_ISGID
-    return inode._replace(mode=mode, uid=cred.uid, gid=gid, flags=inode.flags & ~PRIVILEGED)
+def _protected(
+    txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece, left: Sequence[Permissions]
+) -> tuple[ClonePiece, list[Loss]]:
+    """An inode's first piece with the permissions of the copy, and what it loses. The trash's own directories, its entries and
+    junctions become ordinary ones."""
+    before = after = barriers.permissions_of(txn, inode)
+    if cred.uid:
+        after = before.owned_by(cred.uid, inode.gid if in_group(cred, inode.gid) else cred.gid)
+    after = after.behind(left)
+    lost = before.lost_in(after) + (barriers.settings_of(txn, inode) if inode.is_dir else [])
+    flags = 0 if inode.flags & (UNOWNED | JUNCTION) else inode.flags
+    if flags & PRIVILEGED and not _keeps_all(cred):
+        flags &= ~PRIVILEGED
+        lost.append(Loss.FLAGS)
+    copy = inode._replace(uid=after.uid, gid=after.gid, mode=after.mode, flags=flags)
+    return piece._replace(inode=copy, acl=after.access, default_acl=after.default), lost
 
 
 def _inode(txn: ReadTxn, inode: Inode, cred: Cred, piece: ClonePiece) -> Iterator[ClonePiece]:
-    """The pieces of one inode; `piece` has its number and name."""
-    lists = [acl_store.kept(txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
-    piece = piece._replace(inode=_owned(inode, cred), acl=lists[0], default_acl=lists[1])
+    """The pieces of one inode; `piece` has its number, name and permissions."""
     if inode.is_symlink:
         piece = piece._replace(target=txn.get(keys.symlink(inode.ino)) or b"")
     size = 0

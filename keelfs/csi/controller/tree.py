@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from grpc import StatusCode
 
 from keelfs.admin_client import AdminClient
+from keelfs.api.protection import report
 from keelfs.base.errors import ClientError, FsError, Refusal, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
@@ -25,6 +26,7 @@ from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.snapshots import Snapshots
 from keelfs.config.target import admin_address
 from keelfs.core.entry import RENAME_NOREPLACE, XATTR_CREATE, SetAttrValid
+from keelfs.core.inode.protection import Losses
 from keelfs.csi.serving import CsiError
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -120,7 +122,8 @@ class ControllerTree:
     async def clone(self, source: int, parent: int, name: str) -> None:
         """Clone an inode to a new name, unless the name exists or the source is gone."""
         request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred(enforce=True)))
-        await self._change(request, errno.EEXIST, *GONE, limit_s=None)
+        if made := await self._answer(self._session.change(request), (errno.EEXIST, *GONE), None):
+            report(Losses().add_encoded(made.detail, b"the source claim"))
 
     async def move(self, parent: int, name: str, to: int, new_name: str) -> None:
         """Rename an entry, unless the new name exists or the old one is gone."""
@@ -179,8 +182,8 @@ class ControllerTree:
         await self._change(pb.Request(hold_snapshot=release), *GONE)
         await self._change(pb.Request(delete_snapshot=pb.DeleteSnapshot(number=number, cred=_ROOT)), *GONE)
 
-    async def _change(self, request: pb.Request, *expected: int, limit_s: float | None = _STEP_S) -> None:
-        await self._answer(self._session.change(request), expected, limit_s)
+    async def _change(self, request: pb.Request, *expected: int) -> None:
+        await self._answer(self._session.change(request), expected, _STEP_S)
 
     async def _ask(self, request: pb.Request, *expected: int) -> pb.Response | None:
         return await self._answer(self._session.read(request), expected, _STEP_S)

@@ -2,7 +2,8 @@
 
 A key that ends with a slash is a directory. Such a key exists if it was put, or if the directory is empty. The gateway creates
 the directories that a key needs, and marks them. It removes a marked directory with its last key, and no other: programs on
-mounts rely on theirs.
+mounts rely on theirs. A directory with protection that a new one would lack always stays, because the next key would create
+it again.
 """
 
 from __future__ import annotations
@@ -16,8 +17,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.api.paths import is_directory
+from keelfs.api.protection import Origin
 from keelfs.base.errors import FsError, ignoring
+from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
+from keelfs.core.inode.protection import names_of
 from keelfs.gateway import record
 from keelfs.gateway.record import ATTRIBUTE, ObjectRecord
 from keelfs.gateway.s3.errors import S3Error
@@ -26,6 +30,8 @@ from keelfs.gateway.tree import GONE, Condition, GatewayFile, Names, Tree, is_na
 IMPLICIT: Final = b"implicit"
 EMPTY_ETAG: Final = hashlib.md5(usedforsecurity=False).hexdigest()
 _ATTEMPTS: Final = 10
+
+_log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +93,11 @@ class Bucket:
         await self._in_parent(key, lambda parent, name: self.tree.publish(file, parent, name, condition))
         return made
 
-    async def put_directory(self, key: bytes, headers: dict[str, str]) -> None:
+    async def put_directory(self, key: bytes, headers: dict[str, str], origin: Origin | None = None) -> None:
         async def put(parent: Attr, name: bytes) -> None:
+            if origin is not None:
+                with ignoring(errno.EEXIST):
+                    await self.tree.copy_directory(origin, parent, name)
             directory, _ = await self._subdirectory(parent, name)
             if self.tree.may_change:
                 await self.tree.set_attribute(directory, ATTRIBUTE, ObjectRecord(EMPTY_ETAG, headers).encode(directory))
@@ -152,6 +161,12 @@ class Bucket:
             await self._prune(names[:-1])
 
     async def _delete_directory(self, parent: Attr, directory: Attr, names: Names) -> None:
+        if losses := await self.tree.protector.own_protection(directory):
+            # No error, or programs that clear their output directory would fail.
+            _log.warning("a directory stays, to keep its protection", path=b"/".join(names).decode(), has=names_of(losses))
+            with ignoring(errno.EACCES, errno.EPERM):
+                await self.tree.set_attribute(directory, ATTRIBUTE, IMPLICIT)
+            return
         try:
             await self.tree.remove_directory(parent, names[-1])
         except FsError as error:

@@ -54,7 +54,8 @@ async def upload_part(call: S3Call) -> Reply:
 
 async def _copy_into(call: S3Call, file: GatewayFile) -> str:
     """Append the source's range to a file, and return an ETag. That is no MD5, as the bytes are shared without a read."""
-    found, source = await copy_source(call)
+    found, source, origin = await copy_source(call)
+    file.origins.append(origin)
     start, stop = 0, 0 if source is None else source.size
     if (asked := call.request.headers.get("x-amz-copy-source-range")) is not None:
         part = _RANGE.fullmatch(asked)
@@ -93,6 +94,7 @@ async def _complete(call: S3Call, bucket: Bucket, upload: MultipartUpload, liste
         with ignoring(*GONE):
             for part in parts:
                 await file.append_from(part.file, 0, part.file.size)
+                file.origins += part.file.origins
             await file.sync()
             headers, sizes = upload.headers | await _checksums(call, file), parts_of(part.file.size for part in parts)
             made = ObjectRecord(f"{md5.hexdigest()}-{len(parts)}", headers, upload.id, sizes)

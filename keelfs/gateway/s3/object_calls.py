@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from xml.etree.ElementTree import Element
 
+    from keelfs.api.protection import Origin
     from keelfs.client.attr import Attr
     from keelfs.gateway.s3.bucket import Bucket
     from keelfs.gateway.s3.call import S3Call
@@ -200,27 +201,30 @@ def _source_of(call: S3Call) -> tuple[bytes, bytes]:
     return split(unquote_to_bytes(path.encode("latin-1")))
 
 
-async def copy_source(call: S3Call) -> tuple[ObjectRecord, GatewayFile | None]:
+async def copy_source(call: S3Call) -> tuple[ObjectRecord, GatewayFile | None, Origin]:
     name, key = _source_of(call)
-    attr, found, file = await _object(call, await call.bucket(name), key, opened=True)
+    attr, found, file = await _object(call, bucket := await call.bucket(name), key, opened=True)
     if not _is_modified(call.request.headers, f"{_SOURCE}-", attr, found.etag):
         raise S3Error("PreconditionFailed", "the source is not as the request's conditions demand")
-    return found, file
+    origin = await call.tree.origin(bucket.names(key), attr, (await call.bucket()).names(call.key))
+    is_directory_copy = file is None and call.key.endswith(b"/")
+    return found, file, origin if is_directory_copy else origin._replace(inherits=True)  # as in S3, ACLs are not copied
 
 
 async def _copy_object(call: S3Call, bucket: Bucket) -> Reply:
     """Copy an object. The copy shares the source's blocks."""
-    made, source = await copy_source(call)
+    made, source, origin = await copy_source(call)
     if call.request.headers.get("x-amz-metadata-directive") == "REPLACE":
         checksums = {name: value for name, value in made.headers.items() if name.startswith(CHECKSUM)}
         made = replace(made, headers=kept_headers(call) | checksums)
     elif _source_of(call) == (call.bucket_name, call.key):
         raise S3Error("InvalidRequest", "a copy of an object to itself must replace its metadata")
     if call.key.endswith(b"/") and (source is None or not source.size):
-        await bucket.put_directory(call.key, made.headers)
+        await bucket.put_directory(call.key, made.headers, origin)
     else:
         with await bucket.unnamed(call.key) as file:
             if source is not None:
+                file.origins.append(origin)
                 await file.append_from(source, 0, source.size)
             made = await bucket.publish(file, call.key, replace(made, upload=""), bucket.condition(call.request.headers))
     return document("CopyObjectResult", [elements(LastModified=timestamp(call.now_s), ETag=f'"{made.etag}"')])

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.api.paths import is_directory
 from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
 from keelfs.base.tasks import on_own_stack
 from keelfs.client.attr import data_version_of
+from keelfs.core.inode.protection import names_of
 
 if TYPE_CHECKING:
     from keelfs.client.attr import Attr
@@ -17,6 +19,8 @@ if TYPE_CHECKING:
 #: A JSON object with the properties that clients have set: XML by name.
 PROPERTIES: Final = b"user.webdav"
 MEMBERS_MAX: Final = 100_000
+
+_log = get_logger(__name__)
 
 
 async def parent_of(tree: Tree, names: Names) -> Attr:
@@ -51,7 +55,16 @@ async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = al
         return
     for name, member in (await tree.members(attr, MEMBERS_MAX)).items():
         await on_own_stack(remove(tree, (*names, name), member, below, below=below))
+    losses = await tree.protector.own_protection(attr)
     await tree.remove_directory(parent, names[-1])
+    if losses:
+        _log.warning("a directory is removed with its protection", path=b"/".join(names).decode(), had=names_of(losses))
+
+
+async def _require_plain(tree: Tree, name: bytes, directory: Attr) -> None:
+    await tree.require_plain(directory, name)
+    for below in (await tree.members(directory, MEMBERS_MAX, files=False)).items():
+        await on_own_stack(_require_plain(tree, *below))
 
 
 async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> bool:
@@ -59,6 +72,8 @@ async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> 
     if source[: len(target)] == target:
         raise FsError(errno.EPERM, "the destination holds the source")
     old = await tree.find(target)
+    if old is not None and is_directory(old):
+        await _require_plain(tree, target[-1], old)
     if old is not None and (is_directory(old) or is_directory(attr)):
         await remove(tree, target, old)
     return old is not None
@@ -90,7 +105,7 @@ async def _move_by_copying(tree: Tree, source: Names, attr: Attr, target: Names,
         if file is not None and copied.get(file.ino) != data_version_of(file):
             raise FsError(errno.ENOTEMPTY, "the source has changed during the move; keep the destination, and move the rest")
 
-    await copy(tree, attr, target, condition, deep=True)
+    await copy(tree, source, attr, target, condition, deep=True)
     if is_directory(attr) and await _add_versions(tree, attr, {}) != copied:
         raise FsError(errno.ENOTEMPTY, "the source has changed during the move, and nothing was removed; try again")
     await remove(tree, source, attr, is_copied, below=is_copied)
@@ -108,14 +123,15 @@ async def _add_versions(tree: Tree, attr: Attr, versions: dict[int, int]) -> dic
     return versions
 
 
-async def copy(tree: Tree, attr: Attr, target: Names, condition: Condition, *, deep: bool) -> None:
+async def copy(tree: Tree, source: Names, attr: Attr, target: Names, condition: Condition, *, deep: bool) -> None:
     """Copy a file, or a directory and with `deep` its contents. The files share their blocks."""
-    parent = await parent_of(tree, target)
+    parent, origin = await parent_of(tree, target), await tree.origin(source, attr, target)
     if is_directory(attr):
-        await _copy_properties(tree, attr, await tree.make_directory(parent, target[-1]))
+        await _copy_properties(tree, attr, await tree.copy_directory(origin, parent, target[-1]))
         for name, member in (await tree.members(attr, MEMBERS_MAX)).items() if deep else ():
-            await on_own_stack(copy(tree, member, (*target, name), condition, deep=True))
+            await on_own_stack(copy(tree, (*source, name), member, (*target, name), condition, deep=True))
         return
-    with await tree.open(attr) as source, await tree.unnamed(parent) as file:
-        await file.append_from(source, 0, source.size)
+    with await tree.open(attr) as original, await tree.unnamed(parent) as file:
+        file.origins.append(origin)
+        await file.append_from(original, 0, original.size)
         await publish(tree, file, target, attr, condition)

@@ -138,7 +138,9 @@ class _Resource:
                 raise DAVError(412)
 
         tree, target = self.provider.tree, _names(dest_path)
-        return self._to(target, lambda: changes.copy(tree, self.attr, target, condition, deep=depth_infinity))
+        return self._to(
+            target, lambda: changes.copy(tree, _names(self.path), self.attr, target, condition, deep=depth_infinity)
+        )
 
     def handle_move(self, dest_path: str) -> bool:
         tree, target = self.provider.tree, _names(dest_path)

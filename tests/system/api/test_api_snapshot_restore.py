@@ -77,7 +77,7 @@ def test_files_and_removed_directories_come_back(
 
     capsys.readouterr()
     restore(data, "v1", ["sub/deep/file", "sub/deep", "same"], as_json=True)
-    assert json.loads(capsys.readouterr().out) == {"restored": 2, "removed": 0, "undo": ""}
+    assert json.loads(capsys.readouterr().out) == {"restored": 2, "removed": 0, "undo": "", "warnings": []}
     assert sorted(volume.listdir("data")) == ["same", "sub"]
     assert state(volume, "data/sub") == state(volume, "beside/sub")
     volume.rmtree("data")

@@ -89,6 +89,18 @@ def test_an_archived_file_can_be_cloned_and_written(site: Cluster) -> None:
     clone.unlink()
 
 
+def test_a_copy_fails_like_a_read(site: Cluster) -> None:
+    copy = site.mountpoint / "copy"
+    assert (
+        "No medium"
+        in subprocess.run(["cp", site.mountpoint / "old/cold", copy], capture_output=True, text=True, check=False).stderr
+    )
+    with (site.mountpoint / "old/cold").open() as source, copy.open("w") as target, pytest.raises(OSError, match="No medium"):
+        os.copy_file_range(source.fileno(), target.fileno(), len(DATA))
+    assert not copy.stat().st_size
+    copy.unlink()
+
+
 def test_checks_count_archived_objects_and_find_no_damage(site: Cluster, s3: StrictS3) -> None:
     found = answer(site, "fsck", "--deep", "--repair", "--yes", site.url)
     assert (found["clean"], found["archived"], found["unread"]) == (True, 1, 1)
@@ -119,9 +131,13 @@ def test_prices_are_set_and_removed(site: Cluster) -> None:
 
 def test_gateways_refuse_with_a_status(site: Cluster) -> None:
     (keys := Keys(site)).add("team")
-    with Gateway(keys) as gateway, refused("InvalidObjectState"):
-        gateway.client().get_object(Bucket="old", Key="cold")
+    with Gateway(keys) as gateway:
+        with refused("InvalidObjectState"):
+            gateway.client().get_object(Bucket="old", Key="cold")
+        with refused("InvalidObjectState"):
+            gateway.client().copy_object(Bucket="old", Key="copy", CopySource="old/cold")
     with Gateway(keys, "webdav") as gateway:
+        assert gateway.send("COPY", "/old/cold", login() | {"Destination": "http://gateway/old/copy"})[0] == 409
         status, body = gateway.send("GET", "/old/cold", login())
         assert status == 409
         assert RECALL.encode() in body

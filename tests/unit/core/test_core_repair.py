@@ -11,13 +11,16 @@ from keelfs.core import entry as e
 from keelfs.core.cluster.forks import APART
 from keelfs.core.entry import ROOT
 from keelfs.core.errors import FsError
-from keelfs.core.model import Correction, Ino, KeyChange
+from keelfs.core.inode import acl
+from keelfs.core.model import Correction, Ino, KeyChange, Limits
 from keelfs.core.ops.repair import CHANGES_MAX, digest, require_sane
 from keelfs.core.repair.plan import plan
 from keelfs.core.repair.planned_changes import PlannedChanges
 from keelfs.core.repair.steps import steps
+from keelfs.core.tree import directory
 from keelfs.metaserver.replica import log_format
 from keelfs.protos import raft_pb2
+from tests.kit.acl_text import to_bytes
 from tests.kit.core.core_world import World
 from tests.unit.core.invariant_damage import DAMAGE
 from tests.unit.core.invariant_damage import world as damaged_world
@@ -221,3 +224,28 @@ def test_whatever_breaks_an_invariant_can_be_repaired(number: int, which: int) -
         require_sane(op)
         assert not one.serve(op).errno
     assert invariants.check(one.txn) == []
+
+
+@pytest.mark.parametrize(("uid", "mode"), [(0, 0o755), (7, 0o700)])
+def test_lost_files_avoid_a_lost_and_found_that_a_user_can_enter(uid: int, mode: int) -> None:
+    one = world()
+    one.do(e.MkDir(one.root, b"lost+found", mode, 0, e.Cred(uid, 0, (), False)))
+    parent, ino = one.resolve("d"), one.resolve("d/f")
+    directory.delete_entry(one.txn, parent, b"f", directory.find_existing(one.txn, parent, b"f").cookie)
+    for op in repairs(one):
+        assert one.serve(op).errno == 0
+    assert one.resolve(f"lost+found.1/#{ino}") == ino
+
+
+def test_lost_acls_and_quotas_are_reported_and_admit_nobody() -> None:
+    one = world()
+    ino = one.resolve("d")
+    one.serve(e.SetQuota(one.volume, e.QUOTA_DIRECTORY, ino, Limits(1 << 20)))
+    for name in acl.NAMES:
+        one.do(e.SetXattr(ino, name, to_bytes("u::rwx,u:7:---,g::r-x,m::r-x,o::r-x"), 0, ROOT))
+    one.txn.delete(keys.acl(reads.getattr(one.txn, ino).acl))
+    one.txn.delete(keys.tree(ino))
+    assert all(f"the {what} of directory {ino}" in str(plan(one.txn)) for what in ("default ACL", "quota"))
+    for op in repairs(one):
+        assert one.serve(op).errno == 0
+    assert reads.getattr(one.txn, ino).mode & 0o777 == 0o700

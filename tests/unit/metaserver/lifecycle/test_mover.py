@@ -122,6 +122,20 @@ def refuse_copies(s3: StrictS3, part: str) -> None:
 
 
 @pytest.mark.full
+async def test_a_copy_of_archived_data_can_be_read_and_a_clone_warns(
+    tmp_path: Path, s3: StrictS3, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with running(tmp_path, s3) as site:
+        await site.run()
+        await site.files.clone("d", "clone")
+        assert "clone/f is archived" in caplog.text
+        s3.bucket.set_class("STANDARD")  # as if a cache had the data
+        async with await site.files.open("d/f") as source, await site.files.open("copy", "wb") as copy:
+            await copy.copy_from(source)
+        assert len(classes(s3)) == 2 * len(DATA) // BLOCK
+
+
+@pytest.mark.full
 async def test_a_recall_continues_after_a_restart_and_the_next_pass_leaves_the_file(tmp_path: Path, s3: StrictS3) -> None:
     async with running(tmp_path, s3) as site:
         assert (await site.run()).moved_bytes == len(DATA)

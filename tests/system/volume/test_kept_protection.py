@@ -1,0 +1,281 @@
+"""Each place that removes, recreates, restores or copies a directory keeps its protection or says so, and admits no stranger.
+
+Each row of PLACES works on a new tree:
+
+    guarded/file         `guarded` has its own owner, group, ACLs, quota and policy
+    guarded/open/file    only `guarded` protects these
+    secret               a file with an ACL
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import fsspec
+import pytest
+
+import keelfs
+from keelfs.protos import admin_pb2
+from tests.kit.acl_text import ACCESS, DEFAULT, to_bytes
+from tests.kit.real.cluster import VOLUME, Cluster
+from tests.kit.real.gateways import Gateway, Keys, login, refused, upload_parts
+from tests.kit.real.kernel_caches import sync_file_system
+from tests.kit.real.user_commands import keelfs_as
+from tests.kit.real.users import ALICE, BOB, User, outcome, refusal_to
+from tests.kit.stores.object_servers import CREDENTIALS
+from tests.kit.stores.strict_s3 import StrictS3, place
+
+pytestmark = pytest.mark.full
+
+TEAM = 4300  # Alice is not in it
+STRANGERS = User(4900, 4900), User(4901, ALICE.gid)
+SHARED = to_bytes(f"u::rwx,u:{BOB.uid}:r-x,g::r-x,m::r-x,o::---")
+#: How the warnings name what `protection_of` shows.
+WORDS = {"mode": ("mode", "permissions"), "ACLs": ("ACL", "permissions")}
+_NUMBERS = itertools.count()
+
+
+class Site(NamedTuple):
+    cluster: Cluster
+    s3: Gateway
+    dav: Gateway
+    lake: str
+
+    def logs(self) -> set[str]:
+        return {line for gateway in (self.s3, self.dav) for line in gateway.process.log.read_text().splitlines()}
+
+
+@pytest.fixture(scope="module")
+def site(module_home: Path) -> Iterator[Site]:
+    with StrictS3().running() as lake, pytest.MonkeyPatch.context() as patch:
+        for name, value in CREDENTIALS.items():
+            patch.setenv(name, value)
+        with Cluster(module_home) as cluster:
+            cluster.start("--trash-days", 1)
+            (top := cluster.mount("mnt") / "top").mkdir()
+            os.chown(top, ALICE.uid, ALICE.gid)
+            keys = Keys(cluster)
+            keys.grant("root", "top")
+            keys.grant("alice", "top", "--as", f"{ALICE.uid}:{ALICE.gid}")
+            with Gateway(keys) as s3, Gateway(keys, "webdav") as dav:
+                yield Site(cluster, s3, dav, place(lake))
+
+
+@dataclass
+class Scene:
+    site: Site
+    who: str
+    top: Path
+    said: str = ""
+
+    def run(self, *words: object) -> None:
+        sync_file_system(self.top)
+        self.said += (self.site.cluster.keelfs(*words) if self.who == "root" else keelfs_as(ALICE, *words)).stderr
+
+    def s3(self, call: str, key: str, **more: Any) -> Any:
+        return getattr(self.site.s3.client(self.who), call)(Bucket=self.top.name, Key=key, **more)
+
+    def dav(self, method: str, path: str, to: str = "") -> int:
+        headers = login(self.who) | ({"Destination": f"http://gateway/{self.top.name}/{to}"} if to else {})
+        return self.site.dav.send(method, f"/{self.top.name}/{path}", headers, b"new" * (method == "PUT"))[0]
+
+    def url(self, path: str) -> str:
+        return f"{self.site.cluster.url}/top/{self.top.name}/{path}"
+
+    def fsspec(self, call: str, *arguments: object, **more: object) -> None:
+        files = fsspec.filesystem("keel", skip_instance_cache=True)
+        try:
+            getattr(files, call)(*[self.url(one) if isinstance(one, str) else one for one in arguments], **more)
+        finally:
+            files.disconnect()
+
+    def plant(self) -> None:
+        (self.top / "guarded/open").mkdir(parents=True)
+        for name in ("guarded/file", "guarded/open/file", "secret"):
+            (self.top / name).write_text("old")
+        for path in (self.top, *self.top.rglob("*")):
+            os.chown(path, ALICE.uid, ALICE.gid)
+        for path in (guarded := self.top / "guarded", self.top / "secret"):
+            os.chown(path, ALICE.uid, TEAM)
+            os.setxattr(path, ACCESS, SHARED)
+        os.setxattr(guarded, DEFAULT, SHARED)
+        guarded.chmod(0o2750)
+        sync_file_system(guarded)
+        with self.site.cluster.admin() as admin:
+            whose = admin_pb2.QuotaRequest(volume=VOLUME, number=guarded.stat().st_ino)
+            admin.set_quota(admin_pb2.SetQuotaRequest(whose=whose, bytes=1 << 30))
+            admin.set_policy(VOLUME, f"top/{self.top.name}/guarded".encode(), "exempt")
+
+
+def protection_of(path: Path) -> dict[str, object]:
+    def value(name: str) -> object:
+        return outcome(lambda: os.getxattr(path, name))
+
+    own = {"owner": path.stat().st_uid, "group": path.stat().st_gid, "mode": path.stat().st_mode}
+    return own | {"ACLs": (value(ACCESS), value(DEFAULT)), "quota": value("keel.quota"), "policy": value("system.keel.policy")}
+
+
+def s3_prune(scene: Scene, source: str, *more: str) -> None:
+    os.setxattr(scene.top / source, "user.s3", b"implicit")
+    shutil.rmtree(scene.top / source / "open")
+    for name in ("file", *more):
+        scene.s3("delete_object", f"{source}/{name}")
+    scene.s3("put_object", f"{source}/file", Body=b"new")
+
+
+def s3_delete_bucket(scene: Scene, source: str) -> None:
+    shutil.rmtree(scene.top / source / "open")
+    (scene.top / source / "file").unlink()
+    bucket = (scene.top / source).rename(f"{scene.top}-bucket")
+    with refused("AccessDenied"):
+        scene.site.s3.client(scene.who).delete_bucket(Bucket=bucket.name)
+    bucket.rename(scene.top / source)
+
+
+def s3_parts(scene: Scene, source: str) -> None:
+    client = scene.site.s3.client(scene.who)
+    client.complete_multipart_upload(**upload_parts(client, scene.top.name, source, b"new"))
+
+
+def s3_copy(scene: Scene, source: str) -> None:
+    slash = "/" * (scene.top / source).is_dir()
+    if slash:
+        scene.s3("put_object", source + slash)
+    scene.s3("copy_object", "copy" + slash, CopySource=f"{scene.top.name}/{source}{slash}")
+
+
+def s3_copy_part(scene: Scene, source: str) -> None:
+    upload = scene.s3("create_multipart_upload", "copy")["UploadId"]
+    part = scene.s3("upload_part_copy", "copy", UploadId=upload, PartNumber=1, CopySource=f"{scene.top.name}/{source}")
+    parts = [{"PartNumber": 1, "ETag": part["CopyPartResult"]["ETag"]}]
+    scene.s3("complete_multipart_upload", "copy", UploadId=upload, MultipartUpload={"Parts": parts})
+
+
+def dav_replace(scene: Scene, source: str) -> None:
+    assert scene.dav("MKCOL", "plain") == 201
+    assert [scene.dav(method, "plain", source) for method in ("COPY", "MOVE")] == [403, 403]
+
+
+def trash_restore(scene: Scene, source: str, *more: object) -> None:
+    shutil.rmtree(scene.top / "guarded")
+    scene.run("trash", "restore", scene.top, source, *more)
+
+
+def snapshot_restore(damage: Callable[[Path], object], *words: str) -> Callable[[Scene, str], None]:
+    def act(scene: Scene, source: str) -> None:
+        scene.run("snapshot", "create", scene.top, "then")
+        damage(scene.top / "guarded")
+        scene.run("snapshot", "restore", scene.top, "then", *[word.format(top=scene.top) for word in words])
+
+    return act
+
+
+def recreate(directory: Path) -> None:
+    shutil.rmtree(directory)
+    directory.mkdir()
+    os.chown(directory, ALICE.uid, ALICE.gid)
+
+
+def api_clone(scene: Scene, source: str) -> None:
+    with keelfs.Volume(scene.url("")) as volume:
+        volume.clone(source, "copy")
+
+
+def export_and_import(scene: Scene, source: str) -> None:
+    scene.run("export", scene.top / source, scene.site.lake)
+    assert "keep no owner" in scene.said
+    (scene.top / source).write_text("changed")
+    scene.run("import", scene.site.lake, scene.top, "--overwrite")
+    assert (scene.top / source).read_text() == "old"
+
+
+def dump_and_load(scene: Scene, source: str) -> None:
+    scene.run("volume", "dump", scene.top / source, dump := scene.site.cluster.home / scene.top.name)
+    scene.run("volume", "load", dump, scene.site.cluster.url_of(scene.top.name))
+    scene.run("volume", "attach", scene.top.name, scene.top / "copy")
+
+
+class Place(NamedTuple):
+    """`act` turns `source` into `result`. `loses`: all that root may lose. A plain user may lose more, unless `is_same`."""
+
+    act: Callable[[Scene, str], object]
+    source: str = "guarded"
+    result: str = ""
+    loses: str = ""
+    is_same: bool = False
+    users: tuple[str, ...] = ("root", "alice")
+
+
+def copies(name: str, act: Callable[[Scene, str], object], loses: str = "quota policy", **more: Any) -> dict[str, Place]:
+    return {
+        name: Place(act, "guarded", "copy", loses, **more),
+        f"{name}-out": Place(act, "guarded/open", "copy", "mode", **more),
+    }
+
+
+ROOT = ("root",)
+PLACES = {
+    "s3-prune": Place(s3_prune, is_same=True),
+    "s3-delete-directory": Place(lambda scene, source: s3_prune(scene, source, ""), is_same=True),
+    "s3-delete-bucket": Place(s3_delete_bucket, is_same=True),
+    "s3-overwrite": Place(lambda scene, source: scene.s3("put_object", source, Body=b"new"), "secret"),
+    "s3-multipart": Place(s3_parts, "secret"),
+    **copies("s3-copy", s3_copy),
+    "s3-copy-file": Place(s3_copy, "guarded/file", "copy", users=("alice",)),
+    "s3-copy-part": Place(s3_copy_part, "guarded/file", "copy", users=("alice",)),
+    "dav-overwrite": Place(lambda scene, source: scene.dav("PUT", source), "secret"),
+    "dav-replace": Place(dav_replace, is_same=True),
+    "dav-move": Place(lambda scene, source: scene.dav("MOVE", source, "moved"), result="moved", is_same=True),
+    **copies("dav-copy", lambda scene, source: scene.dav("COPY", source, "copy")),
+    "trash": Place(trash_restore, is_same=True),
+    "trash-parents": Place(lambda scene, _: trash_restore(scene, "guarded/open/file"), is_same=True),
+    "trash-out": Place(lambda scene, source: trash_restore(scene, source, "--to", scene.top), "guarded/open", "open", "mode"),
+    **copies("clone", lambda scene, source: scene.run("file", "clone", scene.top / source, scene.top / "copy")),
+    "snapshot": Place(snapshot_restore(shutil.rmtree), loses="quota policy"),
+    "snapshot-opened": Place(snapshot_restore(lambda directory: directory.chmod(0o755))),
+    "snapshot-recreated": Place(snapshot_restore(recreate), loses="quota policy"),
+    "snapshot-parents": Place(snapshot_restore(shutil.rmtree, "guarded/open/file"), loses="quota policy"),
+    "snapshot-into-open": Place(snapshot_restore(recreate, "guarded/open"), "guarded/open", loses="mode"),
+    "snapshot-out": Place(snapshot_restore(shutil.rmtree, "guarded/open", "--to={top}/copy"), "guarded/open", "copy", "mode"),
+    **copies("api-clone", api_clone, users=ROOT),
+    **copies("fsspec-copy", lambda scene, source: scene.fsspec("copy", source, "copy", recursive=True), users=ROOT),
+    **copies("fsspec-move", lambda scene, source: scene.fsspec("mv", source + "/", "copy", recursive=True), users=ROOT),
+    "fsspec-overwrite": Place(lambda scene, source: scene.fsspec("pipe_file", source, b"new"), "secret", users=ROOT),
+    "import": Place(export_and_import, "secret", users=ROOT),
+    **copies("dump", dump_and_load, loses="", users=ROOT),
+}
+
+
+@pytest.mark.parametrize(("name", "who"), [(name, who) for name, row in PLACES.items() for who in row.users])
+def test_protection_is_kept_or_its_loss_is_reported(site: Site, monkeypatch: pytest.MonkeyPatch, name: str, who: str) -> None:
+    row, scene, logged = PLACES[name], Scene(site, who, site.cluster.mountpoint / f"top/tree-{next(_NUMBERS)}"), list[str]()
+    monkeypatch.setattr("keelfs.api.protection._log.warning", logged.append)
+    scene.plant()
+    before, old_lines = protection_of(scene.top / row.source), site.logs()
+    row.act(scene, row.source)
+    after = protection_of(result := scene.top / (row.result or row.source))
+    said, lost = " ".join([scene.said, *logged, *site.logs() - old_lines]), {key for key in before if before[key] != after[key]}
+    if who == "root" or row.is_same:
+        assert lost == set(row.loses.split()), said
+    assert not [key for key in lost if not any(word in said for word in WORDS.get(key, (key,)))], said
+    for stranger in STRANGERS:
+        assert not refusal_to(stranger, lambda: os.listdir(scene.top))
+        assert refusal_to(stranger, lambda: os.open(result, os.O_RDONLY))
+        assert refusal_to(stranger, (result / "file").read_bytes)
+    if "guarded/" not in row.source:
+        assert not refusal_to(BOB, lambda: os.open(result, os.O_RDONLY))
+    if (result / "file").exists() and not name.startswith("s3"):
+        assert (result / "file").stat().st_mode & 0o777 == 0o644
+
+
+def test_a_junction_says_what_it_hides(site: Site) -> None:
+    (private := site.cluster.mountpoint / "private").mkdir(0o700)
+    site.cluster.keelfs("quota", "set", private, "--bytes", "1GiB")
+    site.cluster.keelfs("format", site.cluster.url_of("other"), "--store", site.cluster.store)
+    assert "(permissions, quota)" in site.cluster.keelfs("volume", "attach", "other", private).stderr
