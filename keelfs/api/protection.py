@@ -67,8 +67,8 @@ class Protector:
     async def origin(self, way: Sequence[Attr], target: Sequence[Attr], writer: Protector) -> Origin:
         """Describe the end of `way`, which `writer` copies into the directory at the end of `target`."""
         common = {attr.ino for attr in way[:-1]} & {attr.ino for attr in target} if writer._files is self._files else set()
-        left = [await self.permissions(attr) for attr in way[:-1] if attr.ino not in common]
-        entered = [await writer.permissions(attr) for attr in target if attr.ino not in common]
+        left = {await self.permissions(attr) for attr in way[:-1] if attr.ino not in common}
+        entered = {await writer.permissions(attr) for attr in target if attr.ino not in common}
         own = await self.permissions(way[-1])
         # An ordinary source takes on the group and the ACL of a team's directory, as it would with cp.
         passed_on = _passed_on(await writer.permissions(target[-1]))
@@ -77,7 +77,7 @@ class Protector:
         inherits |= not writer._files.client_at(target[-1].ino).meta.terms.read_write  # it cannot change attributes
         losses = await self.own_protection(way[-1]) if is_directory(way[-1]) else []
         settings = [loss for loss in losses if loss in protection.SETTINGS]
-        return Origin(own, protection.barriers_left(left, entered, writer._caller.uid), inherits, settings)
+        return Origin(own, protection.barriers_left(sorted(left), sorted(entered), writer._caller.uid), inherits, settings)
 
     async def copy_directory(self, origin: Origin, parent: Attr, name: bytes, umask: int) -> Attr:
         """Create an empty copy of a directory. Its owner can always fill it."""

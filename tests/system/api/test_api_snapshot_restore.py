@@ -41,7 +41,7 @@ def test_a_restore_in_place_changes_only_what_differs_and_can_be_undone(volume: 
     volume.write_text("data/kind", "a file")
     volume.create_snapshot("data", "v2")
     before, kept = state(volume, "data"), [volume.stat(path).st_ino for path in ("data", "data/same")]
-    assert volume.restore_snapshot("data", "v2") == (0, 0, "")
+    assert volume.restore_snapshot("data", "v2") == (0, 0, "", ())
 
     volume.write_text("data/changed", "today")
     volume.remove("data/kind")
@@ -59,6 +59,7 @@ def test_a_restore_in_place_changes_only_what_differs_and_can_be_undone(volume: 
     assert (done[:2], state(volume, "data"), state(volume, "outside")) == ((4, 3), before, outside)
     assert [volume.stat(path).st_ino for path in ("data", "data/same")] == kept
     assert volume.snapshots("data")[-1].period == "before-restore"  # so it expires
+    assert "may admit more users" in done.warnings[0]
     volume.restore_snapshot("data", done.undo)
     assert state(volume, "data") == today
 

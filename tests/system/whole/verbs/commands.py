@@ -7,12 +7,11 @@ import json
 import os
 import shutil
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 from tests.kit.acl_text import ACCESS, to_text
 from tests.kit.waiting import wait_for
-from tests.system.whole.model import AREAS, VOLUMES, Snapshot, area_of, is_file
+from tests.system.whole.model import AREAS, VOLUMES, Place, Snapshot, area_of, is_file
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, Skip, Step
 from tests.system.whole.tree import Tree, build, difference, differences, scan
@@ -39,7 +38,7 @@ def create_snapshot(step: Step) -> None:
     step.model.snapshots[name] = Snapshot(directory, step.model.tree(directory))
 
 
-def _accept_narrowing(step: Step, target: Path) -> None:
+def _accept_narrowing(step: Step, target: Place) -> None:
     """A copy that leaves a closed directory may lose permissions at its top. It must gain none, and its owner loses none."""
     real, model = step.top / target, step.model.top / target
     if model.is_symlink():
