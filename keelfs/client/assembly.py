@@ -336,6 +336,7 @@ async def _data_path(
             prefetch=config.prefetch,
             store=config.store,
             codec=codec,
+            has_archives=meta.settings.store_url.startswith(("s3:", "az:")),
         )
     except ValueError as error:
         raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=ExitCode.USAGE) from error

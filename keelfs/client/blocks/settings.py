@@ -37,6 +37,7 @@ class DataSettings:
     origins: Mapping[int, Origin] = field(default_factory=dict)  # where to find objects that came with a dump
     uuid: str = ""  # of the volume; recorded in every object written
     codec: Codec = field(default_factory=Codec, compare=False)
+    has_archives: bool = False  # the store has classes whose objects cannot be read
 
     def __post_init__(self) -> None:
         if self.block_bytes % SEGMENT_BYTES or not 0 < self.block_bytes <= CHUNK_BYTES or CHUNK_BYTES % self.block_bytes:

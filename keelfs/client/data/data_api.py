@@ -94,6 +94,10 @@ class FileData(Protocol):
     def seek(self, offset: int, whence: int) -> int | Awaitable[int]:
         """Find the next data or hole exactly: allocated but unwritten space is a hole, as on ext4. Raises FsError(ENXIO)."""
 
+    async def require_online(self, offset: int, length: int) -> None:
+        """Raise FsError if a sample of the range is archived. The servers do not know that after a restore, or if a rule of the
+        bucket has done it."""
+
     def relieve(self, offset: int) -> Awaitable[bool]:
         """Compact the chunk at `offset` after EFBIG, if it has too many extents. Returns whether to try again."""
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.blocks.memory import FileBudget
 from keelfs.client.blocks.settings import DataSettings
@@ -191,6 +192,10 @@ class StoredFile:
         if tail is not None and offset + size > min(tail, self._committed.size):
             return self._flush_and_read(offset, size)
         return (self._reader or self._new_reader()).read(offset, size)
+
+    async def require_online(self, offset: int, length: int) -> None:
+        if self._settings.has_archives and (length := min(length, self.size - offset)) > 0:
+            await result_of(self.read(offset + length // 2, 1))  # a byte in the middle starts no read-ahead
 
     def _new_reader(self) -> Reader:
         self._reader = Reader(self.ino, self._settings, self._transfers, self._committed, self._writer.dirty)

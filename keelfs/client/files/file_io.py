@@ -16,7 +16,6 @@ import os
 import stat
 from collections.abc import Awaitable, Sequence
 from functools import lru_cache
-from typing import Final
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
@@ -36,8 +35,6 @@ from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_F
 from keelfs.client.session.terms import Terms
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
-
-_STORES_WITH_ARCHIVES: Final = ("s3:", "az:")
 
 
 class FileIo:
@@ -439,7 +436,8 @@ class FileIo:
             count = await result_of(self.write(ino2, fh2, offset2, data, killing))
             await target.flush()
         else:
-            await self._require_online(source, offset, length)
+            if nlink_of(source.attr):  # parts of uploads and imports have no name, and are new
+                await source.data.require_online(offset, length)
             change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
             async with target.exclusive:
                 count = (await self._change_range(target, offset2, pb.Request(copy_range=change)))[1].count
@@ -447,13 +445,6 @@ class FileIo:
             self._times.note_unasked_if_due(ino)
         await self._cache.visible(ino2)
         return count
-
-    async def _require_online(self, source: OpenFile, offset: int, length: int) -> None:
-        """Read one byte of a range, to fail if it is archived. The servers do not know that after a restore, or if a rule of
-        the bucket has done it. A file without a name is new, and a byte in the middle starts no read-ahead."""
-        length = min(length, source.data.size - offset)
-        if length > 0 and nlink_of(source.attr) and self._meta.settings.store_url.startswith(_STORES_WITH_ARCHIVES):
-            await result_of(source.data.read(offset + length // 2, 1))
 
     async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
         """Change a range with `_change`. If the chunk at `offset` has too many extents, compact it and try again."""
