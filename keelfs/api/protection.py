@@ -69,11 +69,11 @@ class Protector:
         common = {attr.ino for attr in way[:-1]} & {attr.ino for attr in target} if writer._files is self._files else set()
         left = {await self.permissions(attr) for attr in way[:-1] if attr.ino not in common}
         entered = {await writer.permissions(attr) for attr in target if attr.ino not in common}
-        own = await self.permissions(way[-1])
+        own, parent = await self.permissions(way[-1]), await self.permissions(way[-2:][0])
         # An ordinary source takes on the group and the ACL of a team's directory, as it would with cp.
         passed_on = _passed_on(await writer.permissions(target[-1]))
-        is_ordinary = not own.access and not own.default and own.mode & 0o044 == 0o044
-        inherits = is_ordinary and passed_on not in ((None, b""), _passed_on(await self.permissions(way[-2:][0])))
+        is_ordinary = not (own.access or own.default or parent.default) and own.mode & 0o044 == 0o044
+        inherits = is_ordinary and passed_on not in ((None, b""), _passed_on(parent))
         inherits |= not writer._files.client_at(target[-1].ino).meta.terms.read_write  # it cannot change attributes
         losses = await self.own_protection(way[-1]) if is_directory(way[-1]) else []
         settings = [loss for loss in losses if loss in protection.SETTINGS]
