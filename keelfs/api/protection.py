@@ -37,7 +37,7 @@ class Origin(NamedTuple):
     own: Permissions
     barriers: list[Permissions]
     inherits: bool  # the copy starts with the permissions that its directory gives it, instead of `own`
-    settings: list[Loss]  # which no copy has
+    settings: Sequence[Loss]  # which no copy has
 
     def limits(self, with_own: bool) -> list[Permissions]:
         return [*self.barriers, self.own] if with_own else self.barriers
@@ -90,7 +90,7 @@ class Protector:
             self._files.names.mkdir(parent.ino, name, wanted.mode & 0o1777 if is_enough else 0o700, 0, caller)
         )
         await self._change(made, await self.permissions(made), wanted)
-        report(Losses().add(origin.own.lost_in(wanted, Loss.PERMISSIONS) + origin.settings, name))
+        report(Losses().add([*origin.own.lost_in(wanted, Loss.PERMISSIONS), *origin.settings], name))
         return made
 
     async def protect_file(self, ino: int, parent: Attr, name: bytes, old: Attr | None, origins: Sequence[Origin] = ()) -> None:

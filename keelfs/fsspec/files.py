@@ -56,7 +56,8 @@ class UnnamedFile:
         origins = self.origins
         if old is not None and place.attr is not None and old.ino != place.attr.ino:
             # A symbolic link is replaced. Its target only limits access, because whoever made the link chose it.
-            old, origins = None, (*origins, Origin(await Protector(paths).permissions(old), [], True, []))
+            origins += (Origin(await Protector(paths).permissions(old), [], True, []),)
+            old = None
         await Protector(paths).protect_file(self.file.ino, place.parent, os.fsencode(self.path), old, origins)
 
     def commit(self) -> None:
