@@ -9,7 +9,7 @@ import select
 import signal
 import subprocess
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Final
@@ -72,22 +72,26 @@ def require_own_lock(lock: Path) -> None:
     """Raise ClientError if the lock's holder has opened it under another name, as when `cp -al` has copied its directory."""
     if (pid := holder(lock)) is None or lock.stat().st_nlink == 1:
         return
-    for one in Path(f"/proc/{pid}/fd").glob("*"):
-        with contextlib.suppress(OSError):  # it was closed
-            if (opened := one.readlink()).name == lock.name and one.samefile(lock) and opened != lock.resolve():
+    with contextlib.suppress(OSError):  # it has ended, or cannot be inspected
+        for opened in _opened_as(pid, lock):
+            if opened != lock.resolve():
                 why = f"{lock} is a hard link to {opened}, which process {pid} has locked"
                 raise ClientError(f"nothing was stopped, because {why}; to stop that process, name its own directory")
 
 
+def _opened_as(pid: int, file: Path) -> Iterator[Path]:
+    """The paths under which a process has a file open. Raises OSError."""
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # it was closed
+            opened = descriptor.readlink()
+            if opened.name == file.name and descriptor.samefile(file):  # names first: stat can hang on a mount
+                yield opened
+
+
 def _may_have_open(pid: int, file: Path) -> bool:
     """Whether the process has the file open, is exiting, or cannot be inspected."""
-    descriptors = Path(f"/proc/{pid}/fd")
     try:
-        for one in descriptors.iterdir():
-            with contextlib.suppress(FileNotFoundError):  # it was closed
-                if one.readlink().name == file.name and one.samefile(file):  # names first: stat can hang on a mount
-                    return True
-        return not any(descriptors.iterdir())  # it is exiting
+        return any(_opened_as(pid, file)) or not any(Path(f"/proc/{pid}/fd").iterdir())
     except OSError as error:
         return isinstance(error, PermissionError)
 

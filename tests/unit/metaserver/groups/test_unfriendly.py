@@ -6,7 +6,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import ANY
+from unittest.mock import ANY, Mock
 
 import pytest
 
@@ -83,17 +83,23 @@ async def test_a_node_that_knows_no_members_yet_refers_nobody(tmp_path: Path) ->
         assert not referrals.other_home(joining, "elsewhere")
 
 
-def test_a_command_gets_past_a_node_that_refers_from_an_old_catalog(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first node of group 2 has not heard of the volume, and sends the command back."""
+@pytest.mark.parametrize("first_answer_s", [0, 3600])
+def test_a_command_gets_past_a_node_that_refers_from_an_old_catalog(
+    monkeypatch: pytest.MonkeyPatch, first_answer_s: int
+) -> None:
+    """The first node of group 2 has not heard of the volume, and sends the command back. A slow first answer, as during an
+    election, must not use up the time for trying the other nodes."""
+    clock = Mock(**{"monotonic.return_value": 0})
 
     def at(client: AdminClient, node: str, *arguments: Any, reads: bool) -> admin_pb2.Volume:
+        clock.monotonic.return_value = first_answer_s
         if node == "current:4":
             return admin_pb2.Volume(name="new")
         group, nodes = (1, ("behind:1",)) if node == "behind:4" else (2, ("behind:4", "current:4"))
         raise admin_client._Referred(group, nodes)  # noqa: SLF001
 
     monkeypatch.setattr(AdminClient, "_at", at)
-    monkeypatch.setattr(admin_client, "_AGAIN_S", 0)
+    monkeypatch.setattr(admin_client, "time", clock)
     with closing(AdminClient("behind:1", insecure=True)) as client:
         assert client.volume("new").name == "new"
 
