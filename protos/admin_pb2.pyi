@@ -2797,6 +2797,7 @@ class Backup(_message.Message):
     FILES_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     ENDS_TIMELINE_FIELD_NUMBER: _builtins.int
+    LACKS_COUNTS_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     uuid: _builtins.str
     group: _builtins.int
@@ -2808,6 +2809,8 @@ class Backup(_message.Message):
     bytes: _builtins.int
     ends_timeline: _builtins.bool
     """the last state before the cluster went back in time; it has no counts"""
+    lacks_counts: _builtins.bool
+    """its first description was lost"""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of the objects that the volume owns"""
@@ -2825,10 +2828,11 @@ class Backup(_message.Message):
         files: _builtins.int = ...,
         bytes: _builtins.int = ...,
         ends_timeline: _builtins.bool = ...,
+        lacks_counts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created_s", b"created_s", "ends_timeline", b"ends_timeline", "files", b"files", "group", b"group", "name", b"name", "prefixes", b"prefixes", "store", b"store", "uuid", b"uuid", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created_s", b"created_s", "ends_timeline", b"ends_timeline", "files", b"files", "group", b"group", "lacks_counts", b"lacks_counts", "name", b"name", "prefixes", b"prefixes", "store", b"store", "uuid", b"uuid", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

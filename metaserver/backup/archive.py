@@ -3,7 +3,6 @@
     _backups/clusters/ID                                    exists as long as the archive
     _backups/ID/timelines/GROUP/TIMELINE                    a timeline has begun. These are never deleted
     _backups/ID/writers/GROUP/TIMELINE                      names the leadership that has last begun or continued it
-    _backups/ID/complete/GROUP                              no data of the group's latest state has been deleted
     _backups/ID/ended/TIMELINE                              the cluster of this timeline no longer writes here, and why
     _backups/ID/bases/GROUP/TIMELINE/INDEX_NONCE            describes a base: a state image. Written after its parts
     _backups/ID/parts/GROUP/TIMELINE/INDEX_NONCE/NUMBER     the chunks of that image
@@ -28,12 +27,14 @@ import secrets
 import time
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from itertools import dropwhile, islice
+from datetime import datetime
+from itertools import dropwhile, islice, takewhile
 from typing import Final, NamedTuple, TypeVar
 
+from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError, Message
 
 from keelfs.base.errors import ClientError
@@ -61,7 +62,7 @@ _CLUSTER: Final = re.compile(rf"{FOLDER}/clusters/([0-9a-f]{{16}})")
 _TIMELINE: Final = r"\d{6}-[0-9a-f]{8}"
 _ANY: Final = re.compile(rf"{FOLDER}/([0-9a-f]{{16}})/.+")
 _BEGUN: Final = re.compile(rf"\d{{1,2}}/({_TIMELINE})", re.ASCII)
-_BASE: Final = re.compile(rf"(\d{{1,2}})/({_TIMELINE})/(\d{{20}})_([0-9a-f]{{8}})", re.ASCII)
+_BASE: Final = re.compile(rf"(\d{{1,2}})/({_TIMELINE})/(\d{{20}})_(\d{{20}}-[0-9a-f]{{8}})", re.ASCII)
 _SEGMENT: Final = re.compile(rf"\d{{1,2}}/({_TIMELINE})/(\d{{20}})_(\d{{20}})", re.ASCII)
 _ENTRY: Final = re.compile(".+")
 _LATEST: Final = re.compile(r"([0-9a-f]{1,64})/latest_(\d{1,2})_([0-9a-f]{8})", re.ASCII)
@@ -75,12 +76,17 @@ class ArchiveDamaged(ClientError):
 
 
 class Base(NamedTuple):
-    """The state of a Raft group at one index of a timeline. The nonce tells two uploads of it apart."""
+    """The state of a Raft group at one index of a timeline. The nonce tells two uploads of it apart. It begins with their
+    time of day, so that a base sorts behind the damaged one that it replaces."""
 
     group: int
     timeline: str
     at: int
     nonce: str
+
+    @property
+    def created_ns(self) -> int:
+        return int(self.nonce.partition("-")[0])
 
     @property
     def path(self) -> str:
@@ -133,9 +139,24 @@ class Earlier(NamedTuple):
         return f"{self.uuid}/{self.name}_{self.group}_{self.timeline}_{self.at}_{self.next_slice}"
 
 
+def description_from(entry: Latest | Earlier, other: admin_pb2.Backup) -> admin_pb2.Backup:
+    """Describe an entry by its name, and by another description of its volume."""
+    about = admin_pb2.Backup(
+        volume=other.volume, uuid=entry.uuid, group=entry.group, store=other.store, prefixes=other.prefixes
+    )
+    if isinstance(entry, Earlier):
+        about.name, about.created_s = entry.name, int(datetime.fromisoformat(entry.time).timestamp())
+        about.lacks_counts = True
+    return about
+
+
+def timeline_number(timeline: str) -> int:
+    return int(timeline[:6])
+
+
 def timeline_after(others: Iterable[str], cluster_id: str) -> str:
     """The name of a new timeline of the Raft cluster with this ID. It sorts behind the others."""
-    return f"{int(max(others, default='0')[:6]) + 1:06}-{_short(cluster_id)}"
+    return f"{timeline_number(max(others, default='0')) + 1:06}-{_short(cluster_id)}"
 
 
 def is_timeline_of(timeline: str, cluster_id: str) -> bool:
@@ -189,11 +210,8 @@ class Archive:
 
     def exists(self) -> bool:
         """Whether the store has this archive, with this recovery key."""
-        return self._has_note(self._record)
-
-    def _has_note(self, name: str) -> bool:
         try:
-            self._get(name, changelog_pb2.ArchiveNote)
+            self.require_intact(self._record)
         except ArchiveDamaged:
             return False
         return True
@@ -203,11 +221,7 @@ class Archive:
         nothing, if another cluster has replaced it."""
         own = [one for one in self.timelines(1)[-1:] if is_timeline_of(one, cluster_id)]
         for timeline in own:
-            try:
-                self._put(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote(text=why))
-            except ObjectStoreFull:
-                self._delete([info.key for info in self.store.list(f"{self._root}complete/")])
-                raise
+            self._put(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote(text=why))
         return bool(own)
 
     def ending(self) -> str:
@@ -223,17 +237,6 @@ class Archive:
             self._delete([info.key for info in self.store.list(self._root + folder)])
         self._delete([self._record])
 
-    def mark_complete(self, group: int) -> None:
-        """Promise that the cluster deletes no data of the group's latest state."""
-        self._put(f"{self._root}complete/{group}", changelog_pb2.ArchiveNote())
-
-    def unmark_complete(self, group: int) -> None:
-        """Withdraw that promise. This is a deletion, so it works in a store that refuses every write."""
-        self._delete([f"{self._root}complete/{group}"])
-
-    def is_marked_complete(self, group: int) -> bool:
-        return self._has_note(f"{self._root}complete/{group}")
-
     # --- timelines ---
 
     def timelines(self, group: int) -> list[str]:
@@ -248,8 +251,11 @@ class Archive:
     def add_timeline(self, group: int, cluster_id: str, about: changelog_pb2.ArchivedTimeline) -> str:
         """Begin a timeline of the Raft cluster with this ID. That replaces the clusters of all earlier ones."""
         timeline = timeline_after(self.timelines(group), cluster_id)
-        self._put(self._signed(f"timelines/{group}/{timeline}"), about)
+        self.put_timeline(group, timeline, about)
         return timeline
+
+    def put_timeline(self, group: int, timeline: str, about: changelog_pb2.ArchivedTimeline) -> None:
+        self._put(self._signed(f"timelines/{group}/{timeline}"), about)
 
     def set_writer(self, group: int, timeline: str, writer: str) -> None:
         self._put(f"{self._root}writers/{group}/{timeline}", changelog_pb2.ArchiveNote(text=writer))
@@ -272,7 +278,7 @@ class Archive:
 
     def add_base(self, group: int, timeline: str, at: int, about: changelog_pb2.ArchivedBase, chunks: Iterable[bytes]) -> Base:
         """Upload a state image. Sets the size and the number of parts in `about`. Also raises what `chunks` raises."""
-        base = Base(group, timeline, at, secrets.token_hex(4))
+        base = Base(group, timeline, at, f"{about.created_ns:020}-{secrets.token_hex(4)}")
         record, folder = self._signed(f"bases/{base.path}"), f"{self._root}parts/{base.path}"
         try:
             for part in _parts(chunks):
@@ -283,6 +289,15 @@ class Archive:
             self._delete([record, *[f"{folder}/{number}" for number in range(about.parts)]])
             raise
         return base
+
+    def parts(self, base: Base, damaged: Collection[ObjectInfo]) -> list[ObjectInfo]:
+        """List the parts of a base. Raises ArchiveDamaged if one is missing, has another size, or is among the `damaged`."""
+        about, folder = self.describe_base(base), f"{self._root}parts/{base.path}/"
+        names = {f"{folder}{number}" for number in range(about.parts)}
+        parts = [info for info in self.store.list(folder) if info.key in names and info not in damaged]
+        if len(parts) != about.parts or sum([info.size for info in parts]) != about.stored_bytes:
+            raise ArchiveDamaged(f"an object below {folder} in {self.store.url} is missing or damaged")
+        return parts
 
     def chunks(self, base: Base, about: changelog_pb2.ArchivedBase) -> Iterator[bytes]:
         """The chunks of a base's state image."""
@@ -306,11 +321,13 @@ class Archive:
 
     # --- the log ---
 
-    def segments(self, group: int, since: Base | None = None) -> list[ArchiveSegment]:
-        """The segments of a group: all, or those that end behind a base, including those of later timelines."""
+    def segments(self, group: int, since: Base | None = None, until: Earlier | None = None) -> list[ArchiveSegment]:
+        """The segments of a group: all, or those that end behind a base, including those of later timelines. The listing
+        ends with the first that begins behind the backup `until`."""
         after = f"{group}/{since.timeline}/{since.at:020}~" if since is not None else ""
         found = self._matching("log/", f"{group}/", _SEGMENT, after)
-        return [ArchiveSegment(one[1], int(one[3]), int(one[2]), info) for one, info in found]
+        segments = (ArchiveSegment(name[1], int(name[3]), int(name[2]), info) for name, info in found)
+        return list(takewhile(lambda segment: until is None or segment[:2] < (until.timeline, until.at), segments))
 
     def add_segment(self, base: Base, after: int, records: changelog_pb2.ArchivedSegment) -> int:
         """Upload the records behind the index `after`, on the timeline of `base`. Returns the size of the object."""
@@ -335,6 +352,21 @@ class Archive:
     def describe(self, entries: Iterable[Latest | Earlier]) -> Iterator[admin_pb2.Backup]:
         return self._get_all((self._signed(f"volumes/{one.path}") for one in entries), admin_pb2.Backup)
 
+    def intact_descriptions(self, entries: Sequence[Latest | Earlier]) -> dict[Latest | Earlier, admin_pb2.Backup]:
+        """Describe the entries, except those that are missing or damaged."""
+        try:
+            return dict(zip(entries, self.describe(entries), strict=True))
+        except ArchiveDamaged:
+            half = len(entries) // 2
+            return self.intact_descriptions(entries[:half]) | self.intact_descriptions(entries[half:]) if half else {}
+
+    def guess_description(self, entry: Latest | Earlier) -> admin_pb2.Backup:
+        """Make up for a damaged description, with the newest intact one of the volume. Without any, its uuid is its name."""
+        latest, earlier = self.volumes(entry.uuid)
+        others: list[Latest | Earlier] = [*latest, *reversed(earlier)]
+        intact = (about for other in others for about in self.intact_descriptions([other]).values())
+        return description_from(entry, next(intact, admin_pb2.Backup(volume=entry.uuid)))
+
     def add(self, entry: Latest | Earlier, about: admin_pb2.Backup) -> None:
         self._put(self._signed(f"volumes/{entry.path}"), about)
 
@@ -342,6 +374,10 @@ class Archive:
         self._delete([self._signed(f"volumes/{one.path}") for one in entries])
 
     # --- objects ---
+
+    def require_intact(self, key: str) -> None:
+        """Read an object of any kind. Raises ArchiveDamaged unless it is what the cluster wrote."""
+        self._get(key, Empty)
 
     def _matching(
         self, folder: str, start: str, pattern: re.Pattern[str], after: str = ""

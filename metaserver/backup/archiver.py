@@ -9,10 +9,10 @@ Rules
  - A cluster that finds a newer timeline than its own has been replaced, and writes nothing more.
  - A copy of a single server's directory has the same ID, and may continue the same timeline. So each leader names itself as
    the writer. One that later finds another name there begins a new timeline, which replaces the other server.
- - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is complete, and
-   the archive has a mark that says so.
- - If the archive's store and a volume's are both full, that would wait forever. The leader then removes the mark, and lets the
-   volume delete. It puts the mark back when the archive has caught up. Without the mark, a restore checks the data.
+ - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is complete.
+ - If the archive's store and a volume's are both full, that would wait forever. The leader then lets the volume delete. Every
+   restore checks the data, and so reports what that has cost.
+ - A further base is written only after the log has reached it. So it proves how far the log went.
  - Only threads wait for the store. No request of a client does.
 """
 
@@ -24,7 +24,7 @@ import enum
 import errno
 import math
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, TypeVar, TypeVarTuple
@@ -46,7 +46,6 @@ from keelfs.metaserver.backup.archive import (
     ArchiveDamaged,
     Base,
     Earlier,
-    Latest,
     chain,
     is_timeline_of,
 )
@@ -68,7 +67,7 @@ _log = get_logger(__name__)
 
 #: The shortest time between two uploads of the log, and between two attempts.
 INTERVAL_S: Final = 3.0
-#: The leader checks this often that the archive is still there, and still its own.
+#: The leader checks this often that the archive is still its own.
 CHECK_S: Final = 60.0
 #: What a store, the network, or this node's disk can cause.
 FAILURES: Final = (ClientError, OSError, MetaserverError, StoreError, CorruptState)
@@ -77,7 +76,7 @@ _SET_UP: Final = "`keelfs backup setup --store STORE`"
 
 
 class _Outdated(MetaserverError):
-    """The settings name another archive by now."""
+    """The leader writes another archive or timeline by now."""
 
 
 class _End(NamedTuple):
@@ -104,12 +103,36 @@ class Timeline:
     log_bytes: int
     end: Point
 
-    def require_own(self) -> None:
+    def require_own(self, *, may_be_lost: bool = False) -> None:
         """Raise an error if the timeline is gone, or is no longer the newest. Blocks."""
-        archive, base = self.archive, self.base
-        newest = max(archive.timelines(base.group), default="")
-        if newest != base.timeline or (base.nonce and base not in archive.bases(base.group)):
-            raise ArchiveDamaged(f"somebody else has changed the backups in {archive.store.url}")
+        newest = max(self.archive.timelines(self.base.group), default="")
+        if newest > self.base.timeline or (newest < self.base.timeline and not may_be_lost):
+            raise ArchiveDamaged(f"somebody else has changed the backups in {self.archive.store.url}")
+
+
+class _WaitingStores:
+    """The stores in which deletions wait for the archive, until it has caught up. `released`: for each full one, the index and
+    the steady time up to which they wait no longer."""
+
+    def __init__(self) -> None:
+        self.urls: Final[set[str]] = set()
+        self.released: Final[dict[str, tuple[int, int]]] = {}
+        self._tested_s: dict[str, float] = {}
+        self._full: set[str] = set()  # at their last test
+
+    async def find_full(self, archive_url: str, now_s: float) -> set[str]:
+        """Find the full ones, given that the archive's store is full. Another bucket may share a disk or a quota with it. One
+        that has room keeps its data, because deleting it would only damage the latest state."""
+        others = self.urls - {archive_url}
+        tested_s, url = min([(self._tested_s.get(url, -math.inf), url) for url in others], default=(now_s, ""))
+        if now_s - tested_s > CHECK_S:  # only one, because each test delays the next attempt
+            self._tested_s[url] = now_s
+            self._full.discard(url)
+            with contextlib.suppress(*FAILURES):
+                async with asyncio.timeout(CHECK_S):
+                    if await in_thread(_is_full, url):
+                        self._full.add(url)
+        return {archive_url, *self._full} & self.urls
 
 
 class Archiver:
@@ -134,11 +157,7 @@ class Archiver:
         self._named_in = ("", "")  # the archive and the timeline in which it has named itself as the writer
         self._wants_base = self._wants_pruning = False
         self._log_error = self._base_error = ""
-        self._is_marked = False  # this leadership has marked the latest state as complete
-        self._waiting_stores: set[str] = set()  # the URLs of the stores in which deletions wait for the archive
-        self._tested_s: dict[str, float] = {}  # when such a store was last tested
-        self._found_full: set[str] = set()  # those that were full then
-        self._released: dict[str, tuple[int, int]] = {}  # by URL: the index and steady time up to which deletions do not wait
+        self._waiting = _WaitingStores()
         self.timeline: Timeline | None = None
         self.stalled: Timeline | None = None
         self.unlisted: Final[set[Earlier]] = set()  # backups that are about to be listed, and need their bases
@@ -178,8 +197,8 @@ class Archiver:
         """Like `needed_ns`, for the slices in the store at this URL. Asks for their release if that store is full."""
         if (needed_ns := self.needed_ns()) is None:
             return None
-        self._waiting_stores.add(store)
-        index, released_ns = self._released.get(store, (-1, -1))
+        self._waiting.urls.add(store)
+        index, released_ns = self._waiting.released.get(store, (-1, -1))
         return None if index >= self._needed else max(needed_ns, released_ns)
 
     async def wait_until_deletable(self, store: str, limit_s: float) -> None:
@@ -189,7 +208,7 @@ class Archiver:
             if self.deletable_ns(store) is not None:
                 await self.flush(limit_s)
         except FsError:
-            if store not in self._released or self._released[store][0] < wanted:
+            if store not in self._waiting.released or self._waiting.released[store][0] < wanted:
                 raise
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
@@ -223,6 +242,25 @@ class Archiver:
         """Write a new base, which makes the latest state independent of whatever is damaged in the store."""
         self._wants_base = True
         self._news.tell()
+
+    async def replace_base(self, limit_s: float) -> None:
+        """Ask for a new base, and wait until it is written or `limit_s` has passed."""
+        self.want_base()
+        await self._news.until(lambda: not self._wants_base, limit_s)
+
+    async def replace_records(self, timeline: Timeline) -> bool:
+        """Write the records of the archive and the timeline again if the store has lost them. Returns whether it had. Raises
+        one of FAILURES, also if this cluster was replaced."""
+        archive, base = timeline.archive, timeline.base
+        await in_thread(partial(timeline.require_own, may_be_lost=True))
+        is_listed = base.timeline in await in_thread(archive.timelines, base.group)
+        if (is_listed and await in_thread(archive.exists)) or self.timeline is not timeline:
+            return False
+        if not is_listed:  # when it began is lost, so the record has no time
+            about = changelog_pb2.ArchivedTimeline(epoch=succession.epoch(self._txn))
+            await in_thread(archive.put_timeline, base.group, base.timeline, about)
+        await in_thread(archive.create)
+        return True
 
     async def flush(self, limit_s: float | None = None) -> Timeline:
         """Wait until the archive has all changes so far. Raises FsError if it fails or takes longer than `limit_s`."""
@@ -268,7 +306,7 @@ class Archiver:
         while self.is_on and backups.settings(self._txn) == settings and not self._is_before_damage(timeline.base):
             self._settings, self.timeline, began_s = settings, timeline, self._clock()
             if began_s - checked_s >= CHECK_S:
-                await in_thread(timeline.require_own)
+                await in_thread(partial(timeline.require_own, may_be_lost=True))  # an audit repairs that
                 if await self._has_other_writer(timeline.archive, timeline.base):
                     _log.warning("another server writes these backups; if it runs on a copy of this data directory, stop it")
                     return
@@ -318,8 +356,7 @@ class Archiver:
             timeline.log_bytes += max(stored, retention.SEGMENT_BYTES_MIN)
             timeline.end = end
         if self.timeline is timeline:
-            await self._mark_complete(timeline)
-        if self.timeline is timeline:
+            self.stalled, self._waiting = None, _WaitingStores()
             # Later entries may have the same time as the last one here.
             self._archived, self._archived_ns, self._behind_since_s = max(wanted, timeline.end.index), wanted_ns - 1, began_s
             self._log_error = ""
@@ -399,7 +436,7 @@ class Archiver:
 
     async def _begin_timeline(self, archive: Archive, changelog: Changelog, name: str) -> Timeline:
         """Write the first base of a new timeline. The log follows meanwhile, because the changelog does not wait for it."""
-        with self._writing_base(archive, name) as (start, writing):
+        async with self._writing_base(archive, name) as (start, writing):
             timeline = Timeline(archive, Base(self._resources.config.group, name, start.index, ""), 0, 0, start)
             while not (await asyncio.wait([writing], timeout=INTERVAL_S))[0]:
                 with contextlib.suppress(ObjectStoreError):  # it is repeated, and a large base must not start over for that
@@ -410,44 +447,15 @@ class Archiver:
 
     def _leave(self) -> None:
         self.timeline, self._archived, self._archived_ns = None, -1, -1
-        self._is_marked = False
-
-    # --- a full store ---
 
     async def _stall(self, timeline: Timeline, settings: BackupSettings) -> None:
         """Release the deletions that wait in full stores, after the archive's store has refused a write."""
-        full = await self._full_stores(settings)
-        if full or self._released:  # each time, because a deposed leader's mark may arrive late
-            self._is_marked = False
-            await in_thread(timeline.archive.unmark_complete, timeline.base.group)
+        full = await self._waiting.find_full(settings.store, self._clock())
         if backups.settings(self._txn) != settings:
             raise _Outdated
-        self._released |= dict.fromkeys(full, (self._txn.index_applied, machine.last_time(self._txn) - 1))
+        self._waiting.released.update(dict.fromkeys(full, (self._txn.index_applied, machine.last_time(self._txn) - 1)))
         if self.stalled is None or self.stalled.base != timeline.base:
             self.stalled = timeline
-
-    async def _full_stores(self, settings: BackupSettings) -> set[str]:
-        """Find the full stores among those in which deletions wait. Another bucket may share a disk or a quota with the
-        archive's. One that has room keeps its data, because deleting it would only damage the latest state."""
-        others, now_s = self._waiting_stores - {settings.store}, self._clock()
-        tested_s, url = min([(self._tested_s.get(url, -math.inf), url) for url in others], default=(now_s, ""))
-        if now_s - tested_s > CHECK_S:  # only one, because each test delays the next attempt
-            self._tested_s[url] = now_s
-            self._found_full.discard(url)
-            with contextlib.suppress(*FAILURES):
-                async with asyncio.timeout(CHECK_S):
-                    if await in_thread(_is_full, url):
-                        self._found_full.add(url)
-        return {settings.store, *self._found_full} & self._waiting_stores
-
-    async def _mark_complete(self, timeline: Timeline) -> None:
-        """Mark the latest state as complete. The archive must have all deletions that were released."""
-        self.stalled, self._released, self._tested_s = None, {}, {}
-        self._waiting_stores, self._found_full = set(), set()
-        if not self._is_marked:
-            with contextlib.suppress(ObjectStoreError):  # the next upload repeats it
-                await in_thread(timeline.archive.mark_complete, timeline.base.group)
-                self._is_marked = self.timeline is timeline
 
     # --- bases ---
 
@@ -461,13 +469,16 @@ class Archiver:
             assert timeline is not None
             try:
                 if self._is_base_due():
-                    covered = timeline.log_bytes
-                    with self._writing_base(timeline.archive, timeline.base.timeline) as (_, writing):
+                    async with self._writing_base(timeline.archive, timeline.base.timeline, timeline) as (_, writing):
+                        covered = timeline.log_bytes
                         timeline.base, timeline.base_bytes = await writing
                     timeline.log_bytes -= covered
                     self._wants_base, self._wants_pruning = False, True
+                    self._news.tell()
                 await in_thread(prune, timeline, list(self.unlisted))
                 self._wants_pruning, self._base_error = False, ""
+            except (FsError, _Outdated):  # `run` reports why the log has not reached the base
+                await asyncio.sleep(INTERVAL_S)
             except FAILURES as error:
                 self._base_error = f"the bases cannot be renewed: {error}" if self.timeline is timeline else ""
                 _log.warning("the bases of the backups cannot be renewed; retrying", why=str(error))
@@ -478,9 +489,12 @@ class Archiver:
         now = self.timeline
         return now is not None and (self._wants_base or retention.is_base_due(now.base_bytes, now.log_bytes))
 
-    @contextlib.contextmanager
-    def _writing_base(self, archive: Archive, timeline: str) -> Iterator[tuple[Point, asyncio.Future[tuple[Base, int]]]]:
-        """Upload the present state. Gives its last record, and a future of the base and its size. Leaving ends the upload."""
+    @contextlib.asynccontextmanager
+    async def _writing_base(
+        self, archive: Archive, timeline: str, continued: Timeline | None = None
+    ) -> AsyncIterator[tuple[Point, asyncio.Future[tuple[Base, int]]]]:
+        """Upload the present state, after the log of `continued` has reached it. Gives its last record, and a future of the
+        base and its size. Leaving ends the upload. Raises FsError, like `flush`."""
         resources = self._resources
         self._require_current(archive)
         at = Point(resources.last_record(), self._txn.digest)  # later entries are the log's own, and change nothing
@@ -500,6 +514,10 @@ class Archiver:
             return base, about.stored_bytes
 
         with contextlib.closing(self._txn.view()) as view:
+            if continued is not None:
+                self.want_all()
+                if await self.flush() is not continued:
+                    raise _Outdated
             writing = in_daemon_thread(partial(_guarded, write))
             try:
                 yield at, writing
@@ -629,22 +647,11 @@ def _list_end(archive: Archive, end: _End) -> None:
     done = {one.uuid for one in earlier if (one.group, one.timeline, one.at) == (group, timeline, at)}
     last_numbers, time = {one.uuid: one.number for one in earlier}, retention.time_in_name(end.time_s)
     for one in [one for one in own if one.uuid not in done]:
-        about = _description(archive, one, earlier)
+        about = archive.intact_descriptions([one]).get(one) or archive.guess_description(one)
         entry = Earlier(one.uuid, time, last_numbers.get(one.uuid, 0) + 1, group, timeline, at, end.next_slice)
         about.MergeFrom(admin_pb2.Backup(group=group, name=entry.name, created_s=int(end.time_s), ends_timeline=True))
         archive.add(entry, about)
     archive.remove(own)  # the new timeline lists those that it has
-
-
-def _description(archive: Archive, latest: Latest, earlier: list[Earlier]) -> admin_pb2.Backup:
-    """The newest intact description of a volume. If all are damaged, its uuid serves as its name."""
-    with contextlib.suppress(ArchiveDamaged):
-        return next(archive.describe([latest]))
-    for one in reversed(earlier):
-        if one.uuid == latest.uuid:
-            with contextlib.suppress(ArchiveDamaged):
-                return next(archive.describe([one]))
-    return admin_pb2.Backup(volume=latest.uuid, uuid=latest.uuid)
 
 
 def prune(timeline: Timeline, unlisted: list[Earlier]) -> None:
@@ -652,6 +659,7 @@ def prune(timeline: Timeline, unlisted: list[Earlier]) -> None:
     archive, current = timeline.archive, timeline.base
     timeline.require_own()
     _, earlier = archive.volumes()
-    if bases := archive.bases(current.group):
+    bases = archive.bases(current.group)
+    if current in bases or (bases and not current.nonce):  # if the store has lost it, a restore needs the older ones
         newest = current if current.nonce else bases[-1]
         archive.remove_bases(current.group, retention.needed_bases(bases, newest, [*earlier, *unlisted]))

@@ -38,7 +38,7 @@ from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.space import budgets, quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
-from keelfs.metaserver.backup.archive import Archive, Earlier, Latest
+from keelfs.metaserver.backup.archive import Archive, Earlier, Latest, description_from
 from keelfs.metaserver.backup.archiver import FAILURES, INTERVAL_S, Archiver, Timeline, in_thread, prune
 from keelfs.metaserver.backup.retention import Kept
 from keelfs.metaserver.errors import require_success
@@ -114,6 +114,7 @@ class VolumeBackups:
         self._unlisted: dict[int, list[_Unlisted]] = {}  # by volume
         self._snapshot_index = 0  # of the entry that has created the last backup's snapshot
         self._being_destroyed: set[int] = set()
+        self._unaudited: list[int] = []  # the volumes whose entries are checked next
         self.errors: dict[int, str] = {}
 
     @property
@@ -174,6 +175,27 @@ class VolumeBackups:
         if (listed := self._listed.get(plan_of(volume).uuid)) is not None:
             return next(filter(None, (snapshot_of(self._txn, volume, one.name) for one in reversed(listed.earlier))), None)
         return next(self._snapshots(volume), None)
+
+    def listed(self) -> list[Earlier]:
+        """The earlier backups of this group's volumes."""
+        return [backup for listed in self._listed.values() for backup in listed.earlier]
+
+    def is_listed(self, backup: Earlier) -> bool:
+        return backup.uuid in self._listed and backup in self._listed[backup.uuid].earlier
+
+    async def replace_entries(self, count: int | None) -> None:
+        """Write the entries again that the store has lost, for the next `count` volumes or for all. Otherwise no command would
+        find these backups, and the next leader would delete their snapshots. Raises FsError, CorruptState."""
+        if count is None or not self._unaudited:
+            self._unaudited = [volume.id async for volume in paced(self._own_volumes())]
+        for number in self._unaudited[:count]:
+            async with self._listing() as timeline:
+                if self._is_own(number) and await self._read_if_own(timeline, volume := reads.volume(self._txn, number)):
+                    about = self._about(volume)
+                    latest, earlier = self._listed[about.uuid]
+                    with_data = [backup for backup in earlier if snapshot_of(self._txn, volume, backup.name)]
+                    await in_thread(_replace_entries, timeline.archive, _Listed(latest, with_data), about)
+        del self._unaudited[:count]
 
     async def back_up(self, volume: Volume) -> admin_pb2.Backup:
         """Make an earlier backup now. Raises FsError, ReplicationError, CorruptState."""
@@ -352,8 +374,8 @@ class VolumeBackups:
         self, timeline: Timeline, uuid: str, added: dict[_Entry, admin_pb2.Backup], removed: list[_Entry]
     ) -> None:
         """Change what the archive lists of a volume. After a failure that is unknown, until it is read again."""
-        archive, before = timeline.archive, self._listed.pop(uuid)
         await in_thread(timeline.require_own)  # a cluster that was replaced a moment ago must leave its successor's list alone
+        archive, before = timeline.archive, self._listed.pop(uuid)
         for entry, about in added.items():
             await in_thread(archive.add, entry, about)
         await in_thread(archive.remove, removed)
@@ -455,6 +477,13 @@ class VolumeBackups:
         if (one := snapshot_of(self._txn, volume, backup)) is not None:
             require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT)))
         return one is not None
+
+
+def _replace_entries(archive: Archive, wanted: _Listed, about: admin_pb2.Backup) -> None:
+    if (latest := Latest.of(about)) in wanted.latest and not archive.intact_descriptions([latest]):
+        archive.add(latest, about)
+    for backup in set(wanted.earlier) - set(archive.volumes(about.uuid)[1]):
+        archive.add(backup, description_from(backup, about))
 
 
 def _snapshot_name(backup: str) -> bytes:

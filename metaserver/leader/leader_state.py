@@ -23,6 +23,7 @@ from keelfs.core.entry import Item
 from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.background.schedules import Overdue
 from keelfs.metaserver.backup.archiver import Archiver
+from keelfs.metaserver.backup.audit import Audits
 from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.leader.background_work import BackgroundWork
@@ -71,6 +72,7 @@ class LeaderState(ElectedState, WriteConditions):
         self._serve_as(self._leader_role())
         self.downlinks: Final = Downlinks(resources, self.stream_handler, tables, self.leases, self.barrier)
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
+        self.audits: Final = Audits(self.archiver, self.volume_backups)
         self.rehearsals: Final = Rehearsals(resources, self.archiver)
         self.held_deletions: Final = HeldDeletions(resources, self.followed_by, self.archiver, self.volume_backups)
         self.setting_backups: Final = asyncio.Lock()
@@ -167,6 +169,7 @@ class LeaderState(ElectedState, WriteConditions):
         self.moving.start()
         tasks.start("backup of the log", self.archiver.run)
         tasks.start("bases of backups", self.archiver.renew_bases)
+        tasks.start("audits of backups", self.audits.run)
         tasks.start("earlier backups", self.volume_backups.run)
         tasks.start("rehearsals", self.rehearsals.run)
         tasks.start("held deletions", self.held_deletions.run)

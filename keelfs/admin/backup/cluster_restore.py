@@ -5,7 +5,8 @@
     3. Refuse if the backups have grown meanwhile, or a volume's store names an owner that answers.
     4. Log what makes each state a new cluster's: skip the numbers that the old one may have used, and follow a store that has
        another address. The server applies these entries at its first start, so its changelog continues the archive's.
-    5. Record the new cluster as the owner of the archive, and of each volume's objects.
+    5. Check that the stores have the data of all files.
+    6. Record the new cluster as the owner of the archive, and of each volume's objects.
 
 A file marks the directory until the end, and no server starts on it. After an interruption, the same command starts over.
 """
@@ -26,10 +27,11 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.admin.backup.rehearsal import run_fsck
-from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, LogEndsEarly, RecoveryTarget
+from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, LogEndsEarly
 from keelfs.admin.backup.source import OpenedArchive, last_writer, why_outdated
 from keelfs.admin.backup.volume_restore import moved_store
 from keelfs.admin.fsck.findings import Findings
+from keelfs.admin.fsck.run import FsckOptions
 from keelfs.admin.node import group_directory, node_directory
 from keelfs.admin.node.node_directory import explained
 from keelfs.admin.node.node_settings import NodeSettings
@@ -43,9 +45,11 @@ from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers, reads
 from keelfs.core.cluster import backups, catalog, forks, succession
 from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
 from keelfs.metaserver import copy_guard
 from keelfs.metaserver.backup.archiver import keep_end
+from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.writes import Writes
@@ -156,8 +160,7 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
             if group == FIRST and not wanted.group:
                 changes += _register_groups(wanted, replay, further)
             asyncio.run(_log(directories[group], replay, changes, done))
-            if not archive.is_marked_complete(group):
-                done.problems += _missing_data(replay, progress)
+            done.problems += _missing_data(replay, data[group], progress)
         for group, replay in replays.items():
             about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
             archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
@@ -169,7 +172,6 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
         done.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
     if wanted.until_ns:
         done.remarks += [
-            "the trash, and files and snapshots that were deleted later, may lack their data; `keelfs fsck URL` lists them",
             "tokens and grants that were revoked after that time are valid again; see `keelfs grant list`",
         ]
     for group in sorted(directories, reverse=True):  # the server starts on the first group's directory
@@ -181,11 +183,12 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
     return done
 
 
-def _missing_data(replay: ArchiveReplay, progress: Progress) -> list[str]:
-    """Check the objects of a state whose cluster may have deleted some, and return the problems."""
+def _missing_data(replay: ArchiveReplay, data: Sequence[_Data], progress: Progress) -> list[str]:
+    """Check that the objects of the restored volumes exist, and return the problems."""
+    reachable = frozenset(place.volume.id for place in data if not place.trouble)  # the others are reported anyway
     try:
-        findings = run_fsck(replay.store, None, progress)
-    except ClientError as error:
+        findings = run_fsck(replay.store, None, progress, FsckOptions(only_objects_of=reachable))
+    except (ClientError, OSError, CorruptState) as error:  # the check must not prevent the restore
         findings = Findings(trouble=[str(error)])
     problems = [
         f"files may lack their data, and the check has failed: {why}; run `keelfs fsck`" for why in findings.trouble[:1]
@@ -193,7 +196,7 @@ def _missing_data(replay: ArchiveReplay, progress: Progress) -> list[str]:
     if findings.counts:
         examples = sorted({path for finding in findings.found for path in finding.paths or [finding.text]})[:_NAMED_MAX]
         problems.append(
-            "data is missing, as after deletions from a store that was too full for the backups. These files give EIO: "
+            "the store lacks data, which was deleted after the restored state, or was lost. These files give EIO: "
             f"{', '.join(examples)}. `keelfs fsck URL` lists them all; remove them, or take them from an earlier backup"
         )
     return problems

@@ -14,13 +14,13 @@ import contextlib
 import tempfile
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced, RecoveryTarget, bases_for
-from keelfs.admin.backup.source import why_outdated
+from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced
+from keelfs.admin.backup.source import described, why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.source import LiveCluster, MetadataView
@@ -33,8 +33,9 @@ from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.entry import Repair
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.backup import retention
-from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, chain
+from keelfs.metaserver.backup import inventory
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Latest
+from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.metaserver.store import marks
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.objects import policies
@@ -86,15 +87,14 @@ def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progr
         ArchiveReplay(archive, target, Path(directory), progress) as replay,
     ):
         try:
-            bases = bases_for(archive, target)  # first, so that they are older than all marks
+            listing = inventory.read_listing(archive, target)  # first, so that its bases are older than all marks
             comparison = _Comparison(replay.store, _marks(live) if live is not None else [])
-            replay.install(bases[:1])
-            replayed = bases[0]
+            replayed = replay.install(replace(listing, bases=listing.bases[-1:]))  # an older one would hide its damage
             comparison.look()
             try:
                 replay.advance(comparison.look)
             except ArchiveDamaged:
-                reach[bases[0]] = replay.intact_at
+                reach[replayed] = replay.intact_at
                 raise
         except BaseReplaced:
             raise
@@ -116,7 +116,7 @@ def _rehearse_once(archive: Archive, group: int, live: AdminClient | None, progr
         reach |= _replay_earlier(archive, group, replayed, progress)
     if live is None and group == FIRST and (why := why_outdated(archive)):
         found.warnings.append(why)
-    _check_earlier(archive, reach, found)
+    _check_listed(archive, reach, found)
     return found
 
 
@@ -171,14 +171,14 @@ class _Restored:
         raise ClientError("a backup cannot be repaired")
 
 
-def run_fsck(store: LayeredStore, live: AdminClient | None, progress: Progress) -> Findings:
+def run_fsck(store: LayeredStore, live: AdminClient | None, progress: Progress, options: fsck.FsckOptions) -> Findings:
     """Run fsck on a restored state and its objects. Raises ClientError."""
-    return fsck.run(_Restored(store, live), fsck.FsckOptions(), progress, lambda _: None)
+    return fsck.run(_Restored(store, live), options, progress, lambda _: None)
 
 
 def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progress, found: Rehearsed) -> None:
     """Check a restored state and its objects. Raises ClientError."""
-    findings = run_fsck(store, live, progress)
+    findings = run_fsck(store, live, progress, fsck.FsckOptions())
     found.volumes, found.inodes, found.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
     found.warnings += findings.trouble[:_NAMED_MAX]
     _check_policies(store, found)
@@ -216,13 +216,10 @@ def _has_passed_before(txn: ReadTxn) -> bool:
 
 def _replay_earlier(archive: Archive, group: int, replayed: Base | None, progress: Progress) -> dict[Base, int]:
     """Rebuild the last earlier backup of each base but `replayed`. Returns the last intact index for each base that fails."""
-    listed, bases = archive.volumes()[1], archive.bases(group)
-    lasts: dict[Base, Earlier] = {}
-    for one in sorted(listed, key=lambda one: one.at):
-        if (base := retention.base_for(bases, one)) is not None and base != replayed:
-            lasts[base] = one
-    reach = {}
-    for base, last in lasts.items():
+    listed, reach = archive.volumes()[1], {}
+    for base, (*_, last) in inventory.by_base(archive.bases(group), listed).items():
+        if base is None or base == replayed:
+            continue
         with (
             tempfile.TemporaryDirectory(prefix="keelfs-verify-") as directory,
             ArchiveReplay(archive, RecoveryTarget(group, last), Path(directory), progress) as replay,
@@ -234,17 +231,16 @@ def _replay_earlier(archive: Archive, group: int, replayed: Base | None, progres
     return reach
 
 
-def _check_earlier(archive: Archive, reach: dict[Base, int], found: Rehearsed) -> None:
-    """Report the backups to which no base and log lead. `reach`: the last intact index of a base whose replay has failed."""
-    listed = [one for one in archive.volumes()[1] if one.group == found.group]
-    bases, segments = archive.bases(found.group), archive.segments(found.group)
-    ends = {one: chain(one.at, [it for it in segments if it.timeline == one.timeline])[-1:] for one in bases}
-    broken = []
-    for one in listed:
-        base = retention.base_for(bases, one)
-        if base is None or reach.get(base, max([base.at, *[last.last for last in ends[base]]])) < one.at:
-            broken.append(one)
-    found.earlier_backups = len(listed)
-    if broken := [one for one in broken if one in archive.volumes(one.uuid)[1]]:  # the others have expired meanwhile
-        names = ", ".join(f"{one.name} of volume {one.uuid}" for one in broken[:_NAMED_MAX])
-        found.errors.append(f"the store lacks the metadata of {len(broken)} earlier backups; delete them: {names}")
+def _check_listed(archive: Archive, reach: dict[Base, int], found: Rehearsed) -> None:
+    """Report damaged descriptions, and the backups to which no base and log lead. `reach`: the last intact index of a base
+    whose replay has failed."""
+    latest, earlier = archive.volumes()
+    earlier = [backup for backup in earlier if backup.group == found.group]
+    entries: list[Latest | Earlier] = [*earlier, *[entry for entry in latest if entry.group == found.group]]
+    found.warnings += [backup.warning for backup in described(archive, entries) if backup.is_damaged][:_NAMED_MAX]
+    broken = set(inventory.unusable(archive, earlier))
+    for base, sharing in inventory.by_base(archive.bases(found.group), earlier).items():
+        broken.update(backup for backup in sharing if base in reach and reach[base] < backup.at)
+    found.earlier_backups = len(earlier)
+    if broken and (broken := broken.intersection(archive.volumes()[1])):  # the others have expired meanwhile
+        found.errors.append(inventory.unusable_text(broken))

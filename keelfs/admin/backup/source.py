@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
@@ -14,7 +13,9 @@ from keelfs.base.console import command, counted, say, second_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import SCHEME
+from keelfs.metaserver.backup import inventory
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Earlier, Latest, archives_in, chain
+from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.objects.key_source import KeyUnusable
 from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import open_store
@@ -42,6 +43,12 @@ class Backup(NamedTuple):
     @property
     def name(self) -> str:
         return self.about.name or LATEST
+
+    @property
+    def warning(self) -> str:
+        """What to tell the user if it `is_damaged`."""
+        advice = f"you can still restore it with --volume {self.about.volume}"
+        return f"the description of backup {self.name} of volume {self.about.volume} is damaged; {advice}"
 
     def is_of(self, volume: str) -> bool:
         """Whether its volume has this name or uuid."""
@@ -144,13 +151,14 @@ def backups(archive: Archive, volume: str = "") -> list[Backup]:
     warning for each damaged description."""
     entries = _listed(archive)
     if volume:  # a name is only in the contents, and one entry for each volume tells it
-        samples = _described(archive, {one.uuid: one for one in entries}.values())
-        others = {one.entry.uuid for one in samples if not one.is_of(volume)}
+        samples = archive.intact_descriptions(list({entry.uuid: entry for entry in entries}.values()))
+        others = {entry.uuid for entry, about in samples.items() if not Backup(entry, about).is_of(volume)}
         entries = [one for one in entries if one.uuid not in others]
-    found = _described(archive, entries)
-    incomplete = {one.uuid for one in set(entries) - {one.entry for one in found}}
-    found = [one for one in found if one.entry.uuid not in incomplete]
-    found += [one for uuid in sorted(incomplete) for one in _read_again(archive, uuid) if not volume or one.is_of(volume)]
+    found = described(archive, entries)
+    for backup in found:
+        if backup.is_damaged:
+            say(f"warning: {backup.warning}")
+    found = [backup for backup in found if not volume or backup.is_of(volume)]
     groups = {one.entry.group for one in found if isinstance(one.entry, Latest)}
     writers = {group: last_writer(archive, group) for group in groups}
     for one in found:
@@ -164,36 +172,39 @@ def _listed(archive: Archive, uuid: str = "") -> list[Latest | Earlier]:
     return [*earlier, *latest]
 
 
-def _read_again(archive: Archive, uuid: str) -> list[Backup]:
-    """The backups of a volume with an entry that could not be read. If the cluster has replaced or removed that entry, it is
-    no longer listed. Otherwise it is damaged, but its signed name has all that a restore needs."""
-    entries = _listed(archive, uuid)
-    intact = {one.entry: one for one in _described(archive, entries)}
-    name = next((one.about.volume for one in intact.values()), uuid)
-    damaged = {one: _from_name(one, name) for one in entries if one not in intact}
-    for one in damaged.values():
-        advice = f"you can still restore it with --volume {name}"
-        say(f"warning: the description of backup {one.name} of volume {name} is damaged; {advice}")
-    return [intact.get(one) or damaged[one] for one in entries]
+def described(archive: Archive, entries: Sequence[Latest | Earlier]) -> list[Backup]:
+    """Describe entries. If one cannot be read, its volume is listed again, because the cluster may have replaced or removed it.
+    Otherwise it is damaged, but its signed name has all that a restore needs."""
+    intact = archive.intact_descriptions(entries)
+    incomplete = {entry.uuid for entry in entries if entry not in intact}
+    result = [Backup(entry, about) for entry, about in intact.items() if entry.uuid not in incomplete]
+    for uuid in sorted(incomplete):
+        intact = archive.intact_descriptions(listed := _listed(archive, uuid))
+        result += [Backup(entry, intact[entry]) if entry in intact else _guessed(archive, entry) for entry in listed]
+    return result
 
 
-def _from_name(entry: Latest | Earlier, volume: str) -> Backup:
-    about = admin_pb2.Backup(volume=volume, uuid=entry.uuid, group=entry.group)
-    if isinstance(entry, Earlier):
-        about.name, about.created_s = entry.name, int(datetime.fromisoformat(entry.time).timestamp())
-        about.ends_timeline = True  # unknown. With this value, it shows no counts, and a restore searches for its store
+def _guessed(archive: Archive, entry: Latest | Earlier) -> Backup:
+    about = archive.guess_description(entry)
+    about.ends_timeline = isinstance(entry, Earlier)  # unknown. With this value, a restore searches for its store
     return Backup(entry, about, is_damaged=True)
 
 
-def _described(archive: Archive, entries: Iterable[Latest | Earlier]) -> list[Backup]:
-    """Describe the entries, except those that are missing or damaged."""
-    wanted = list(entries)
-    try:
-        return [Backup(*pair) for pair in zip(wanted, archive.describe(wanted), strict=True)]
-    except ArchiveDamaged:
-        if len(wanted) == 1:
-            return []
-        return _described(archive, wanted[: len(wanted) // 2]) + _described(archive, wanted[len(wanted) // 2 :])
+def why_unusable(archive: Archive, listed: Sequence[Backup]) -> list[str]:
+    """One sentence for each of these backups whose base or log is incomplete."""
+    earlier = [backup.entry for backup in listed if isinstance(backup.entry, Earlier)]
+    of_earlier, of_groups = inventory.unusable(archive, earlier), {}
+    for group in {backup.entry.group for backup in listed if isinstance(backup.entry, Latest)}:
+        target = RecoveryTarget(group)
+        try:
+            of_groups[group] = inventory.dry_run(archive, inventory.read_listing(archive, target, earlier), target)[0].missing
+        except ArchiveDamaged as damage:
+            of_groups[group] = str(damage)
+    return [
+        f"backup {backup.name} of volume {backup.about.volume} cannot be restored: {why}"
+        for backup in listed
+        if (why := of_earlier.get(backup.entry) if isinstance(backup.entry, Earlier) else of_groups[backup.entry.group])
+    ]
 
 
 def chosen(source: OpenedArchive, volume: str, name: str) -> Backup:

@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget
+from keelfs.admin.backup.replay import ArchiveReplay
 from keelfs.admin.backup.source import Backup, OpenedArchive
 from keelfs.admin.backup.source import backups as backups_of
 from keelfs.admin.dump import volume_load
@@ -29,6 +29,7 @@ from keelfs.core.model import Volume
 from keelfs.core.snapshots.catalog import LEFT_OUT, Scope, marks
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup.archive import Earlier, Latest
+from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.metaserver.backup.volume_backups import snapshot_of
 from keelfs.metaserver.replica import tree_dump
 from keelfs.objects import ownership, sharing

@@ -58,6 +58,7 @@ class FsckOptions:
     processes: Processes = field(default_factory=Processes)
     part: Part = WHOLE  # of the objects, for `deep`
     saved: SavedSteps = UNSAVED  # the source must show the same state in every run, so never with `execute`
+    only_objects_of: frozenset[int] | None = None  # check the objects of these volumes, and no metadata
 
 
 def run(source: StateSource, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
@@ -67,8 +68,8 @@ def run(source: StateSource, options: FsckOptions, progress: Progress, say: Call
         with source.view(progress) as view:
             view.require_whole()
             state = State(view.txn, TemporaryFiles(options.processes))
-            found = _look(view, state, options, findings, first=not attempt)
-            if not (options.execute and found.changes):
+            found = _look(view, state, options, findings, first=not attempt) if options.only_objects_of is None else None
+            if found is None or not (options.execute and found.changes):
                 _check_objects(source, state, options, findings, progress)
                 return findings
         try:
@@ -128,6 +129,8 @@ def _check_objects(source: StateSource, state: State, options: FsckOptions, find
     volumes = [one for one in state.volumes.values() if not one.destroyed and options.volume in ("", one.name)]
     if options.volume and not volumes:
         raise ClientError(f"there is no volume {options.volume!r} here")
+    if options.only_objects_of is not None:
+        volumes = [volume for volume in volumes if volume.id in options.only_objects_of]
     if not options.objects:
         return
     if not source.is_current:

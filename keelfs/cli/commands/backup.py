@@ -46,7 +46,7 @@ VolumeOption = Annotated[str, typer.Option(help="Name or uuid of the volume.", s
 
 def describe(one: admin_pb2.Backup) -> dict[str, Any]:
     """A backup as JSON (schema in docs/reference/json.md)."""
-    has_counts = bool(one.name) and not one.ends_timeline
+    has_counts = bool(one.name) and not one.ends_timeline and not one.lacks_counts
     return {
         "volume": one.volume,
         "uuid": one.uuid,
@@ -157,10 +157,13 @@ def list_backups(
     as_json: JsonOption = False,
 ) -> None:
     """List the backups of a volume, or of all volumes."""
-    from keelfs.admin.backup.source import backups
+    from keelfs.admin.backup.source import backups, why_unusable
 
     with _opened(source, admin_at, cluster, recovery_key) as (opened, _, uuid):
-        found, ending = [describe(one.about) for one in backups(opened.archive, volume or uuid)], opened.archive.ending()
+        listed, ending = backups(opened.archive, volume or uuid), opened.archive.ending()
+        for why in why_unusable(opened.archive, listed):
+            say(f"warning: {why}")
+    found = [describe(backup.about) for backup in listed]
     if ending:
         say(f"warning: the cluster no longer keeps these backups complete: {ending}")
     if as_json:

@@ -17,7 +17,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
-from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget, bases_for
+from keelfs.admin.backup.replay import ArchiveReplay
 from keelfs.admin.backup.source import in_store
 from keelfs.admin.backup.volume_restore import KeptByBackup
 from keelfs.admin.fsck.slice_table import SliceTable, slices_in_objects
@@ -31,6 +31,8 @@ from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import FOLDER, Archive, ArchiveDamaged, Base, Earlier, chain
+from keelfs.metaserver.backup.inventory import read_listing
+from keelfs.metaserver.backup.restore_plan import ArchiveListing, RecoveryTarget, choose_base
 from keelfs.metaserver.backup.volume_backups import snapshot_of
 from keelfs.metaserver.replica.tree_dump import TreeWalk
 from keelfs.objects.stores import open_store
@@ -84,9 +86,12 @@ class ListedBackups:
         missing = {key for key in objects if not Path(f"{self._store}/{key}").exists()}
         return missing if self._bucket is None else missing - {one.key for one in self._bucket.list("")}
 
+    def _best_base(self, target: RecoveryTarget) -> Base:
+        return choose_base(read_listing(self.archive, target), target)
+
     def _follow(self, group: int) -> set[str]:
         """The objects that the group's latest state needs now."""
-        base, known = bases_for(self.archive, RecoveryTarget(group))[0], self._latest.get(group)
+        base, known = self._best_base(RecoveryTarget(group)), self._latest.get(group)
         if known is None or known.base != base:
             if known is not None:
                 self._latest.pop(group).replay.store.close()
@@ -94,7 +99,7 @@ class ListedBackups:
             known = self._latest[group] = _Followed(
                 base, ArchiveReplay(self.archive, RecoveryTarget(group), directory, silent), set()
             )
-            known.replay.install([base])
+            known.replay.install(ArchiveListing(self.archive.store.url, [base]))
         elif not known.replay.has_more():
             return known.objects
         known.replay.advance()
@@ -118,11 +123,11 @@ class ListedBackups:
             tempfile.TemporaryDirectory(dir=self._scratch) as directory,
             ArchiveReplay(self.archive, target, Path(directory), silent) as replay,
         ):
-            replay.install(bases := bases_for(self.archive, target)[:1])
+            base = replay.install(ArchiveListing(self.archive.store.url, [self._best_base(target)]))
             replay.advance()
             [volume] = [one for one in reads.volumes(replay.store) if one.is_live and _settings(one).uuid == backup.uuid]
             kept = KeptByBackup(replay.store) if snapshot_of(replay.store, volume, backup.name) else replay.store
-            return {*self._metadata(bases[0], backup.at), *_objects_of_tree(kept, volume)}
+            return {*self._metadata(base, backup.at), *_objects_of_tree(kept, volume)}
 
     def _metadata(self, base: Base, index: int) -> Iterator[str]:
         """The objects of a base, and of its log up to an index."""

@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from keelfs.admin.backup import cluster_restore
-from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget
+from keelfs.admin.backup.replay import ArchiveReplay
 from keelfs.admin.backup.source import OpenedArchive
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.forked import silent
 from keelfs.core.entry import SLICE_IDS
 from keelfs.metaserver.backup.archive import Archive, Earlier, archives_in
+from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.objects.layout import object_key
 from keelfs.objects.local_dir import LocalDir
 from keelfs.protos import meta_pb2 as pb

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from keelfs.metaserver.backup import archiver, volume_backups
+from keelfs.metaserver.backup import archiver, audit, volume_backups
 from tests.kit.real.cluster import VOLUME, Cluster, keelfs
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.servers.disk_images import clone_disk
@@ -25,7 +25,8 @@ pytestmark = pytest.mark.needs("fuse")
 
 
 def patch() -> None:
-    """For a server: it uploads and retries sooner."""
+    """For a server: it uploads and retries sooner, and leaves damage for the test to find."""
+    audit.INTERVAL_S = 3600  # type: ignore[misc]
     archiver.INTERVAL_S = volume_backups.INTERVAL_S = 0.1  # type: ignore[misc]
 
 
@@ -327,3 +328,34 @@ def test_three_nodes_are_restored_as_one_to_which_the_others_are_added(home: Pat
         assert {one.name: one.read_bytes() for one in root.iterdir()} == {"before": OLD, "after the failover": NEW}
         write(root / "later", OLD)
         keelfs("backup", "verify", cluster.address)
+
+
+@pytest.mark.full
+def test_the_raft_groups_of_a_cluster_are_restored_one_by_one(home: Path) -> None:
+    with Cluster(home, 2, groups=2) as cluster:
+        cluster.start("--group", 2)
+        write(cluster.mount("mnt") / "kept", OLD)
+        wait_for(lambda: is_archived(cluster), "the log to reach the store")
+        cluster.lose()
+        first, second = (
+            (
+                "--data",
+                cluster.data(name),
+                "--name",
+                name,
+                "--listen",
+                cluster.place(name).listen,
+                "--certs",
+                cluster.plan.certs,
+            )
+            for name in cluster.nodes
+        )
+        for group in (2, 1):
+            cluster.keelfs("backup", "restore", cluster.store, *first, "--group", group)
+        cluster.nodes["n1"].start()
+        cluster.keelfs("cluster", "add", cluster.address, *second)
+        cluster.nodes["n2"].start()
+        cluster.keelfs("cluster", "promote", "n2", cluster.address)
+        assert (cluster.mount("mnt") / "kept").read_bytes() == OLD
+        write(home / "mnt" / "more", NEW)
+        cluster.keelfs("backup", "verify", cluster.address)

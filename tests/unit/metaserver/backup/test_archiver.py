@@ -18,7 +18,7 @@ from unittest import mock
 import pytest
 
 from keelfs.admin.backup.rehearsal import Rehearsed, rehearse
-from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced, RecoveryTarget
+from keelfs.admin.backup.replay import ArchiveReplay, BaseReplaced
 from keelfs.admin.fsck.source import StoppedNode
 from keelfs.admin.node import node_directory
 from keelfs.admin.node.node_settings import complete
@@ -33,6 +33,8 @@ from keelfs.core.snapshots import catalog
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import ArchiveDamaged, Base
 from keelfs.metaserver.backup.archiver import keep_end
+from keelfs.metaserver.backup.inventory import read_listing
+from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.objects.local_dir import LocalDir
@@ -322,18 +324,39 @@ async def test_a_restore_notices_that_the_end_of_the_log_is_lost(
     assert files_in(await bucket.state(until_ns=advised_ns(refused.value))) == {1}
 
 
-async def test_a_base_ahead_of_an_idle_log_does_not_stop_a_restore_to_a_time(
-    bucket: Bucket, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_the_log_of_an_idle_cluster_reaches_a_new_base(bucket: Bucket, tmp_path: Path) -> None:
+    """Otherwise a restore to a time could not tell an idle cluster from a lost log."""
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(await site.peer(), 1)
         await back_up(site)
-    archive, until_ns = bucket.archive, time.time_ns() + 10**9
-    last = archive.segments(1)[-1]
-    archive.add_base(1, last.timeline, last.last + 1, changelog_pb2.ArchivedBase(created_ns=until_ns + 1), [b"state"])
-    keep_end(archive, 1)  # it lists a backup at that base
+        await flush(site)
+        await let_pass_async(0.003, "the time of a restore counts milliseconds")
+        until_ns = time.time_ns()
+        await new_base(bucket, site)  # its only entry causes no upload
+        assert bucket.archive.segments(1)[-1].last >= bucket.archive.bases()[-1].at
     assert files_in(await bucket.state(until_ns=until_ns)) == {1}
-    assert "any later change is not restored" in capsys.readouterr().err
+
+
+async def test_no_base_is_written_ahead_of_a_failing_log(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outage = Outage(monkeypatch)
+    async with bucket.served(tmp_path / "data") as site:
+        outage.part = "/log/"
+        await site.peer()
+        site.server.leader_state.archiver.want_base()
+        await outage.lasts(5)
+        assert len(bucket.archive.bases()) == 1
+        outage.part = None
+        await until(lambda: len(bucket.archive.bases()) == 2, "the base")
+
+
+async def test_the_restore_of_an_earlier_backup_lists_no_other_backups(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await back_up(site)
+    [backup] = bucket.earlier()
+    with mock.patch.object(type(bucket.archive), "volumes", side_effect=AssertionError):
+        await bucket.state(backup)
 
 
 async def test_the_end_of_a_timeline_is_kept_for_a_volume_with_a_damaged_description(bucket: Bucket, tmp_path: Path) -> None:
@@ -359,9 +382,9 @@ async def test_a_replay_notices_a_new_timeline(bucket: Bucket, tmp_path: Path, i
 
     def overtaken() -> None:
         with ArchiveReplay(archive, target, tmp_path, silent) as replay:
-            replay.install(old := archive.bases())
+            old = replay.install(read_listing(archive, target))
             new = archive.add_base(1, "000009-99999999", 100, changelog_pb2.ArchivedBase(), [b"state"])
-            archive.remove_bases(1, [new] if is_pruned else [*old, new])
+            archive.remove_bases(1, [new] if is_pruned else [old, new])
             replay.advance()
 
     with pytest.raises(BaseReplaced):

@@ -12,12 +12,14 @@ from typing import Any
 import pytest
 
 from keelfs.admin.backup import source
-from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget, bases_for
+from keelfs.admin.backup.replay import ArchiveReplay
 from keelfs.admin.stores.backup_setup import save_key
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
 from keelfs.cli.commands.backup import time_ns
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Latest, archives_in
+from keelfs.metaserver.backup.inventory import read_listing
+from keelfs.metaserver.backup.restore_plan import RecoveryTarget, choose_base
 from keelfs.objects.garbage import Needed, ObjectKind, SliceSet, is_kept
 from keelfs.objects.key_source import KeyUnusable, key_id
 from keelfs.objects.layout import ORIGIN_SHIFT
@@ -47,6 +49,11 @@ def begin(archive: Archive, cluster: str, second: int) -> str:
 
 def add_base(archive: Archive, timeline: str, second: int) -> Base:
     return archive.add_base(1, timeline, second, changelog_pb2.ArchivedBase(created_ns=at(second) + 1), [b"state"])
+
+
+def base_at(archive: Archive, until_ns: int) -> Base:
+    target = RecoveryTarget(1, until_ns=until_ns)
+    return choose_base(read_listing(archive, target), target)
 
 
 def fill(archive: Archive, cluster: str = "cluster") -> None:
@@ -134,17 +141,17 @@ def test_until_does_not_give_an_older_timeline_in_place_of_a_pruned_base(archive
     first = add_base(archive, begin(archive, "old", 10), 10)
     kept = add_base(archive, begin(archive, "new", 20), 30)
     begin(archive, "never started", 40)
-    assert [bases_for(archive, RecoveryTarget(1, until_ns=at(second))) for second in (15, 35, 45)] == [[first], [kept], [kept]]
+    assert [base_at(archive, at(second)) for second in (15, 35, 45)] == [first, kept, kept]
     for second in (5, 25):
         with pytest.raises(ArchiveDamaged, match="has no state of Raft group 1"):
-            bases_for(archive, RecoveryTarget(1, until_ns=at(second)))
+            base_at(archive, at(second))
 
 
 def test_until_does_not_give_an_older_timeline_in_place_of_one_that_was_pruned_whole(archive: Archive) -> None:
     first, _, third = (add_base(archive, begin(archive, f"cluster {second}", second), second) for second in (10, 20, 30))
     archive.remove_bases(1, [first, third])
     with pytest.raises(ArchiveDamaged, match="has no state of Raft group 1"):
-        bases_for(archive, RecoveryTarget(1, until_ns=at(25)))
+        base_at(archive, at(25))
 
 
 @pytest.mark.parametrize(("second", "wanted"), [(5, [10]), (25, [10, 30])], ids=["before all", "pruned"])
@@ -152,9 +159,9 @@ def test_until_without_a_state_names_the_nearest_times_that_have_one(archive: Ar
     add_base(archive, begin(archive, "old", 10), 10)
     add_base(archive, add_base(archive, begin(archive, "new", 20), 30).timeline, 40)
     with pytest.raises(ArchiveDamaged) as refusal:
-        bases_for(archive, RecoveryTarget(1, until_ns=at(second)))
+        base_at(archive, at(second))
     advised = re.findall("--until '(.+?)'", str(refusal.value))
-    assert [bases_for(archive, RecoveryTarget(1, until_ns=time_ns(one)))[0].at for one in advised] == wanted
+    assert [base_at(archive, time_ns(one)).at for one in advised] == wanted
 
 
 @pytest.mark.full

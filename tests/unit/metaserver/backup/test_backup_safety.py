@@ -18,7 +18,7 @@ import pytest
 
 from keelfs.admin.backup import removal
 from keelfs.admin.backup.rehearsal import rehearse
-from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget
+from keelfs.admin.backup.replay import ArchiveReplay
 from keelfs.admin.node import protection
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
@@ -32,6 +32,7 @@ from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Archive, archives_in
 from keelfs.metaserver.backup.archiver import Archiver
 from keelfs.metaserver.backup.rehearsals import Rehearsals
+from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.objects import ownership, policies, sharing
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError

@@ -51,9 +51,8 @@ async def test_deletions_go_on_and_the_backups_recover(bucket: Bucket, tmp_path:
         await remove(peer, 1)
         await remove(peer, 2)
         assert await until(lambda: deletable(peer)) == [second], "the earlier backup keeps the first"
-        assert not bucket.archive.is_marked_complete(1)
         refused.clear()
-        await until(lambda: bucket.archive.is_marked_complete(1))
+        await until(lambda: not site.server.leader_state.archiver.error)
         await bucket.has_all(site)
 
 
@@ -130,7 +129,7 @@ async def test_another_store_loses_data_only_while_it_is_full_too(
             admin_pb2.HeldData(bytes=5000)
         ]
         await two_failed_uploads(site)
-        assert (await deletable(peer), other.archive.is_marked_complete(1)) == ([], True)
+        assert not await deletable(peer)
         refused.add("/")
         monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 1.0)
         assert await until(lambda: deletable(peer)) == [number]
@@ -143,14 +142,13 @@ async def test_another_store_loses_data_only_while_it_is_full_too(
 
 
 @pytest.mark.full
-async def test_a_late_mark_of_a_deposed_leader_is_removed(bucket: Bucket, tmp_path: Path, refused: set[str]) -> None:
-    async with bucket.served(tmp_path / "data") as site:
-        await bucket.write(peer := await site.peer(), 1)
-        refused.add("/log/")
-        await remove(peer, 1)
-        await until(lambda: deletable(peer))
-        bucket.archive.mark_complete(1)
-        await until(lambda: not bucket.archive.is_marked_complete(1))
+async def test_a_restore_checks_the_data_even_if_the_archive_shows_no_trouble(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await bucket.write(await site.peer(), 1)
+        await flush(site)
+    bucket.store.delete([info.key for info in bucket.store.list("vol/chunks/")])
+    [problem] = (await bucket.restore(tmp_path / "data")).problems
+    assert "file-1" in problem
 
 
 @pytest.mark.full

@@ -1,0 +1,156 @@
+"""Checks regularly that the store really holds what this leader has written, and repairs what it can.
+
+Each audit plans a restore of the latest state, and reads back some of its objects. The earlier backups and the volumes' entries
+take turns. So the cost depends on the size of the state, but not on the age of the archive.
+
+A repair stays in its timeline, and removes no backup. So an administrator can still bring the lost objects back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.core.errors import FsError
+from keelfs.metaserver.backup import inventory
+from keelfs.metaserver.backup.archive import OBJECT_BYTES, Archive, ArchiveDamaged, Base, Earlier
+from keelfs.metaserver.backup.archiver import FAILURES, Archiver, Timeline, in_thread
+from keelfs.metaserver.backup.restore_plan import ArchiveListing, RecoveryTarget
+from keelfs.metaserver.backup.volume_backups import VolumeBackups
+from keelfs.objects.object_store import ObjectArchived, ObjectInfo
+
+_log = get_logger(__name__)
+
+#: The pause between two audits, and the time after which one is overdue. Together they stay below two minutes.
+INTERVAL_S: Final = 50.0
+#: What one audit covers at most: objects that it reads back, bases of earlier backups besides the newest, and volumes.
+READS_MAX: Final = 32
+_OLDER_BASES_MAX: Final = 2
+_VOLUMES_MAX: Final = 4
+#: After a failure of the store, the next audit comes this many times sooner.
+_SOONER: Final = 5
+
+
+class ArchiveCheck:
+    """What the audits have found in one archive. `damage`: what the latest state lacks. `failure`: why that is not known.
+    `unusable`: the earlier backups that cannot be restored. Methods block, and raise ObjectStoreError."""
+
+    def __init__(self, archive: Archive) -> None:
+        self.archive: Final = archive
+        self.damage = self.failure = ""
+        self.unusable: frozenset[Earlier] = frozenset()
+        # An object that somebody overwrites gets another time, and so leaves these sets.
+        self._intact: set[ObjectInfo] = set()
+        self._damaged: set[ObjectInfo] = set()
+        self._due_bases: list[Base] = []
+
+    def check_latest(self, base: Base, end: int) -> str:
+        """Say what keeps a restore from reaching the index `end`, from this base or a newer one; "" if nothing does."""
+        archive = self.archive
+        bases = [listed for listed in archive.bases(base.group) if listed.timeline == base.timeline and listed >= base]
+        if not bases:
+            return f"the newest base of Raft group {base.group} is missing in {archive.store.url}"
+        listing = ArchiveListing(archive.store.url, bases[-1:], reached=[(base.timeline, end)])
+        try:
+            plan, parts = inventory.dry_run(archive, listing, RecoveryTarget(base.group), self._damaged)
+            self._read_back({*parts, *[segment.stored for segment in plan.segments]})
+        except (ArchiveDamaged, ObjectArchived) as damage:
+            return str(damage)
+        return plan.missing if plan.end < end else ""  # a listing may show only some of the uploads that overlap with it
+
+    def _read_back(self, objects: set[ObjectInfo]) -> None:
+        """Read the newest of the objects that were not read before. Raises ArchiveDamaged."""
+        self._intact &= objects
+        size, damage = 0, None
+        for info in sorted(objects - self._intact, key=lambda info: -info.modified_s)[:READS_MAX]:
+            try:
+                self.archive.require_intact(info.key)
+                self._intact.add(info)
+            except ArchiveDamaged as error:
+                self._damaged.add(info)
+                damage = error
+            if (size := size + info.size) >= OBJECT_BYTES:
+                break
+        if damage is not None:
+            raise damage
+
+    def check_earlier(self, backups: list[Earlier]) -> None:
+        """Check the backups without a base, those of the newest base, and those of the bases whose turn it is."""
+        groups = inventory.by_base(self.archive.bases(), backups)
+        bases = sorted(filter(None, groups), key=lambda base: -base.created_ns)
+        due = [base for base in self._due_bases if base in groups] or bases[1:]
+        chosen = {backup for base in (None, *bases[:1], *due[:_OLDER_BASES_MAX]) for backup in groups.get(base, ())}
+        unchecked = self.unusable.intersection(backups) - chosen
+        self.unusable = unchecked.union(inventory.unusable(self.archive, chosen, self._damaged))
+        self._due_bases = due[_OLDER_BASES_MAX:]
+
+
+class Audits:
+    """Runs one leadership's audits."""
+
+    def __init__(self, archiver: Archiver, volumes: VolumeBackups) -> None:
+        self._archiver = archiver
+        self._volumes = volumes
+        self._check: ArchiveCheck | None = None
+
+    def _current(self) -> ArchiveCheck | None:
+        """The findings, unless the archiver has left their archive."""
+        check, timeline = self._check, self._archiver.timeline
+        return check if check is not None and timeline is not None and check.archive is timeline.archive else None
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the store has a complete latest state, as far as is known."""
+        check = self._current()
+        return self._archiver.timeline is not None and not (check and check.damage)
+
+    @property
+    def error(self) -> str:
+        """What the store lacks, or why that is not known."""
+        if (check := self._current()) is None:
+            return ""
+        if check.damage:
+            return f"{check.damage}; {check.failure or 'the leader is writing a new base'}"
+        if unusable := [backup for backup in check.unusable if self._volumes.is_listed(backup)]:
+            return inventory.unusable_text(unusable)
+        return check.failure and f"the backups cannot be checked: {check.failure}"
+
+    async def run(self) -> None:
+        """Audit the archive until cancelled."""
+        while True:
+            check = self._current()
+            await asyncio.sleep(INTERVAL_S / _SOONER if check and check.failure else INTERVAL_S)
+            await self.audit()
+
+    async def audit(self) -> None:
+        """Check the archive once. This writes one base at most, even if the store loses all that it gets."""
+        if (timeline := self._archiver.timeline) is None or not self._archiver.is_on:
+            return
+        check = self._check = self._current() or ArchiveCheck(timeline.archive)
+        # No timeout: a store that hangs would cost one more thread with each audit.
+        overdue = asyncio.get_running_loop().call_later(INTERVAL_S, setattr, check, "failure", "the store is too slow")
+        try:
+            damage = await self._find_damage(check, timeline)
+            was_emptied = await self._archiver.replace_records(timeline)
+            await self._volumes.replace_entries(None if was_emptied else _VOLUMES_MAX)
+            if damage:
+                _log.error("the store has lost a part of the backups; writing a new base", why=damage)
+                await self._archiver.replace_base(INTERVAL_S)
+                damage = await self._find_damage(check, timeline)
+            await in_thread(check.check_earlier, self._volumes.listed())
+            # Only now, or the status would be ok before it names the earlier backups that the damage has cost.
+            check.damage, check.failure = damage, ""
+        except (*FAILURES, FsError) as error:
+            check.failure = str(error)
+        finally:
+            overdue.cancel()
+
+    async def _find_damage(self, check: ArchiveCheck, timeline: Timeline) -> str:
+        """Check the latest state, and report any damage at once."""
+        base = timeline.base
+        damage = await in_thread(check.check_latest, base, timeline.end.index)
+        if self._archiver.timeline is not timeline or timeline.base != base:  # what it misses may have been pruned meanwhile
+            return damage and check.damage
+        check.damage = damage or check.damage
+        return damage

@@ -1,0 +1,84 @@
+"""Reads the listings from which restore_plan.py decides. All calls block, and raise ObjectStoreError.
+
+The log is listed last, so that a running cluster's new bases and backups are never ahead of it. It is listed only from the
+chosen base on, because the store keeps that of a week or more.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from keelfs.metaserver.backup import retention
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier
+from keelfs.metaserver.backup.restore_plan import ArchiveListing, RecoveryTarget, RestorePlan, choose_base, plan_restore
+from keelfs.objects.object_store import ObjectInfo
+
+_NAMED_MAX: Final = 5
+
+
+def read_listing(archive: Archive, target: RecoveryTarget, backups: Iterable[Earlier] = ()) -> ArchiveListing:
+    """Read all that a plan needs, except the log. `backups`: earlier backups, which show how far the log once went."""
+    group, bases = target.group, archive.bases(target.group)
+    reached = [(backup.timeline, backup.at) for backup in backups if backup.group == group]
+    begun_ns = {}
+    for timeline in archive.timelines(group) if bases and target.backup is None else ():
+        if timeline > bases[0 if target.until_ns else -1].timeline:
+            with suppress(ArchiveDamaged):
+                begun_ns[timeline] = archive.describe_timeline(group, timeline).created_ns
+        if timeline > bases[-1].timeline and archive.writer(group, timeline):  # a writer names itself after the first base
+            reached.append((timeline, 0))
+    return ArchiveListing(archive.store.url, bases, begun_ns, reached)
+
+
+def read_plan(
+    archive: Archive, listing: ArchiveListing, target: RecoveryTarget, start: Base, damaged: Collection[ObjectInfo] = ()
+) -> RestorePlan:
+    """List the log behind a state, and plan the way from there. The `damaged` objects count as missing."""
+    segments = archive.segments(target.group, start, target.backup)
+    intact = [segment for segment in segments if segment.stored not in damaged]
+    return plan_restore(replace(listing, segments=intact), target, start)
+
+
+def dry_run(
+    archive: Archive, listing: ArchiveListing, target: RecoveryTarget, damaged: Collection[ObjectInfo] = ()
+) -> tuple[RestorePlan, list[ObjectInfo]]:
+    """Plan a restore without downloading the state. Returns the plan and the parts of its base. Raises ArchiveDamaged if no
+    base is complete."""
+    while True:
+        base = choose_base(listing, target)
+        try:
+            parts = archive.parts(base, damaged)
+            return read_plan(archive, listing, target, base, damaged), parts
+        except ArchiveDamaged as damage:
+            listing = replace(listing, damage={**listing.damage, base: str(damage)})
+
+
+def by_base(bases: Collection[Base], backups: Iterable[Earlier]) -> dict[Base | None, list[Earlier]]:
+    """Group earlier backups by the base that they need, each group in the order of the log."""
+    groups: dict[Base | None, list[Earlier]] = {}
+    for backup in sorted(backups, key=lambda backup: backup.at):
+        groups.setdefault(retention.base_for(bases, backup), []).append(backup)
+    return groups
+
+
+def unusable(archive: Archive, backups: Iterable[Earlier], damaged: Collection[ObjectInfo] = ()) -> dict[Earlier, str]:
+    """Find the earlier backups whose base or log is incomplete, and say why. One that expires meanwhile may be among them."""
+    bases, reasons = archive.bases(), dict[Earlier, str]()
+    for sharing in by_base(bases, backups).values():
+        target = RecoveryTarget(sharing[-1].group, sharing[-1])
+        listing = ArchiveListing(archive.store.url, [base for base in bases if base.group == target.group])
+        try:
+            plan, _ = dry_run(archive, listing, target, damaged)
+            reasons |= {backup: plan.missing for backup in sharing if backup.at > plan.end}
+        except ArchiveDamaged as damage:
+            reasons |= dict.fromkeys(sharing, str(damage))
+    return reasons
+
+
+def unusable_text(backups: Collection[Earlier]) -> str:
+    """Tell the user about earlier backups that cannot be restored."""
+    names = ", ".join(f"{backup.name} of volume {backup.uuid}" for backup in sorted(backups)[:_NAMED_MAX])
+    return f"the store lacks the metadata of {len(backups)} earlier backups; delete them: {names}"
