@@ -141,7 +141,7 @@ class ArchiveReplay:
         """Apply the log that the store has now, up to the target. `on_record` is called after each record."""
         archive, target = self._archive, self._target
         listing = read_listing(archive, target, archive.volumes()[1] if target.backup is None else ())
-        plan = read_plan(archive, listing, target, self._position())
+        plan = read_plan(archive, listing, target, self.position)
         with self._progress("applying later changes") as advance, explained(self._directory):
             try:
                 is_reached = self._apply(plan.segments, advance, on_record)
@@ -156,7 +156,9 @@ class ArchiveReplay:
             if plan.missing:
                 raise self._broken(plan.missing, plan.unchanged_ns)
 
-    def _position(self) -> Base:
+    @property
+    def position(self) -> Base:
+        """The timeline and the index of the state."""
         return self._base._replace(at=self.intact_at)
 
     def _is_at_time(self) -> bool:
@@ -186,7 +188,7 @@ class ArchiveReplay:
     def has_more(self) -> bool:
         """Whether the store has a later state by now."""
         archive, group = self._archive, self._target.group
-        return bool(archive.segments(group, self._position())) or max(archive.bases(group)).timeline != self._base.timeline
+        return bool(archive.segments(group, self.position)) or max(archive.bases(group)).timeline != self._base.timeline
 
     def _apply(
         self, segments: list[ArchiveSegment], advance: Callable[[int, int], None], on_record: Callable[[], None]
@@ -211,7 +213,7 @@ class ArchiveReplay:
         return backup is not None and store.index_applied >= backup.at
 
     def _require_not_overtaken(self) -> None:
-        if is_overtaken(self._archive.bases(self._target.group), self._target, self._position()):
+        if is_overtaken(self._archive.bases(self._target.group), self._target, self.position):
             raise BaseReplaced
 
     def _broken(self, why: str, unchanged_ns: int = 0) -> LogEndsEarly:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import re
 import tempfile
+import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
+
+import pytest
 
 from keelfs.admin.backup import cluster_restore
 from keelfs.admin.backup.replay import ArchiveReplay
@@ -16,13 +19,18 @@ from keelfs.admin.backup.source import OpenedArchive
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.forked import silent
+from keelfs.core import reads
 from keelfs.core.entry import SLICE_IDS
+from keelfs.core.snapshots import catalog
 from keelfs.metaserver.backup.archive import Archive, Earlier, archives_in
 from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.objects.layout import object_key
 from keelfs.objects.local_dir import LocalDir
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
+from tests.kit.waiting import DEADLINE_S, until
 
 T = TypeVar("T")
 
@@ -138,3 +146,54 @@ class Bucket:
         return await asyncio.to_thread(
             cluster_restore.restore, source, cluster_restore.ClusterRestoreOptions(data, **wanted), silent
         )
+
+
+class Fault:
+    """Makes the calls of a method of the store fail, or hang, if their keys have `part`. `hits`: their number."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, method: str, part: str, *, hangs: bool = False) -> None:
+        self.hits = 0
+        self._ended = threading.Event()
+        real = getattr(LocalDir, method)
+
+        def faulty(store: LocalDir, keys: Any, *more: Any) -> Any:
+            if part in str(keys) and not self._ended.is_set():
+                self.hits += 1
+                if not (hangs and self._ended.wait(DEADLINE_S)):
+                    raise ObjectStoreError("the store refuses", transient=False)
+            return real(store, keys, *more)
+
+        monkeypatch.setattr(LocalDir, method, faulty)
+
+    async def strikes(self, times: int = 1) -> None:
+        await until(lambda: self.hits >= times, "the fault")
+
+    def end(self) -> None:
+        self._ended.set()
+
+
+def snapshots(site: Harness) -> list[str]:
+    """The names of the backups that have a snapshot, the oldest first."""
+    state = site.server.store
+    [volume] = reads.volumes(state)
+    numbers = sorted(catalog.numbers(state, volume.id, volume.root, catalog.Scope.BACKUP))
+    return [catalog.known(state, volume.id, one).name.decode().removeprefix("backup-") for one in numbers]
+
+
+async def detach(peer: Peer) -> None:
+    await peer.send(pb.ClientFrame(detach=True))
+    await peer.ending()
+
+
+async def fill(bucket: Bucket, site: Harness, number: int) -> str:
+    """Write a file, and return the name of a backup that has it."""
+    await bucket.write(peer := await site.peer(), number)
+    await detach(peer)
+    name = await back_up(site)
+    await flush(site)
+    return name
+
+
+def replace_cluster(bucket: Bucket) -> None:
+    """What a restore writes to the archive."""
+    bucket.archive.add_timeline(1, "successor", changelog_pb2.ArchivedTimeline())

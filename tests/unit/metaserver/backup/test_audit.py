@@ -20,8 +20,7 @@ from keelfs.protos import admin_pb2, changelog_pb2
 from tests.kit.servers.stream_peer import Harness
 from tests.kit.stores.memory_store import MemoryStore
 from tests.kit.waiting import DEADLINE_S, until
-from tests.unit.metaserver.archived import KEY, Bucket, ask, back_up, flush
-from tests.unit.metaserver.backup.test_backup_safety import Fault, fill, replace_cluster, snapshots
+from tests.unit.metaserver.archived import KEY, Bucket, Fault, ask, back_up, fill, flush, replace_cluster, snapshots
 
 
 async def status(site: Harness) -> admin_pb2.BackupStatus:

@@ -8,7 +8,6 @@ import itertools
 import json
 import shutil
 import tempfile
-import threading
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -34,42 +33,29 @@ from keelfs.metaserver.backup.archiver import Archiver
 from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.metaserver.backup.restore_plan import RecoveryTarget
 from keelfs.objects import ownership, policies, sharing
-from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
-from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import copied, promote
-from tests.kit.servers.stream_peer import Harness, Peer
-from tests.kit.waiting import DEADLINE_S, until
-from tests.unit.metaserver.archived import KEY, Bucket, ask, back_up, deletable, files_in, flush, remove
+from tests.kit.servers.stream_peer import Harness
+from tests.kit.waiting import until
+from tests.unit.metaserver.archived import (
+    KEY,
+    Bucket,
+    Fault,
+    ask,
+    back_up,
+    deletable,
+    files_in,
+    fill,
+    flush,
+    remove,
+    replace_cluster,
+    snapshots,
+)
 
 REPLACED = "has taken over these backups|somebody else has changed the backups"
-
-
-class Fault:
-    """Makes the calls of a method of the store fail, or hang, if their keys have `part`. `hits`: their number."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, method: str, part: str, *, hangs: bool = False) -> None:
-        self.hits = 0
-        self._ended = threading.Event()
-        real = getattr(LocalDir, method)
-
-        def faulty(store: LocalDir, keys: Any, *more: Any) -> Any:
-            if part in str(keys) and not self._ended.is_set():
-                self.hits += 1
-                if not (hangs and self._ended.wait(DEADLINE_S)):
-                    raise ObjectStoreError("the store refuses", transient=False)
-            return real(store, keys, *more)
-
-        monkeypatch.setattr(LocalDir, method, faulty)
-
-    async def strikes(self, times: int = 1) -> None:
-        await until(lambda: self.hits >= times, "the fault")
-
-    def end(self) -> None:
-        self._ended.set()
 
 
 def archiver(site: Harness) -> Archiver:
@@ -77,30 +63,8 @@ def archiver(site: Harness) -> Archiver:
     return found
 
 
-def snapshots(site: Harness) -> list[str]:
-    """The names of the backups that have a snapshot, the oldest first."""
-    state = site.server.store
-    [volume] = reads.volumes(state)
-    numbers = sorted(catalog.numbers(state, volume.id, volume.root, catalog.Scope.BACKUP))
-    return [catalog.known(state, volume.id, one).name.decode().removeprefix("backup-") for one in numbers]
-
-
 def data(bucket: Bucket) -> list[str]:
     return [one.key for one in bucket.store.list("vol/")]
-
-
-async def detach(peer: Peer) -> None:
-    await peer.send(pb.ClientFrame(detach=True))
-    await peer.ending()
-
-
-async def fill(bucket: Bucket, site: Harness, number: int) -> str:
-    """Write a file, and return the name of a backup that has it."""
-    await bucket.write(peer := await site.peer(), number)
-    await detach(peer)
-    name = await back_up(site)
-    await flush(site)
-    return name
 
 
 async def a_round(site: Harness, monkeypatch: pytest.MonkeyPatch, kind: str = "_round") -> None:
@@ -130,11 +94,6 @@ async def has_key(archive: Archive, key: bytes) -> bool:
             return (backups.settings(replay.store) or backups.BackupSettings()).secret == key
 
     return await asyncio.to_thread(replayed)
-
-
-def replace_cluster(bucket: Bucket) -> None:
-    """What a restore writes to the archive."""
-    bucket.archive.add_timeline(1, "successor", changelog_pb2.ArchivedTimeline())
 
 
 # --- somebody who has only the store's keys ---
