@@ -107,7 +107,10 @@ def grace_text(quota: admin_pb2.Quota) -> str:
     """The rest of the grace period of an exceeded soft limit."""
     if not quota.since_ns:
         return ""
-    return age_text(quota.grace_left_s) if quota.grace_left_s > 0 else "over"
+    left_s = quota.grace_left_s
+    if left_s > 86400:
+        left_s = round(left_s / 3600) * 3600  # or a week would show as 6 days after its first second
+    return age_text(left_s) if left_s > 0 else "over"
 
 
 def _share(used: int, limit: int) -> str:
