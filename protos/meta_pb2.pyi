@@ -200,6 +200,8 @@ class Attach(_message.Message):
     SEARCH_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     DELEGATION_FIELD_NUMBER: _builtins.int
+    LOGGED_SEQS_FIELD_NUMBER: _builtins.int
+    SEEN_FILES_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     subdir: _builtins.bytes
     """path below the volume's root, without leading '/'; empty = the root"""
@@ -248,6 +250,16 @@ class Attach(_message.Message):
 
     @_builtins.property
     def delegation(self) -> Global___Delegation: ...
+    @_builtins.property
+    def logged_seqs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """What the client knows of the state. If the state lacks any of it, it has gone back, and the session ends.
+        the session's latest successful changes
+        """
+
+    @_builtins.property
+    def seen_files(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenFile]:
+        """the open files that have changed last"""
+
     def __init__(
         self,
         *,
@@ -274,14 +286,38 @@ class Attach(_message.Message):
         search: _builtins.int = ...,
         cluster: _builtins.str = ...,
         delegation: Global___Delegation | None = ...,
+        logged_seqs: _abc.Iterable[_builtins.int] | None = ...,
+        seen_files: _abc.Iterable[Global___SeenFile] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delegation", b"delegation", "on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "diagnostic", b"diagnostic", "leases", b"leases", "logged_seqs", b"logged_seqs", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "seen_files", b"seen_files", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Attach: _TypeAlias = Attach  # noqa: Y015
+
+@_typing.final
+class SeenFile(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    version: _builtins.int
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SeenFile: _TypeAlias = SeenFile  # noqa: Y015
 
 @_typing.final
 class Delegation(_message.Message):
@@ -3472,6 +3508,7 @@ class Response(_message.Message):
     DIGESTS_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     UNACKNOWLEDGED_FIELD_NUMBER: _builtins.int
+    UNLOGGED_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     REMOVED_ENTRIES_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
@@ -3495,6 +3532,8 @@ class Response(_message.Message):
     count: _builtins.int
     unacknowledged: _builtins.bool
     """of a change of contents or size: other mounts may still show the old ones; see AwaitAcknowledged"""
+    unlogged: _builtins.bool
+    """the change has succeeded without a log entry, so it is not for Attach.logged_seqs"""
     removed: _builtins.bool
     """of Open: the file has no name any more, or one in the trash"""
     next_name: _builtins.bytes
@@ -3575,6 +3614,7 @@ class Response(_message.Message):
         digests: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         lease: Global___Lease | None = ...,
         unacknowledged: _builtins.bool = ...,
+        unlogged: _builtins.bool = ...,
         removed: _builtins.bool = ...,
         removed_entries: _abc.Iterable[Global___RemovedEntry] | None = ...,
         snapshots: _abc.Iterable[Global___SnapshotInfo] | None = ...,
@@ -3586,7 +3626,7 @@ class Response(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "classes", b"classes", "cookie", b"cookie", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "first_chunk", b"first_chunk", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "classes", b"classes", "cookie", b"cookie", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "first_chunk", b"first_chunk", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unlogged", b"unlogged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

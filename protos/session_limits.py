@@ -11,3 +11,5 @@ CROWD: Final = 1024
 #: The sessions in one reply of Activity.Mounts.
 MOUNTS_PAGE_DEFAULT: Final = 50
 MOUNTS_PAGE_MAX: Final = 500
+#: The most `logged_seqs`, and the most `seen_files`, that count in an Attach. A state that goes back loses the newest first.
+EVIDENCE_MAX: Final = 64

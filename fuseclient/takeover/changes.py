@@ -27,12 +27,14 @@ _UNKNOWN: Final = pb.Response(errno=errno.EIO, detail="the session ended before 
 
 
 class SavedSession(NamedTuple):
-    """A session as the takeover records have it. No change has a higher seq than `last_seq`."""
+    """A session as the takeover records have it. No change has a higher seq than `last_seq`. `logged_seq`: of its latest
+    successful change, for Attach.logged_seqs."""
 
     number: int
     last_seq: int
     volume_id: int
     root: int
+    logged_seq: int
     secret: bytes
 
 
@@ -114,8 +116,15 @@ class RecordedChanges:
 
     def note_session(self, session: SavedSession) -> None:
         """Record the session. It may use some seqs beyond `last_seq`, up to that of `self.session`."""
-        session = session._replace(last_seq=session.last_seq + _SEQS)
-        slot = self._slots.put(kinds.SESSION, self._slots.next_order(), kinds.SESSION_HEAD.pack(*session[:4]), session[4])
+        self._put_session(session._replace(last_seq=session.last_seq + _SEQS))
+
+    def note_logged(self, seq: int) -> None:
+        """Record the session's latest successful change."""
+        if self.session is not None:
+            self._put_session(self.session._replace(logged_seq=seq))
+
+    def _put_session(self, session: SavedSession) -> None:
+        slot = self._slots.put(kinds.SESSION, self._slots.next_order(), kinds.SESSION_HEAD.pack(*session[:5]), session.secret)
         self._drop_session()
         self.session, self._session_slot = session, slot
 

@@ -54,6 +54,7 @@ class RecordedSession(Session):
     def restore(self, saved: SavedSession) -> list[tuple[pb.Request, _Answer]]:
         """Continue a session of an earlier worker. Returns its unanswered changes, which are queued again."""
         self.id, self.secret = saved.number, saved.secret
+        self._logged.append(saved.logged_seq)
         sent, queued = self._changes.sent, []
         self._conditions = {ino: seen for ino, (seen, _) in self._records.conditions.items()}
         for seq, change in sorted(sent.items()):
@@ -81,7 +82,7 @@ class RecordedSession(Session):
         self._is_on_trial = False
         super().accepted(attached)
         if self._changes.session is None:
-            self._changes.note_session(SavedSession(self.id, self._last_seq, attached.volume_id, attached.root, self.secret))
+            self._changes.note_session(SavedSession(self.id, self._last_seq, attached.volume_id, attached.root, 0, self.secret))
 
     def expire(self, error: FsError) -> None:
         self.was_dormant = True
@@ -131,6 +132,8 @@ class RecordedSession(Session):
             for response in responses:
                 pending = self._pending.get(response.id)
                 if pending is not None and pending.seq and response.errno != errno.EINPROGRESS:
+                    if not (response.errno or response.unlogged):
+                        self._changes.note_logged(pending.seq)
                     self._changes.answered(pending.seq, response)
         super().take(responses, now_s)
 

@@ -36,7 +36,7 @@ LOSS_NOTE: Final = b"jl"  # then a volume's name, or none for all others; value:
 MOVE_NOTE: Final = b"jm"  # then an inode whose rename has failed at a junction; value: the name of the other volume
 URL_NOTE: Final = b"ju"  # value: volume, "/" and directory of a mount whose URL leads through a junction
 
-SESSION_HEAD: Final = struct.Struct("<QQQQ")  # session, a bound on its seqs, volume, root; data: the secret
+SESSION_HEAD: Final = struct.Struct("<QQQQQ")  # session, a bound on its seqs, volume, root, a logged seq; data: the secret
 #: seq (0: not sent yet), unique, the order of the last write that it commits (its mark), the first order of a BATCH; then the
 #: response under a lease. Data: Request
 CHANGE_HEAD: Final = struct.Struct("<QQQQ")

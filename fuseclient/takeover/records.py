@@ -11,6 +11,7 @@ The invariants are T1 to T7 in docs/internals/invariants.md.
 from __future__ import annotations
 
 import itertools
+import os
 import struct
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -21,6 +22,7 @@ from google.protobuf.message import DecodeError
 from keelfs.base.errors import failing_as
 from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
+from keelfs.client.files.open_files import flags_of
 from keelfs.fuseclient.kernel.truncations import Truncations
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.changes import RecordedChanges
@@ -128,9 +130,11 @@ class VolumeRecords:
         self.conditions[ino] = seen, record.slot
 
     def end_session(self) -> dict[int, int]:
-        """Drop what belongs to the session. Handles that lose writes or locks go first: a successor refuses writes through a
+        """Drop what belongs to the session. Handles that can write or have locks go first: a successor refuses writes through a
         handle that it does not know (invariant T6). Returns the kernel's request for each unanswered seq."""
         uniques = self.changes.end_session()
+        for fh in [fh for fh in self.handles if flags_of(fh) & os.O_ACCMODE]:
+            self.closed(fh)
         self.lose_writes({file.ino for file in self.writes.files})
         self.lose_locks()
         self.end_waking()

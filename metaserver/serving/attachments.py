@@ -27,7 +27,7 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.access.subtree import Subtree, is_left_at
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving import listed_files, recorded_paths
+from keelfs.metaserver.serving import listed_files, lost_changes, recorded_paths
 from keelfs.metaserver.serving.role import ServingRole
 from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.metaserver.session import session_limits
@@ -52,6 +52,7 @@ _GATHER_S: Final = 0.1  # in a crowd, the attaches of so long share one log entr
 _STAMPS_MAX: Final = 50_000  # a mount drops the pages of further open files
 _SPELLINGS_MAX: Final = 4  # names with `@` in a path that are tried as snapshots
 _OTHER_CLUSTER: Final = Ending(End.UNAVAILABLE, "other-cluster", "another cluster has this address, or the volume is gone")
+_GONE_BACK: Final = Ending(End.NOT_FOUND, "no-session", "the servers have an older state than this client has seen")
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
 
 
@@ -315,9 +316,12 @@ class Attachments:
         share, before = self._budgets.of(permit.caller).share, session.permit
         if before is not None and before.subtree.top != permit.subtree.top:
             session.changed_subtree = True
-        held = await listed_files.accepted(
-            self._txn, session, self._permits.guard(permit, session.id), attach.open_inodes, share
-        )
+        guard = self._permits.guard(permit, session.id)
+        if lost_changes.has_gone_back(self._txn, attach, guard):
+            session.fenced = True  # also if the log has no space to close it
+            await self._sessions.close(session, expired=True)
+            raise AttachRefused(_GONE_BACK)
+        held = await listed_files.accepted(self._txn, session, guard, attach.open_inodes, share)
         self._sessions.resume(*proof)  # the session may have ended meanwhile
         if session.permit is not before and session.permit is not None and session.permit.subtree.top != permit.subtree.top:
             raise AttachRefused(CHANGED)  # another stream has resumed it meanwhile

@@ -87,6 +87,7 @@ def _encode(stream: Stream, request: meta_pb2.Request, answer: Result | FsError)
         wire.encode_error(stream.frame, request.id, answer)
     else:
         wire.encode_result(stream.frame, request.id, answer)
+        stream.frame.responses[-1].unlogged = not answer.errno
 
 
 def _accept(request: meta_pb2.Request, kind: str) -> Op:

@@ -165,6 +165,7 @@ class Attributes:
         change.ino, change.valid, change.mode, change.uid, change.gid = ino, valid, changes.mode, changes.uid, changes.gid
         change.cred.CopyFrom(cred_of(caller))
         if valid & FATTR_SIZE:
+            self._cache.handles.require_unfenced(fh or 0)  # after a takeover, the file may not be open here
             change.size = changes.size
         if changes.atime_ns or changes.mtime_ns or changes.ctime_ns:
             change.atime_s, change.atime_ns = wide_times.split(changes.atime_ns)
@@ -172,13 +173,13 @@ class Attributes:
             change.ctime_ns = changes.ctime_ns
         if self._is_rechecked(caller) and _needs_owner(valid):
             try:
-                return await self._as_owner(change, changes, caller, partial(self._change, request, caller))
+                return await self._as_owner(change, changes, caller, partial(self._change, request, caller, fh or 0))
             except FsError as error:
                 if error.errno != errno.EPERM or valid != FATTR_MODE or not await self._may_precede_write(ino, changes.mode):
                     raise
             change.valid = FATTR_KILL_SUIDGID
             change.ClearField("checked")
-        return await self._change(request, caller)
+        return await self._change(request, caller, fh or 0)
 
     def _is_rechecked(self, caller: Caller) -> bool:
         """Whether the caller is a plain user whose right to a change only the kernel has checked, perhaps with an old owner.
@@ -216,15 +217,15 @@ class Attributes:
                     raise
         raise FsError(errno.EPERM, f"other mounts keep changing the owner of inode {change.ino}; try again")
 
-    async def _change(self, request: pb.Request, caller: Caller) -> Attr:
+    async def _change(self, request: pb.Request, caller: Caller, fh: int) -> Attr:
         file = self._files.get(request.setattr.ino)
-        return await self._send(request) if file is None else file.local(await self._change_open(file, request, caller))
+        return await self._send(request) if file is None else file.local(await self._change_open(file, request, caller, fh))
 
-    def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller) -> Awaitable[Attr]:
+    def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller, fh: int) -> Awaitable[Attr]:
         change = request.setattr
         valid = change.valid
         if valid & FATTR_SIZE:
-            return self._io.resize(file, change)
+            return self._io.resize(file, change, fh)
         if not file.dirty or not (valid & _TIMES or (valid & FATTR_MODE and file.killing)):
             return self._send_change(request)
         if _commit_can_carry(file, change, caller):

@@ -6,7 +6,7 @@
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
-- If the session ends, writes that are not stored yet are lost: each writable handle reports EIO once (reopening.py).
+- If the session ends for good, the handles that are open for writing refuse all changes with EIO (reopening.py).
 """
 
 from __future__ import annotations
@@ -327,8 +327,7 @@ class FileIo:
         self, handle: Handle, fh: int, offset: int, data: bytes, kill_priv: bool
     ) -> tuple[int, Awaitable[None] | None]:
         """Buffer as much of the data as may be written. Returns that length, and what the writer has to wait for."""
-        if handle.fenced:
-            raise FsError(errno.EIO, "a lock of this handle was lost, or its file was set aside")
+        self._handles.require_unfenced(fh)
         file = await self._table.current(handle.file.ino, fh)
         if file.fixed & IMMUTABLE_FL:
             raise FsError(errno.EPERM)
@@ -340,6 +339,7 @@ class FileIo:
                 await file.store()
             if self._reservation.limited and count:
                 count = await self._reservation.reserve_for(file, _place(handle, offset), count)
+            self._handles.require_unfenced(fh)  # the session may have ended while the write waited
             return count, self._put(handle, offset, memoryview(data)[:count], kill_priv)
 
     async def written_before(self, ino: int, fh: int, count: int) -> int:
@@ -377,14 +377,15 @@ class FileIo:
         valid = FATTR_SIZE | FATTR_KILL_SUIDGID if flags & OPEN_KILL_PRIV else FATTR_SIZE
         return await self.resize(file, pb.SetAttr(ino=file.ino, valid=valid, size=0, cred=cred_of(caller)))
 
-    async def resize(self, file: OpenFile, change: pb.SetAttr) -> Attr:
+    async def resize(self, file: OpenFile, change: pb.SetAttr, fh: int = 0) -> Attr:
         """Apply a SetAttr with a size. Before a truncation, dirty data beyond the new size is dropped, so that it need not be
-        stored. The rest is stored first, so that no later commit sets the times back."""
+        stored. The rest is stored first, so that no later commit sets the times back. `fh`: for ftruncate(2)."""
         if self.terms is not None:
             if self.terms.read_only or change.size != file.data.size:
                 raise self.terms.wrong_mode()
             return await self._ask_attr(file.ino)  # O_TRUNC of an empty file, for example
         async with file.exclusive:
+            self._handles.require_unfenced(fh)
             if file.fixed and file.stale:
                 await self._table.refresh(file)
             if file.fixed:  # the server would refuse the change: check before dropping data
@@ -411,6 +412,7 @@ class FileIo:
         """Repeat the request until the whole range is done: each one changes a limited number of chunks."""
         file = await self._table.current(ino, fh)
         async with file.exclusive:
+            self._handles.require_unfenced(fh)
             while True:
                 _, response = await self._change_range(file, change.offset, pb.Request(fallocate=change))
                 if not 0 < response.count < change.length:
@@ -438,6 +440,7 @@ class FileIo:
         else:
             change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
             async with target.exclusive:
+                self._handles.require_unfenced(fh2)
                 count = (await self._change_range(target, offset2, pb.Request(copy_range=change)))[1].count
         if count:
             self._times.note_unasked_if_due(ino)

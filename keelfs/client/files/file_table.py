@@ -131,8 +131,7 @@ class FileTable:
             return made
         made = self._handles.files[fh] = Handle(file, flags_of(fh))
         if self._handles.is_lost(fh):
-            self.fence(fh)
-            made.losses = -1
+            self.lose(fh)
         return made
 
     def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
@@ -175,6 +174,11 @@ class FileTable:
         handle = self._handles.files.get(fh)
         if handle is not None:
             handle.fenced = handle.sync = True
+
+    def lose(self, fh: int) -> None:
+        """Fence a handle whose earlier writes may be lost, and let its next flush or fsync report that."""
+        self.fence(fh)
+        self._handles.files[fh].losses = -1
 
     # flush and fsync
 

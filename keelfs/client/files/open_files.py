@@ -171,8 +171,8 @@ def _modes_of(flags: int) -> tuple[bool, bool, bool, bool]:
 
 
 class Handle:
-    """An open file. `losses`: how many of the file's losses this handle has reported. `fenced`: a lock taken through this
-    handle was lost, so writes are refused. `is_reader`: it counts in the file's `readers`."""
+    """An open file. `losses`: how many of the file's losses this handle has reported. `fenced`: a lock or data of this
+    handle may be lost, so writes are refused. `is_reader`: it counts in the file's `readers`."""
 
     __slots__ = ("append", "fenced", "file", "is_reader", "losses", "only_appends", "sync", "writable")
 
@@ -245,6 +245,12 @@ class Handles:
     def is_lost(self, fh: int) -> bool:
         """Whether another process may have lost writes or locks that went through a handle which is not in `files`."""
         return fh < self._first and fh & _ACCMODE != os.O_RDONLY
+
+    def require_unfenced(self, fh: int) -> None:
+        """Raise EIO if the file's contents must not be changed through this handle."""
+        handle = self.files.get(fh)
+        if self.is_lost(fh) if handle is None else handle.fenced:
+            raise FsError(errno.EIO, "this handle has lost its session or a lock, or its file was set aside; open it again")
 
     def open_file(self, file: OpenFile, flags: int) -> int:
         fh = next(self._numbers) << _FLAG_BITS | _bits_of(flags)

@@ -3,6 +3,9 @@
 Their written data is committed if that is still safe. Otherwise it is set aside (set_aside.py), and the file shows the volume's
 version from then on.
 
+A session that cannot be woken may have ended because the state has gone back, with data that was synced. So every handle that
+is open for writing is fenced then: its next write would leave zeros in place of that data.
+
 Each file takes one of three paths: `_commit_and_open`, `_set_aside_and_open` or `_discard_and_open`. All deal with the written
 data first: the open fails if the file is gone, and the data must be safe by then.
 """
@@ -10,6 +13,7 @@ data first: the open fails if the file is gone, and the data must be safe by the
 from __future__ import annotations
 
 import contextlib
+import heapq
 from collections.abc import AsyncIterator, Awaitable
 from typing import TYPE_CHECKING
 
@@ -19,6 +23,8 @@ from keelfs.client.files.file_table import FileTable
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import OpenFile
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import VERSION_SHIFT
+from keelfs.protos.session_limits import EVIDENCE_MAX
 
 if TYPE_CHECKING:
     from keelfs.client.files.set_aside import SetAsideFiles
@@ -34,11 +40,20 @@ class Reopening:
         self._files = cache.files
         self._handles = cache.handles
         self._suspended: set[OpenFile] = set()  # the journal is setting them aside, and then calls `resume`
+        cache.meta.events.seen_files.subscribe(self._newest_files)
+
+    def _newest_files(self) -> list[pb.SeenFile]:
+        """The open files with the highest versions, except for versions that this mount has made under a lease."""
+        versions = ((file.version, file.ino) for file in self._files.values() if not file.version % (1 << VERSION_SHIFT))
+        return [pb.SeenFile(ino=ino, version=version) for version, ino in heapq.nlargest(EVIDENCE_MAX, versions)]
 
     def session_ended(self, *, wakes: bool) -> None:
         """Reopen the files that are open here, which the server no longer holds for us. Unstored writes are committed if nobody
         else has written the file. They are set aside if their session or their lock is gone."""
         unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
+        for fh, handle in self._handles.files.items():
+            if not wakes and not handle.is_reader:
+                self._table.lose(fh)
         conditions = {}
         for file in self._files.values():
             file.holds, file.stale = 0, True
@@ -51,7 +66,7 @@ class Reopening:
                 why = "its lock was lost with the session" if wakes else "the session has ended"
                 self._start(file, self._set_aside_and_open(file, why))
             else:
-                self._start(file, self._commit_and_open(file))
+                self._start(file, self._commit_and_open(file, known=None if wakes else file.attr))
         if wakes and self.aside_files is not None:
             self.aside_files.meta.make_conditional(conditions)
 
@@ -98,8 +113,9 @@ class Reopening:
         finally:
             self._table.closed(file)
 
-    async def _commit_and_open(self, file: OpenFile) -> None:
-        """Commit what was written before the session ended. If the server refuses it, set it aside."""
+    async def _commit_and_open(self, file: OpenFile, known: Attr | None = None) -> None:
+        """Commit what was written before the session ended. If the server refuses it, set it aside. `known`: the old
+        attributes, if the state may have gone back. It then uses versions again, for other contents."""
         async with self._reopening(file):
             if self.aside_files is not None:
                 try:
@@ -113,7 +129,8 @@ class Reopening:
             attr = await self._open(file)
             # The version goes backwards if the server never got changes that were applied here. `refresh` ignores older
             # attributes, so they must be forced on the file.
-            if version_of(attr) < file.version and not file.dirty:
+            is_other = version_of(attr) < file.version or (known is not None and attr.raw != known.raw)
+            if is_other and not file.dirty:
                 await self._show(file, attr)
 
     async def _set_aside_and_open(self, file: OpenFile, why: str) -> None:

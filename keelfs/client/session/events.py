@@ -72,6 +72,8 @@ class SessionEvents:
         #: The members of the cache group have changed. The argument is a serialized GroupChange.
         self.group_changed: Event[[bytes], None] = Event()
 
+        #: Asked before the session is resumed: the versions of open files, for Attach.seen_files.
+        self.seen_files: Event[[], Sequence[pb.SeenFile]] = Event()
         #: Asked before the first frame on a stream, which lets other mounts' changes return: what to wait for, if anything.
         self.before_stream: Event[[], Awaitable[None] | None] = Event()
         #: Asked before the lease on the caches rests: whether something may be used without a call of `check_lease`.

@@ -27,6 +27,7 @@ from keelfs.core.operations import REQUESTS, requests_that
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
 from keelfs.protos.latency import Durations
+from keelfs.protos.session_limits import EVIDENCE_MAX
 
 SECRET_BYTES: Final = 32
 _REQUESTS: Final = 0x12  # field 2, length-delimited
@@ -89,6 +90,7 @@ class Session:
         self._conditions: dict[int, int] = {}  # `Request.seen` for the commits of some files
         self._last_seq = 0
         self.acked_seq = 0  # every seq up to this one is answered
+        self._logged: deque[int] = deque(maxlen=EVIDENCE_MAX)  # for Attach.logged_seqs
         self._answered: set[int] = set()  # seqs above the watermark
         self._waiting: deque[_Pending] = deque()  # not sent on this stream, a subset of _pending
         self.postponed: list[_Pending] = []
@@ -241,6 +243,8 @@ class Session:
                 self.round_trips.observe(now_s - pending.asked_s)
             if pending.seq:
                 self._settle(pending.seq)
+                if not (response.errno or response.unlogged):
+                    self._logged.append(pending.seq)
                 if response.unacknowledged:
                     self.on_unacknowledged(int.from_bytes(response.attr[:8], "little"), pending.seq)
             if pending.opens:
@@ -324,6 +328,7 @@ class Session:
             secret=self.secret,
             client=client,
             open_inodes=list(self._held) if self.id else (),
+            logged_seqs=self._logged,
             protocol=1,
             acknowledges=True,
             wakes=self.is_dormant,
@@ -388,6 +393,8 @@ class Session:
         kind = request.WhichOneof("op")
         retry = REQUESTS[kind].retry if kind else Retry.ALWAYS
         if retry is Retry.NEVER or (retry is Retry.IF_UNSENT and (has_gap or pending.sent)):
+            return False
+        if request.setattr.size:  # if the state has gone back, it would put zeros in place of the lost data
             return False
         if pending.seq:
             request.after = 0

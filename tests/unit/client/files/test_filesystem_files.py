@@ -370,7 +370,7 @@ async def test_errors_of_storing_come_out_of_flush(fs: FileSystem, meta: LocalMe
     await close(fs, ino, fh)
 
 
-async def test_an_expired_session_loses_what_was_dirty_and_says_so_once(fs: FileSystem, meta: LocalMeta) -> None:
+async def test_an_expired_session_loses_what_was_dirty_and_ends_its_writers(fs: FileSystem, meta: LocalMeta) -> None:
     ino, fh = await create(fs)
     second = await answer(fs.io.open(ino, os.O_RDWR, USER))
     clean, clean_fh = await create(fs, b"clean")
@@ -382,10 +382,14 @@ async def test_an_expired_session_loses_what_was_dirty_and_says_so_once(fs: File
         with pytest.raises(FsError, match="EIO"):
             await answer(fs.fsync(ino, one, False))
         assert fs.fsync(ino, one, False) is None
-    assert fs.fsync(clean, clean_fh, False) is None
+    with pytest.raises(FsError, match="EIO"):  # a restore may have lost what it had synced
+        await answer(fs.fsync(clean, clean_fh, False))
     assert await read(fs, ino, fh) == b""
-    await write(fs, ino, fh, 0, b"kept")
-    for one in (fh, second.fh):
+    with pytest.raises(FsError, match="EIO"):
+        await write(fs, ino, fh, 4, b"after a hole")
+    reopened = await answer(fs.io.open(ino, os.O_RDWR, USER))
+    await write(fs, ino, reopened.fh, 0, b"kept")
+    for one in (fh, second.fh, reopened.fh):
         await close(fs, ino, one)
     await close(fs, clean, clean_fh)
     assert meta.content(ino) == b"kept"

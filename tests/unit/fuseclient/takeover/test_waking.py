@@ -16,29 +16,33 @@ from keelfs.fuseclient.takeover.client import WorkerSession
 from keelfs.fuseclient.takeover.records import VolumeRecords, open_records
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
-from tests.kit.servers.stream_peer import serving
+from tests.kit.servers.mirrored import copied, promote
+from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until
 
 INO, SEEN = 7, 2
 
 
+@contextlib.asynccontextmanager
+async def worker(
+    directory: Path, harness: Harness, *, continues: bool, is_on_trial: bool = True
+) -> AsyncIterator[tuple[VolumeRecords, WorkerSession]]:
+    records = open_records(directory, continues=continues)
+    url = VolumeUrl.parse(f"keel://{harness.listen}/vol")
+    made = WorkerSession(records.top, url, "mount", is_on_trial=continues and is_on_trial)
+    with contextlib.closing(records.slots), pytest.MonkeyPatch.context() as killed:
+        yield records.top, made
+        killed.setattr(made.session, "end", lambda error, go_on: None)
+        await asyncio.sleep(0)  # its stream starts
+        killed.setattr(made.meta.receiver, "connected", False)  # so it does not detach
+        await made.meta.close()
+
+
 @pytest.mark.parametrize("has_answer", [False, True])
 async def test_the_next_holder_knows_that_locks_are_lost_and_writes_are_late(tmp_path: Path, has_answer: bool) -> None:
-    @contextlib.asynccontextmanager
-    async def worker(*, continues: bool) -> AsyncIterator[tuple[VolumeRecords, WorkerSession]]:
-        records = open_records(tmp_path, continues=continues)
-        url = VolumeUrl.parse(f"keel://{harness.listen}/vol")
-        made = WorkerSession(records.top, url, "mount", is_on_trial=continues)
-        with contextlib.closing(records.slots), pytest.MonkeyPatch.context() as killed:
-            yield records.top, made
-            killed.setattr(made.session, "end", lambda error, go_on: None)
-            await asyncio.sleep(0)  # its stream starts
-            killed.setattr(made.meta.receiver, "connected", False)  # so it does not detach
-            await made.meta.close()
-
     async with serving(tmp_path / "server") as harness:
         sessions = harness.server.leader_state.sessions
-        async with worker(continues=False) as (records, first):
+        async with worker(tmp_path, harness, continues=False) as (records, first):
             await first.attach()
             await first.meta.read(pb.Request(getattr=pb.GetAttr(ino=first.meta.root)))
             records.opened(INO, 0x102, 0)
@@ -47,7 +51,7 @@ async def test_the_next_holder_knows_that_locks_are_lost_and_writes_are_late(tmp
             records.writes.file(INO).wrote(0, memoryview(b"unsaved"), 0, append=False, kill_priv=False)
         await sessions.close(sessions.get(first.session.id), expired=True)
 
-        async with worker(continues=True) as (_, second):
+        async with worker(tmp_path, harness, continues=True) as (_, second):
             if has_answer:
                 await second.attach()
             else:
@@ -63,9 +67,25 @@ async def test_the_next_holder_knows_that_locks_are_lost_and_writes_are_late(tmp
                 attaching.cancel()
                 found[0].stream.abort()
 
-        async with worker(continues=True) as (records, third):
+        async with worker(tmp_path, harness, continues=True) as (records, third):
             await third.attach()
             assert (third.session.id, records.locks, records.handles) == (first.session.id, {}, {})
             commit = pb.Request(commit_slices=pb.CommitSlices(ino=INO))
             await asyncio.gather(third.meta.change(commit), return_exceptions=True)
             assert commit.seen == SEEN
+
+
+async def test_a_successor_gives_up_the_writers_of_a_session_that_has_lost_changes(tmp_path: Path) -> None:
+    reading, writing = 0x100, 0x202
+    async with serving(tmp_path / "server") as source, worker(tmp_path, source, continues=False) as (records, first):
+        await first.attach()
+        copied(source, tmp_path / "mirror")
+        await first.meta.change(pb.Request(mkdir=pb.MkDir(parent=first.meta.root, name=b"lost")))
+        records.opened(INO, reading, 0)
+        records.opened(INO, writing, 0)
+    async with serving(tmp_path / "mirror", volume=False) as mirror:
+        await promote(mirror, force=True)
+        async with worker(tmp_path, mirror, continues=True, is_on_trial=False) as (records, second):
+            await second.attach()
+            assert second.session.id != first.session.id
+            assert list(records.handles) == [reading]

@@ -1,0 +1,36 @@
+"""Detects that the state has gone back under a client that resumes its session.
+
+A restore or a recovery closes all sessions. But a promoted mirror, or an old copy of a server's disk, has sessions that lack
+their last changes. Their clients would write after data that is gone, and trust locks and numbers that the state never gave
+them. A client that has lost nothing, such as a mount at that mirror, keeps its session.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from keelfs.core import footprint, keys, reads
+from keelfs.core.errors import CorruptState
+from keelfs.core.snapshots.namespace import is_live
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.guard import Guard
+from keelfs.protos.attr_layout import VERSION_SHIFT
+from keelfs.protos.meta_pb2 import Attach
+from keelfs.protos.session_limits import EVIDENCE_MAX
+
+
+def has_gone_back(txn: ReadTxn, attach: Attach, guard: Guard | None) -> bool:
+    """Whether the state lacks a change that the client has made, or has seen in an open file."""
+    with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
+        if (session := reads.session(txn, attach.session)) is None:  # only this node has it, and it cannot write
+            return False
+        for seq in attach.logged_seqs[:EVIDENCE_MAX]:
+            if seq > session.acked_seq and txn.get(keys.result(attach.session, seq)) is None:
+                return True
+        for seen in attach.seen_files[:EVIDENCE_MAX]:
+            inode = footprint.find(txn, seen.ino) if is_live(seen.ino) else None  # snapshots reuse their numbers
+            if inode is None or inode.volume != session.volume or (guard is not None and not guard.may_read(inode)):
+                continue
+            if inode.version < seen.version >> VERSION_SHIFT:
+                return True
+    return False

@@ -1,0 +1,91 @@
+"""Clients under which the state goes back. They use the file handles of the Python API and the gateways."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import time
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from keelfs.api.client import Client
+from keelfs.api.entries import NO_CHANGES
+from keelfs.api.file_handle import FileHandle
+from keelfs.api.options import config_of
+from keelfs.client.operations import FATTR_SIZE, Caller
+from tests.kit.client.kernel_calls import refusal
+from tests.kit.servers.disk_images import clone_disk
+from tests.kit.servers.mirrored import copied, promote
+from tests.kit.servers.stream_peer import Harness
+from tests.kit.waiting import until
+from tests.unit.metaserver.archived import Bucket, flush
+
+ROOT = Caller(0, 0, 0)
+LONGER = NO_CHANGES._replace(valid=FATTR_SIZE, size=100)
+
+
+async def connect(site: Harness, stack: AsyncExitStack) -> Client:
+    config = await asyncio.to_thread(config_of, f"keel://{site.listen}/vol", {"insecure": True, "cache_size": 0})
+    stack.push_async_callback((client := await Client.start(config)).close)
+    return client
+
+
+async def open_file(client: Client, name: bytes, flags: int = os.O_RDWR) -> FileHandle:
+    attr, opened = await client.files.io.create(client.files.root, name, 0o644, 0, flags, ROOT)
+    return FileHandle(client.files, attr.ino, opened.fh)
+
+
+async def store(file: FileHandle, offset: int, data: bytes) -> None:
+    await file.write(offset, data)
+    await file.fsync()
+
+
+@pytest.mark.parametrize("way", ["restore", "promotion", pytest.param("old disk", marks=pytest.mark.full)])
+async def test_writers_get_errors_and_leave_no_zeros(tmp_path: Path, bucket: Bucket, way: str) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(old) as site:
+            writer, witness, remover, bystander = everybody = [await connect(site, clients) for _ in range(4)]
+            table, log = await open_file(writer, b"table"), await open_file(writer, b"log", os.O_RDWR | os.O_APPEND)
+            sized, seen = await open_file(writer, b"sized"), await open_file(witness, b"table")
+            own, untouched = await open_file(remover, b"own"), await open_file(bystander, b"untouched")
+            (await open_file(remover, b"gone")).close()
+            for file in (table, log, sized, own, untouched):
+                await store(file, 0, b"kept")
+            await flush(site)
+            until_ns = time.time_ns()
+            if way == "promotion":
+                copied(site, new)
+            elif way == "old disk":
+                async with site.server.resources.pressure.paused():
+                    clone_disk(old, new)
+            for file in (table, log, sized):
+                await store(file, 4, b"lost")
+            assert await seen.read(0, 99) == b"keptlost"  # this client loses only what it has seen,
+            await remover.files.names.unlink(remover.files.root, b"gone", ROOT)  # and this one nothing in an open file
+            await own.fsync()
+        await until(lambda: not any(client.meta.connected for client in everybody))
+        waiting = [asyncio.create_task(refusal(call)) for call in (log.write(8, b"more"), sized.setattr(LONGER, ROOT))]
+        if way == "restore":
+            await bucket.restore(new, until_ns=until_ns)
+        elif way == "promotion":
+            async with bucket.served(new) as mirror:
+                await promote(mirror, force=True)
+        await servers.enter_async_context(bucket.served(new, listen=site.listen))
+        await until(lambda: all(client.meta.connected for client in everybody))
+
+        assert await asyncio.gather(*waiting) == [errno.EIO] * 2
+        for file in (table, log, sized, seen, own):
+            assert await refusal(file.write(8, b"more")) == errno.EIO
+            assert await refusal(file.setattr(LONGER, ROOT)) == errno.EIO
+            assert await refusal(file.share(8, file, 0, 4, ROOT)) == errno.EIO
+            assert await refusal(file.files.io.fallocate(file.ino, file.fh, 8, 4, 0, ROOT)) == errno.EIO
+            assert await refusal(file.flush) == errno.EIO
+            assert await file.read(0, 99) == b"kept"
+        await store(await open_file(writer, b"table"), 4, b"new")
+        assert await seen.read(0, 99) == b"keptnew"
+        if way != "restore":  # which closes all sessions
+            await store(untouched, 4, b"new")
