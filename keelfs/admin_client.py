@@ -31,6 +31,7 @@ from keelfs.base.user_namespace import own_groups, own_user
 from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
+from keelfs.protocol.access_calls import AccessCalls
 from keelfs.protocol.file_calls import FileCalls
 from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
@@ -107,7 +108,7 @@ class _Referred(ClientError):
         self.addresses = addresses
 
 
-class AdminClient(FileCalls):
+class AdminClient(FileCalls, AccessCalls):
     """The Admin service of one cluster. `addresses`: any of its nodes, in the order in which they are tried."""
 
     def __init__(
@@ -380,9 +381,6 @@ class AdminClient(FileCalls):
 
     # grants
 
-    def add_grant(self, grant_json: str) -> admin_pb2.AddGrantReply:
-        return self._call("AddGrant", admin_pb2.AddGrantRequest(grant_json=grant_json))  # type: ignore[no-any-return]
-
     def grants(self, name: str = "") -> admin_pb2.ListGrantsReply:
         """All grants, or the grants and sessions of one name."""
         reply: admin_pb2.ListGrantsReply = self._call("ListGrants", admin_pb2.ListGrantsRequest(name=name), reads=True)
@@ -396,14 +394,6 @@ class AdminClient(FileCalls):
     def evict_session(self, volume: str, session: int) -> str:
         """Expire a session, and return its client's name."""
         return str(self._call("EvictSession", admin_pb2.EvictSessionRequest(volume=volume, session=session)).client)
-
-    def revoke_token(self, text: str) -> bool:
-        """Revoke a token, and return whether it was revoked before."""
-        return bool(self._call("RevokeToken", admin_pb2.RevokeTokenRequest(token=text)).was_revoked)
-
-    def revoke_grant(self, request: admin_pb2.RevokeGrantRequest) -> list[str]:
-        """Revoke grants, and return them as JSON."""
-        return list(self._call("RevokeGrant", request).grants_json)
 
     # activity
 

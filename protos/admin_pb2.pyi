@@ -2201,6 +2201,88 @@ class EvictSessionReply(_message.Message):
 Global___EvictSessionReply: _TypeAlias = EvictSessionReply  # noqa: Y015
 
 @_typing.final
+class MissingCopiesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MissingCopiesRequest: _TypeAlias = MissingCopiesRequest  # noqa: Y015
+
+@_typing.final
+class MissingCopiesReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    BACKUPS_FIELD_NUMBER: _builtins.int
+    MIRRORS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    backups: _builtins.bool
+    """they lack it"""
+    @_builtins.property
+    def mirrors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """those that have not confirmed it. Only an administrator gets their addresses"""
+
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        backups: _builtins.bool = ...,
+        mirrors: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "index", b"index", "mirrors", b"mirrors"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MissingCopiesReply: _TypeAlias = MissingCopiesReply  # noqa: Y015
+
+@_typing.final
+class ReleaseBallastRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseBallastRequest: _TypeAlias = ReleaseBallastRequest  # noqa: Y015
+
+@_typing.final
+class ReleaseBallastReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WAS_FULL_FIELD_NUMBER: _builtins.int
+    was_full: _builtins.bool
+    def __init__(
+        self,
+        *,
+        was_full: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["was_full", b"was_full"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseBallastReply: _TypeAlias = ReleaseBallastReply  # noqa: Y015
+
+@_typing.final
 class RevokeTokenRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -207,6 +207,16 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.RevokeTokenRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.RevokeTokenReply.FromString,
                 _registered_method=True)
+        self.MissingCopies = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/MissingCopies',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.MissingCopiesRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MissingCopiesReply.FromString,
+                _registered_method=True)
+        self.ReleaseBallast = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/ReleaseBallast',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.ReleaseBallastRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.ReleaseBallastReply.FromString,
+                _registered_method=True)
         self.OwnGrants = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/OwnGrants',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.OwnGrantsRequest.SerializeToString,
@@ -563,6 +573,20 @@ class AdminServicer:
 
     def RevokeToken(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MissingCopies(self, request, context):
+        """whether the backups and the mirrors have a change
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleaseBallast(self, request, context):
+        """at any node: make room for a revocation
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -937,6 +961,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.RevokeToken,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.RevokeTokenRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.RevokeTokenReply.SerializeToString,
+            ),
+            'MissingCopies': grpc.unary_unary_rpc_method_handler(
+                    servicer.MissingCopies,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.MissingCopiesRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MissingCopiesReply.SerializeToString,
+            ),
+            'ReleaseBallast': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleaseBallast,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.ReleaseBallastRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.ReleaseBallastReply.SerializeToString,
             ),
             'OwnGrants': grpc.unary_unary_rpc_method_handler(
                     servicer.OwnGrants,
@@ -2002,6 +2036,60 @@ class Admin:
             '/keelfs.admin.v1.Admin/RevokeToken',
             keelfs_dot_protos_dot_admin__pb2.RevokeTokenRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.RevokeTokenReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MissingCopies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/MissingCopies',
+            keelfs_dot_protos_dot_admin__pb2.MissingCopiesRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MissingCopiesReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleaseBallast(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/ReleaseBallast',
+            keelfs_dot_protos_dot_admin__pb2.ReleaseBallastRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.ReleaseBallastReply.FromString,
             options,
             channel_credentials,
             insecure,

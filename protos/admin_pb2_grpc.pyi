@@ -75,6 +75,10 @@ class AdminStub:
     ListGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]
     RevokeGrant: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeTokenRequest, _admin_pb2.RevokeTokenReply]
+    MissingCopies: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MissingCopiesRequest, _admin_pb2.MissingCopiesReply]
+    """whether the backups and the mirrors have a change"""
+    ReleaseBallast: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReleaseBallastRequest, _admin_pb2.ReleaseBallastReply]
+    """at any node: make room for a revocation"""
     OwnGrants: _grpc.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]
     """those that the caller can use now; from any node, without a majority"""
     ListGroups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListGroupsRequest, _admin_pb2.ListGroupsReply]
@@ -177,6 +181,10 @@ class AdminAsyncStub(AdminStub):
     ListGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
     RevokeGrant: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeGrantRequest, _admin_pb2.RevokeGrantReply]  # type: ignore[assignment]
     RevokeToken: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeTokenRequest, _admin_pb2.RevokeTokenReply]  # type: ignore[assignment]
+    MissingCopies: _aio.UnaryUnaryMultiCallable[_admin_pb2.MissingCopiesRequest, _admin_pb2.MissingCopiesReply]  # type: ignore[assignment]
+    """whether the backups and the mirrors have a change"""
+    ReleaseBallast: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseBallastRequest, _admin_pb2.ReleaseBallastReply]  # type: ignore[assignment]
+    """at any node: make room for a revocation"""
     OwnGrants: _aio.UnaryUnaryMultiCallable[_admin_pb2.OwnGrantsRequest, _admin_pb2.ListGrantsReply]  # type: ignore[assignment]
     """those that the caller can use now; from any node, without a majority"""
     ListGroups: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListGroupsRequest, _admin_pb2.ListGroupsReply]  # type: ignore[assignment]
@@ -480,6 +488,22 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.RevokeTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.RevokeTokenReply, _abc.Awaitable[_admin_pb2.RevokeTokenReply]]: ...
+
+    @_abc_1.abstractmethod
+    def MissingCopies(
+        self,
+        request: _admin_pb2.MissingCopiesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.MissingCopiesReply, _abc.Awaitable[_admin_pb2.MissingCopiesReply]]:
+        """whether the backups and the mirrors have a change"""
+
+    @_abc_1.abstractmethod
+    def ReleaseBallast(
+        self,
+        request: _admin_pb2.ReleaseBallastRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.ReleaseBallastReply, _abc.Awaitable[_admin_pb2.ReleaseBallastReply]]:
+        """at any node: make room for a revocation"""
 
     @_abc_1.abstractmethod
     def OwnGrants(

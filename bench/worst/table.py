@@ -547,6 +547,7 @@ WORST: Final[dict[str, Row]] = {
     **_rows("Admin.RevokeToken RevokeToken", _revoked_token),
     **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Status", "ListVolumes", "ListGrants", "OwnGrants", "Members")},
     **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("Checkpoint", "SlicesInUse", "SaveImage")},
+    **{f"Admin.{name}": _once(f"Admin.{name}") for name in ("MissingCopies", "ReleaseBallast")},
     **_rows("Admin.MarkDigest Admin.Digest", _digest),
     "Activity.History": _in_volume("Activity.History", span_s=1 << 30),
     **{name: _once(name) for name in ("Activity.Timeline", "Activity.NearlyFull", "Changelog.Stat", "Changelog.Sync")},

@@ -129,6 +129,8 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Admin", "ReadCatalog SetPlace", CallRule()),
     "Admin.ListGrants": CallRule(exempt=lambda name, request: bool(request.name == name)),
     "Admin.RevokeToken": CallRule(_MOUNT, shows=True),
+    "Admin.MissingCopies": CallRule(_MOUNT),
+    "Admin.ReleaseBallast": CallRule(logged=True),
     "Admin.OwnGrants": CallRule(_MIRROR + _OPERATOR + _MOUNT),
     "Admin.Status": CallRule(_OPERATOR, hide=_hide_in_status),
     **_rows("Admin", "Checkpoint MarkDigest Digest", CallRule(_OPERATOR)),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -40,6 +41,7 @@ class GrantAdmin(AdminPortService):
     def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
         super().__init__(resources, leadership)
         self._revoking = asyncio.Lock()  # the last two administrators must not revoke each other
+        self._ballast = Ballast(resources.config.data_dir, resources.config.reserve_bytes)
 
     @answering
     async def AddGrant(self, request: admin_pb2.AddGrantRequest, call: Call) -> admin_pb2.AddGrantReply:
@@ -111,6 +113,23 @@ class GrantAdmin(AdminPortService):
             raise AdminError(errno.EBUSY, "unconfirmed", f"the revocation is saved, but {why}")
         return admin_pb2.RevokeTokenReply(was_revoked=was_revoked)
 
+    @answering
+    async def MissingCopies(self, request: admin_pb2.MissingCopiesRequest, call: Call) -> admin_pb2.MissingCopiesReply:
+        """Answer at once, so that waiting callers do not use up the calls that their name needs for further revocations."""
+        await self._current()
+        leader_state, index = self._owner_state(), request.index or self._resources.last_record()
+        if is_admin := call.role is Role.ADMIN:  # a tenant must not decide how often the leader uploads
+            with contextlib.suppress(FsError):
+                await leader_state.archiver.flush(0)
+        behind = [mirror.source if is_admin else "" for mirror in leader_state.followed_by.progress() if mirror.index < index]
+        return admin_pb2.MissingCopiesReply(index=index, backups=not leader_state.archiver.has(index), mirrors=behind)
+
+    @answering
+    async def ReleaseBallast(self, request: admin_pb2.ReleaseBallastRequest, call: Call) -> admin_pb2.ReleaseBallastReply:
+        if was_full := self._ballast.is_disk_full():
+            self._ballast.release_for_emergency()
+        return admin_pb2.ReleaseBallastReply(was_full=was_full)
+
     async def _unconfirmed(self) -> str:
         """Wait until the other Raft groups have the change. Returns a message if some do not."""
         if not catalog.exists(self._txn):
@@ -133,7 +152,7 @@ class GrantAdmin(AdminPortService):
                 await self._apply(op, call)
                 return
             if call.role is Role.ADMIN:  # a tenant could use it up
-                Ballast(self._resources.config.data_dir, self._resources.config.reserve_bytes).release_for_emergency()
+                self._ballast.release_for_emergency()
             await self._apply(op, call)
         except FsError as error:
             if error.errno != errno.ENOSPC:

@@ -44,6 +44,10 @@ class Ballast:
     def can_spare(self, size: int) -> bool:
         return shutil.disk_usage(self.data_dir).free >= size + 2 * self.reserve_bytes
 
+    def is_disk_full(self) -> bool:
+        """Whether a revocation may find no room. Raises OSError."""
+        return shutil.disk_usage(self.data_dir).free < _EMERGENCY_BYTES
+
     def release_for_checkpoint(self) -> None:
         self._release(SIZE_BYTES // 8, _FOR_LOG_BYTES)
 

@@ -25,12 +25,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from keelfs.admin.backup import later_revocations
 from keelfs.admin.backup.rehearsal import run_fsck
 from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, LogEndsEarly, RecoveryTarget
 from keelfs.admin.backup.source import OpenedArchive, last_writer, why_outdated
 from keelfs.admin.backup.volume_restore import moved_store
 from keelfs.admin.fsck.findings import Findings
-from keelfs.admin.node import group_directory, node_directory
+from keelfs.admin.node import group_directory, node_directory, revoking
 from keelfs.admin.node.node_directory import explained
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import store_owner
@@ -98,7 +99,7 @@ class RestoredCluster:
         """The lines that tell the user which state was restored, and the remarks."""
         names = {group: f"Raft group {group}" if len(self.wall_ns) > 1 else "it" for group in self.wall_ns}
         times = [f"{names[group]} has all changes up to {time_text(ns)[:19]} UTC" for group, ns in self.wall_ns.items()]
-        return times + self.remarks
+        return [*times, *dict.fromkeys(self.remarks), revoking.undone_warning("after that time")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +154,9 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
             _require_stopped(wanted, list(replays.values()), [one for some in data.values() for one in some], stores)
         for group, replay in replays.items():
             changes = _changes(source, replay, data[group])
+            if wanted.until_ns:
+                changes += (revocations := later_revocations.find(archive, replay.store, replay.position))
+                done.remarks += later_revocations.describe(revocations)
             if group == FIRST and not wanted.group:
                 changes += _register_groups(wanted, replay, further)
             asyncio.run(_log(directories[group], replay, changes, done))
@@ -170,7 +174,6 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
     if wanted.until_ns:
         done.remarks += [
             "the trash, and files and snapshots that were deleted later, may lack their data; `keelfs fsck URL` lists them",
-            "tokens and grants that were revoked after that time are valid again; see `keelfs grant list`",
         ]
     for group in sorted(directories, reverse=True):  # the server starts on the first group's directory
         node = wanted.node and group_directory.settings(wanted.node, group)

@@ -265,6 +265,11 @@ class ArchiveReplay:
             found.missing[group] = [name for name, place in catalog.places(self.store) if place.group == group]
         return found
 
+    @property
+    def position(self) -> Base:
+        """The group, the timeline and the index of the state."""
+        return self._base._replace(at=self.store.index_applied)
+
     def has_more(self) -> bool:
         """Whether the store has a later state by now."""
         return any(self._log()) or max(self._archive.bases(self._target.group)).timeline != self._base.timeline

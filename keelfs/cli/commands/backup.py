@@ -295,7 +295,7 @@ def time_ns(text: str) -> int:
 def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> None:
     from keelfs.admin.backup import volume_restore
     from keelfs.admin.backup.source import chosen, why_outdated
-    from keelfs.cli.commands.loaded_data import tell_detached
+    from keelfs.cli.commands.loaded_data import tell_detached, warn_of_old_access
 
     name, found = VolumeUrl.parse(url).volume, chosen(source, volume, backup)
     if why := why_outdated(source.archive):
@@ -307,6 +307,7 @@ def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: i
     if done.is_filtered:
         say("an earlier backup has no trash, and no directories that were marked with `chattr +d`")
     tell_detached(done.loaded.detached)
+    warn_of_old_access()
     say(f"mount it with: {command('mount', url)} MOUNTPOINT")
 
 

@@ -15,7 +15,7 @@ from keelfs.base.console import command, emit_fields, emit_json, say, size_text,
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.terminal import byte_progress
-from keelfs.cli.commands.loaded_data import require_data, tell_detached
+from keelfs.cli.commands.loaded_data import require_data, tell_detached, warn_of_old_access
 from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
@@ -99,4 +99,5 @@ def load(
             f"mount it with: {command('mount', url)} MOUNTPOINT"
         )
     tell_detached(done.detached)
+    warn_of_old_access()
     require_data(url, admin_at)

@@ -5,17 +5,19 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import errno
+import itertools
 import math
 import os
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 
-from keelfs.admin.node import all_groups
+from keelfs.admin.node import all_groups, revoking
 from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
@@ -65,7 +67,10 @@ def add(
             held = [*map(grants.decode, client.grants(name).grants_json)]
             for one in (grant, *derived):
                 require_nothing_lost(held, one, is_attached=one is not grant)
-        reply, *others = (client.add_grant(grants.encode(one)) for one in (grant, *derived))
+        calls = [partial(client.add_grant, grants.encode(one)) for one in (grant, *derived)]
+        reply, *others = (revoking.despite_full_disks(client, call) for call in calls)
+        if any(one.replaced for one in (reply, *others)):  # the new terms may be narrower
+            revoking.warn_unless_copied(client, "the change of the grant")
     if as_json:
         emit_json(describe(grant) | {"replaced": reply.replaced} | ({"derived": [*map(describe, derived)]} if cross else {}))
     else:
@@ -128,21 +133,40 @@ def revoke(
         request.volume, request.path = _place(target, role, all_volumes)
     with asked(target, admin_at) as client:
         try:
-            gone = list(map(grants.decode, client.revoke_grant(request)))
+            gone = _revoke(client, request)
         except ClientError as error:
             if error.errno == errno.ENOENT:  # `add` has followed a junction in the path
                 junction.require_no_junction(client, request.volume, request.path)
             raise
+        revoking.warn_unless_copied(client, "the revocation")
         left = 0
         with suppress(ClientError):  # the caller may have revoked its own role
             left = len(client.grants(name).grants_json)
     if as_json:
         emit_json(list(map(describe, gone)))
+    elif not gone:
+        say(f"{name} has no such grant now; an attempt that got no answer may have revoked it")
     else:
         say(f"revoked {counted(len(gone), 'grant', 'grants')}")
         _show(gone)
     if left:
         say(f"{name} still has {counted(left, 'grant', 'grants')}, also for its tokens; to revoke all, name only the server")
+
+
+def _revoke(client: AdminClient, request: admin_pb2.RevokeGrantRequest) -> list[Grant]:
+    """Revoke grants, and return them. The list is empty if they were gone after an attempt with an unknown outcome."""
+    attempts = itertools.count()
+
+    def attempt() -> list[Grant]:
+        is_repeated = next(attempts) > 0
+        try:
+            return list(map(grants.decode, client.revoke_grant(request)))
+        except ClientError as error:
+            if is_repeated and error.errno == errno.ENOENT:
+                return []
+            raise
+
+    return revoking.despite_full_disks(client, attempt)
 
 
 def require_nothing_lost(existing: Iterable[Grant], new: Grant, *, is_attached: bool = False) -> None:

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from keelfs.admin.node import revoking
 from keelfs.admin_client import asked
 from keelfs.base.background import start_in_background
 from keelfs.base.console import command, say
@@ -84,7 +85,8 @@ def _change(url: str, admin_at: str, *, enables: bool, reencrypt: bool) -> None:
             why = f"the first key in {source} is the volume's key already; add a new one with `keelfs volume key create --add`"
             raise ClientError(why, exit_code=ExitCode.USAGE)
         new = old.rotated(keys, source, found.objects(name) if enables or reencrypt else None)
-        client.set_volume(name, json.dumps({"encryption": new.describe()}))
+        revoking.despite_full_disks(client, lambda: client.set_volume(name, json.dumps({"encryption": new.describe()})))
+        revoking.warn_unless_copied(client, "the new key", name)
     say(f"volume {name} has the key {new.key_id} now")
     rewrite = ["compact", str(VolumeUrl(VolumeUrl.parse(url).addresses, name, b"")), "--reencrypt"]
     if reencrypt:

@@ -18,6 +18,14 @@ if TYPE_CHECKING:
     from keelfs.admin.fsck.findings import Findings
 
 
+def warn_of_old_access() -> None:
+    """Say that a copy of an older state lacks the later restrictions."""
+    say(
+        "warning: the volume has its old permissions, ACLs and key, so access that was withdrawn since is back. Repeat such "
+        "changes before others mount it; `keelfs grant list` shows who can"
+    )
+
+
 def tell_detached(volumes: list[str]) -> None:
     """Say which junctions a copy lacks."""
     if volumes:

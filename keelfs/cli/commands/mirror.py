@@ -319,6 +319,7 @@ def promote(
 ) -> None:
     """Let a mirror replace its source. A running source stops accepting writes first, so that nothing is lost."""
     from keelfs.admin.mirror import mirrored_groups
+    from keelfs.admin.node import revoking
 
     with asked(server, admin_at) as client:
         found = mirrored_groups.standings(client)
@@ -333,6 +334,8 @@ def promote(
         for group in answers:
             _take_ownership(client.of_group(group), force=force)
         _back_up_here(client)
+    if not done.complete or not reply.mirrors:
+        say(revoking.undone_warning("at the other cluster since their last contact"))
     if as_json:
         emit_json({"index": done.index, "epoch": done.epoch, "complete": done.complete})
         return

@@ -48,6 +48,10 @@ def restore(
     else:
         undo = f"; the snapshot {done.undo} has the state before" if done.undo else ""
         say(f"{done.restored} restored and {done.removed} removed in {target}{undo}")
+        if done.undo:
+            say(
+                "warning: the old permissions and ACLs are back too. Programs that have a replaced file open must open it again"
+            )
 
 
 async def _restore(target: str, name: str, files: list[str], to: str | None, cred: pb.Cred) -> RestoredFiles:

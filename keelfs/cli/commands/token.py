@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from keelfs.admin.node import revoking
 from keelfs.admin_client import admin, asked
 from keelfs.base.console import emit_fields, emit_json, say, second_text
 from keelfs.base.errors import ClientError, failing_as
@@ -85,7 +86,8 @@ def revoke(
     """Revoke a token, and end the sessions that use it. Its issuer and administrators may do that."""
     text = TokenSource.of_file(file).current()
     with asked(server, admin_at) as client:
-        was_revoked = client.revoke_token(text)
+        was_revoked = revoking.despite_full_disks(client, lambda: client.revoke_token(text))
+        revoking.warn_unless_copied(client, "the revocation")
     say(f"the token for {tokens.parse(text).identity} {'was already' if was_revoked else 'is'} revoked")
 
 

@@ -250,6 +250,7 @@ def set_volume(
     as_json: JsonOption = False,
 ) -> None:
     """Change the settings of a volume. Mounts follow a change of --acl when they are mounted again."""
+    from keelfs.admin.node import revoking
     from keelfs.admin.stores.moving import move
 
     wanted = {
@@ -274,6 +275,8 @@ def set_volume(
         if price:
             changes["prices"] = _prices(client.volume(name), price)
         changed = client.set_volume(name, json.dumps(changes)) if changes else None
+        if acl is not None or data_access or remove_source:
+            revoking.warn_unless_copied(client, "the change", name)
         if store:
             configure_logs("warning", settings().log_format)
             move(client, name, store, say, force=force)

@@ -25,7 +25,8 @@ from tests.kit.waiting import until
 class Node:
     """One directory with its addresses; the server on it, while there is one."""
 
-    def __init__(self, root: Path, certs: Path, name: str) -> None:
+    def __init__(self, root: Path, certs: Path, name: str, **config) -> None:
+        self.config = config
         self.name = name
         self.data = root / name
         self.listen, self.admin, self.peer = (f"127.0.0.1:{port}" for port in free_ports(3, 1))
@@ -52,6 +53,7 @@ class Node:
             name=self.name,
             tls=self.tls,
             stop_grace_s=1.0,
+            **self.config,
         )
         own_certificates.forget([self.listen, self.admin])  # of an earlier server with these ports
         self.server = self.harness.server = Server(config)
@@ -65,15 +67,15 @@ class Node:
 
 
 @contextlib.asynccontextmanager
-async def grown(root: Path, names=("n1", "n2", "n3")):
+async def grown(root: Path, names=("n1", "n2", "n3"), **config):
     """A cluster that began as a single node with a volume and a file in it."""
-    async with serving(root / "n1") as single:
+    async with serving(root / "n1", **config) as single:
         peer = await single.peer()
         assert not (await peer.create(b"old")).errno
     certs = root / "certs"
     make_ca(certs)
     make_client(certs, "admin")
-    nodes = [Node(root, certs, name) for name in names]
+    nodes = [Node(root, certs, name, **config) for name in names]
     try:
         first = nodes[0]
         found_cluster(RealDisk(), str(first.data), first.member)

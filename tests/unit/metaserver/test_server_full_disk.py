@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 
+from keelfs.admin_client import AdminClient
+from keelfs.cli.commands import grant
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core import entry as ops
+from keelfs.core.access import grant_table
 from keelfs.metaserver.background import space
 from keelfs.metaserver.changelog.block import START
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import meta_pb2 as pb
-from keelfs.raft.errors import Refused
+from keelfs.raft.errors import Refused, ReplicationError
 from tests.kit.real.small_disk import MIB, fill, free_bytes, small_disk
 from tests.kit.servers.stream_peer import Harness, ino_of, serving
 from tests.kit.waiting import until
 from tests.unit.metaserver.admin_calls import line
+from tests.unit.metaserver.raft_nodes import grown
 
 pytestmark = pytest.mark.full
 
@@ -61,12 +68,35 @@ async def test_the_log_goes_on_without_a_free_byte(tmp_path: Path, kind: str) ->
                 await until(lambda: site.server.store.is_clean, "a checkpoint")
 
 
+def no_space(_: LayeredStore) -> None:
+    raise StoreFull("no checkpoint fits, so the log is never trimmed")
+
+
+@pytest.mark.parametrize(("kind", "full"), [("ext4", "n1 n2 n3"), ("tmpfs", "n2 n3")])
+async def test_three_nodes_revoke_when_their_logs_have_used_their_shares(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, full: str
+) -> None:
+    with ExitStack() as stack:
+        disks = [stack.enter_context(small_disk(tmp_path / name, 40, kind)) for name in full.split()]
+        async with grown(tmp_path, reserve_bytes=MIB, changelog_bytes=0, wait_max_s=2.0) as nodes:
+            await nodes[0].server.leader_state.writes.call(ops.AddGrant('{"name": "eve", "role": "admin"}'))
+            monkeypatch.setattr(LayeredStore, "write_frozen", no_space)
+            for disk in disks:
+                fill(disk, leave=0)
+            for slices in (4000, 100, 0):
+                with suppress(ReplicationError, TimeoutError):  # in the end, no node can lead
+                    [leader, *_] = await asyncio.wait_for(until(lambda: [node for node in nodes if node.leads]), 5)
+                    while leader.leads and await asyncio.wait_for(log_deletion(leader.harness, slices), 5):
+                        pass
+            tls = ClientTlsFiles.given(*(tmp_path / "certs" / name for name in ("ca.crt", "admin.crt", "admin.key")))
+            monkeypatch.setattr(grant, "asked", lambda *_: closing(AdminClient(nodes[0].admin, tls=tls)))
+            await asyncio.to_thread(grant.revoke, "eve", "keel://n1")
+            await until(lambda: sum(not grant_table.of_name(node.server.store, "eve") for node in nodes) >= 2)
+
+
 async def test_a_server_revokes_and_starts_when_the_log_has_used_its_share(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def no_space(_: LayeredStore) -> None:
-        raise StoreFull("no checkpoint fits, so the log is never trimmed")
-
     monkeypatch.setattr(LayeredStore, "write_frozen", no_space)
     with small_disk(tmp_path / "disk", 40) as disk:
         async with serving(disk / "data", reserve_bytes=MIB, changelog_bytes=0) as site, line(site) as admin:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from typing import Annotated, Final
 
 import typer
@@ -14,6 +15,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.shared_options import AdminOption, ServerArgument
 from keelfs.config.target import server_admin_addresses
+from keelfs.core.access.grant import NODE
 
 _TOLD_S: Final = 5.0
 _POLL_S: Final = 0.05
@@ -45,7 +47,7 @@ def remove(
     admin_at: AdminOption = "",
 ) -> None:
     """Remove a node from the cluster."""
-    from keelfs.admin.node import group_directory, groups, joining
+    from keelfs.admin.node import group_directory, groups, joining, revoking
 
     with asked(server, admin_at) as client:
         before, further = client.members(), groups.with_member(client, name)
@@ -56,9 +58,14 @@ def remove(
             )
         if not force:
             groups.require_not_last(further, name)
+        has_grant = False  # the nodes of a cluster with mirrors have one
+        with suppress(ClientError):
+            has_grant = bool(client.grants(NODE + name).grants_json)
         if joining.find(before, name) is not None:  # first, or the node would join the other Raft groups again
             client.remove_member(name, force=force)
         groups.remove_node(further, name, force=force)
+        if has_grant:
+            revoking.warn_unless_copied(client, "the revocation of the node's grant")
     removal = group_directory.removal_advice({1}) if force and further else "empty its directory"
     say(f"node {name} is removed from the cluster; stop its server. Before you add it again, {removal}")
 

@@ -64,7 +64,7 @@ def recover(
     group: GroupOption = None,
 ) -> None:
     """Go on with one node after the loss of a majority. Acknowledged changes may be lost."""
-    from keelfs.admin.node import group_directory, node_directory
+    from keelfs.admin.node import group_directory, node_directory, revoking
 
     places = group_directory.chosen(data, group)
     survivors = {number: node_directory.survivor_of(place) for number, place in places.items()}  # before any is changed
@@ -94,6 +94,7 @@ def recover(
             f"{place} is now a cluster of its own: node {now.name}, cluster {now.identity.cluster_id}, with everything up to "
             f"index {was.last_index} of term {was.last_term}. Start it with: {node_directory.how_to_start(data)}"
         )
+    say(revoking.undone_warning("after this node's last entry"))
     if others := ", ".join(member.name for member in was.membership.members if member.name != was.name):
         then = "add these nodes again with 'keelfs cluster add'" if 1 in places else "start them, and they join again"
         say(f"on {others}, stop the server and {removal}. Then {then}")

@@ -54,6 +54,8 @@ EXPECTED = {
     "Admin.AddGrant": ("", {"grant_json": '{"name": "eve", "role": "admin"}'}),
     "Admin.ListGrants": ("", {}),
     "Admin.OwnGrants": ("operator mirror reader mount", {}),
+    "Admin.MissingCopies": ("mount", {}),
+    "Admin.ReleaseBallast": ("", {}),
     "Admin.RevokeToken": ("mount", {}),
     "Admin.RevokeGrant": ("", {"name": "eve"}),
     "Admin.ListGroups": ("operator mirror reader", {}),

@@ -1,0 +1,82 @@
+"""What the commands that withdraw access share: they work on full disks, and say what could still undo them."""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Final, TypeVar
+
+from keelfs.admin_client import AdminClient
+from keelfs.base.console import say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+
+T = TypeVar("T")
+
+#: Healthy backups and mirrors have a change by then.
+COPIED_S: Final = 5.0
+_POLL_S: Final = 0.2
+#: The first room that a node makes may go to an election, or to the entries that it lacks.
+_RELEASES_MAX: Final = 3
+
+
+def despite_full_disks(client: AdminClient, withdraw: Callable[[], T]) -> T:
+    """Make a call that may be repeated. If it fails while nodes have full disks, let them give up ballast, and repeat it.
+
+    The leader cannot do that for them: a cluster whose logs are full has no leader."""
+    for _ in range(_RELEASES_MAX):
+        try:
+            return withdraw()
+        except ClientError as error:
+            may_be_full = error.exit_code == ExitCode.UNAVAILABLE or error.errno in (errno.ENOSPC, errno.EBUSY)
+            if not (may_be_full and _release_ballast(client)):
+                raise
+    return withdraw()
+
+
+def _release_ballast(client: AdminClient) -> bool:
+    """Ask the nodes of all Raft groups to make room. Returns whether any had a full disk."""
+    addresses, was_full = list[str](), False
+    with suppress(ClientError):
+        addresses += [member.admin or client.addresses[0] for member in client.members().members]
+        addresses += [address for group in client.copied_groups().groups for address in group.admin]
+    for address in dict.fromkeys(addresses):
+        with suppress(ClientError), closing(client.elsewhere([address], hurried=True)) as node:
+            was_full |= node.release_ballast()
+    return was_full
+
+
+def warn_unless_copied(client: AdminClient, what: str, volume: str = "") -> None:
+    """Wait a moment for the backups and the mirrors to get a change, and warn of those that lack it. `what`: the change, for
+    the user. `volume`: the one that was changed, if any."""
+    deadline_s = time.monotonic() + COPIED_S
+    try:
+        group = client.of_volume(volume) if volume else client
+        missing = group.missing_copies()
+        while (missing.backups or missing.mirrors) and time.monotonic() < deadline_s:
+            time.sleep(_POLL_S)
+            missing = group.missing_copies(missing.index)
+    except ClientError as error:  # the caller may have revoked its own role
+        if error.errno != errno.EROFS:  # a mirror has no copies of its own
+            say(f"warning: cannot tell whether {what} is backed up yet: {error}. Check `keelfs status`")
+        return
+    if missing.backups:
+        say(
+            f"warning: {what} is in effect, but not backed up yet, so a restore would undo it. See why with `keelfs status`. "
+            "If the cluster is restored before its backups have caught up, repeat this command"
+        )
+    for address in dict.fromkeys(missing.mirrors):
+        say(
+            f"warning: {f'the mirror at {address}' if address else 'a mirror'} has not confirmed {what} yet, and may still "
+            "allow the old access. See `keelfs mirror list`. If it is promoted before it has caught up, repeat this command"
+        )
+
+
+def undone_warning(since: str) -> str:
+    """The warning of a command that takes a cluster back to an older state. `since` says from when on changes are lost."""
+    return (
+        f"warning: access that was withdrawn {since} may be back. Check `keelfs grant list`, and repeat such revocations of "
+        "grants and tokens, key rotations and changes of permissions"
+    )

@@ -1,0 +1,119 @@
+"""No restore or promotion undoes a revocation in silence. The servers are in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.admin.backup.later_revocations import includes
+from keelfs.admin.node import revoking
+from keelfs.cli.commands import grant as commands
+from keelfs.core import entry as ops
+from keelfs.core.access import grant as grants
+from keelfs.core.access import grant_table, revoked_tokens
+from keelfs.core.access.grant import Grant, Mode, Role
+from keelfs.metaserver.backup.archive import Archive
+from keelfs.objects.object_store import ObjectStoreError
+from tests.kit.servers.mirrored import copied
+from tests.kit.servers.stream_peer import Harness, serving
+from tests.kit.waiting import DEADLINE_S, until
+from tests.unit.metaserver.archived import Bucket, flush
+
+TOKEN = "team/" + "0" * 32
+
+
+def adding(name: str, **terms: Any) -> ops.AddGrant:
+    return ops.AddGrant(grants.encode(Grant(name, Role.MOUNT, "vol", **terms)))
+
+
+async def archive(site: Harness, *changes: ops.Op) -> int:
+    """Apply the changes, wait for the backups, and return the time."""
+    for change in changes:
+        assert not (await site.server.leader_state.writes.call(change)).errno
+    await flush(site)
+    return time.time_ns()
+
+
+async def test_a_revocation_names_the_copies_that_lack_it(
+    tmp_path: Path, bucket: Bucket, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def revoke(name: str, wait_s: float) -> str:
+        monkeypatch.setattr(revoking, "COPIED_S", wait_s)
+        await asyncio.to_thread(commands.revoke, name, f"keel://{site.listen}", admin_at=site.admin)
+        return capsys.readouterr().err
+
+    def fail(*_: object) -> None:
+        raise ObjectStoreError("the store is down", transient=True)
+
+    async with bucket.served(tmp_path / "data") as site:
+        await archive(site, adding("eve"), adding("bob"))
+        copied(site, tmp_path / "mirror")
+        async with serving(tmp_path / "mirror", volume=False) as mirror:
+            await until(lambda: list(site.server.leader_state.followed_by.progress()))
+            assert "warning" not in await revoke("bob", DEADLINE_S)
+        monkeypatch.setattr(Archive, "add_segment", fail)
+        said = await revoke("eve", 0)
+        assert "not backed up yet" in said
+        assert f"the mirror at {mirror.admin} has not confirmed" in said
+    assert "withdrawn after that time may be back" in (await bucket.restore(tmp_path / "new")).summary()[-1]
+
+
+@pytest.mark.parametrize("known_from", ["the log", "the log after damage", "a base"])
+async def test_an_earlier_state_keeps_later_revocations(tmp_path: Path, bucket: Bucket, known_from: str) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        until_ns = await archive(site, *map(adding, ("revoked", "narrowed", "back")), adding("widened", mode=Mode.READ_ONLY))
+        await archive(site, adding("widened"))
+        first = len(bucket.archive.segments(1))
+        await archive(site, adding("intruder"))
+        await archive(site, ops.RevokeGrant("revoked"), ops.RevokeGrant("back"), ops.RevokeToken(TOKEN, 2**40, 0))
+        await archive(site, adding("narrowed", mode=Mode.READ_ONLY), adding("back"))
+        if known_from == "a base":
+            site.server.leader_state.archiver.want_base()
+            await until(lambda: len(bucket.archive.bases()) == 2)
+    for segment in bucket.archive.segments(1)[first:][: {"the log": 0, "the log after damage": 1}.get(known_from)]:
+        (bucket.path / segment.stored.key).write_bytes(b"damaged")
+    assert "for: narrowed, revoked" in "".join((await bucket.restore(tmp_path / "new", until_ns=until_ns)).summary())
+    async with bucket.served(tmp_path / "new") as site:
+        modes = {grant.name: grant.mode for grant in grant_table.every(site.server.store) if grant.role is Role.MOUNT}
+        assert modes == {"narrowed": Mode.READ_ONLY, "widened": Mode.READ_ONLY, "back": Mode.READ_WRITE}
+        assert revoked_tokens.contains(site.server.store, TOKEN)
+
+
+async def test_a_restore_that_went_too_far_back_has_revoked_nothing(tmp_path: Path, bucket: Bucket) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        too_early_ns, until_ns = await archive(site, adding("eve")), await archive(site, adding("bob"))
+    await bucket.restore(tmp_path / "first", until_ns=too_early_ns)
+    async with bucket.served(tmp_path / "first") as site:
+        await flush(site)
+        await archive(site, ops.RevokeGrant("eve"))
+    await bucket.restore(tmp_path / "second", until_ns=until_ns)
+    async with bucket.served(tmp_path / "second") as site:
+        assert [grant.name for grant in grant_table.every(site.server.store)] == ["admin", "bob"]
+
+
+@pytest.mark.parametrize(
+    ("term", "wider", "narrower"),
+    [
+        ("users", (), (1,)),
+        ("users", (1, 2), (1,)),
+        ("groups", (1, 2), (1,)),
+        ("networks", (), ("::1/128",)),
+        ("networks", ("10.0.0.0/8", "::1/128"), ("10.0.0.0/16",)),
+        ("expires_s", 0, 5),
+        ("expires_s", 6, 5),
+        ("squash", False, True),
+        ("quotas", True, False),
+        ("snapshots", True, False),
+    ],
+)
+def test_each_term_can_narrow_a_grant(term: str, wider: Any, narrower: Any) -> None:
+    grant = Grant("eve", Role.MOUNT, "vol", users=(1,), groups=(1,))
+    wide, narrow = replace(grant, **{term: wider}), replace(grant, **{term: narrower})
+    assert includes(wide, narrow)
+    assert includes(narrow, narrow)
+    assert not includes(narrow, wide)
