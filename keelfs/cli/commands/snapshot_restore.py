@@ -48,6 +48,8 @@ def restore(
     else:
         undo = f"; the snapshot {done.undo} has the state before" if done.undo else ""
         say(f"{done.restored} restored and {done.removed} removed in {target}{undo}")
+        if done.undo:
+            say("warning: programs that have a replaced file open must open it again")
     for line in done.warnings:
         say(f"warning: {line}")
 
