@@ -1,4 +1,4 @@
-"""`python -m jepsen run|list|check|report|matrix|table`: try what KeelFS promises, and judge what came of it.
+"""`python -m jepsen run|list|check|report|matrix|table|health`: try what KeelFS promises, and judge what came of it.
 
 docs/internals/jepsen.md says more.
 
@@ -18,7 +18,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
 
-from jepsen import history, matrix, record, report
+from jepsen import health, history, matrix, record, report
 from jepsen.defects import DEFECTS
 from jepsen.errors import HarnessError
 from jepsen.judge import PASS, UNDECIDED, VIOLATION, judge
@@ -81,7 +81,9 @@ def options_from(argv: Sequence[str] | None) -> argparse.Namespace:
         help="add the runs to jepsen/recorded.jsonl, print the tables of all runs, and sum them up in docs/internals/jepsen.md",
     )
     table.add_argument("--docs", type=Path, default=RESULTS.parent.parent / "docs" / "internals/jepsen.md")
-    for command in (one, many, table):
+    verdicts = commands.add_parser("health", help="what `keelfs status` says under each fault, and how soon, as a table")
+    verdicts.add_argument("faults", nargs="*", metavar="FAULT", help=f"default: all of {', '.join(health.EXPECTED)}")
+    for command in (one, many, table, verdicts):
         command.add_argument("--results", type=Path, default=RESULTS, help="where runs are recorded")
     return parser.parse_args(argv)
 
@@ -99,6 +101,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     if options.command in ("check", "report"):
         return judged(options.file, write=options.command == "report")
+    if options.command == "health":
+        return check_health(options.faults, options.results)
     if options.command == "matrix":
         return matrix.run_all(options.which, options.seed, options.results, options.jobs, options.seconds, options.minutes)
     plan = Plan(**{one.name: getattr(options, one.name) for one in fields(Plan)})
@@ -120,6 +124,26 @@ def run_one(plan: Plan, results: Path) -> int:
         print("jepsen: interrupted; everything is cleaned up", file=sys.stderr)
         return FAILED
     return judged(folder, write=True)
+
+
+def check_health(faults: Sequence[str], results: Path) -> int:
+    """Print the table of faults and verdicts."""
+    signal.signal(signal.SIGTERM, _interrupt)
+    plans = health.plans(faults)
+    unknown = [f"there is no fault {name}; see --help" for name in faults if name not in health.EXPECTED]
+    if reason := next(filter(None, [*unknown, *map(why_not, plans)]), ""):
+        print(f"jepsen: {reason}", file=sys.stderr)
+        return MISSING
+    print(health.HEADER)
+    code = CODES[PASS]
+    for plan, chosen in plans.items():
+        try:
+            if not health.check(plan, chosen, results, lambda outcome: print(outcome, flush=True)):
+                code = CODES[VIOLATION]
+        except (HarnessError, ClientError) as error:
+            print(f"jepsen: the run failed: {error}", file=sys.stderr)
+            code = FAILED
+    return code
 
 
 def _interrupt(_signal: int, _frame: Any) -> None:

@@ -29,6 +29,7 @@ from jepsen.node import Node
 from jepsen.object_server import ObjectServer
 from jepsen.programs import KEELFS, Program, start_all
 from keelfs.admin.node import cluster_view, state_comparison
+from keelfs.admin.node.health import judge
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.stores import backup_setup
 from keelfs.admin.volume.formatting import create_volume
@@ -313,7 +314,7 @@ class Cluster:
 
         def problems() -> list[str]:
             try:
-                verdicts = {group: cluster_view.judge(self.view(group)) for group in self.raft_groups}
+                verdicts = {group: judge(self.view(group)) for group in self.raft_groups}
             except ClientError as error:
                 return [str(error)]
             return [f"Raft group {group}: {one}" for group, verdict in verdicts.items() for one in verdict.problems]

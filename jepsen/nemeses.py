@@ -115,8 +115,8 @@ _ALL: Final = (
     Nemesis("power", "one node, a majority or all lose power: what was not synced is gone, or torn", _POWER, needs=_DISKS),
     Nemesis(
         "slow-disk",
-        "the disks of the leader or a majority stand still for up to a second, again and again",
-        _STALLS,
+        "the disks of the leader or a majority stand still for up to a second, again and again, or one disk hangs",
+        (*_STALLS, disks.hang_leader_disk, disks.hang_follower_disk),
         needs=_DISKS,
     ),
     Nemesis("failed-disk", "a node's disk fails and is read-only", _FAILS, needs=_DISKS),

@@ -179,8 +179,8 @@ class Course:
         return event
 
 
-def run(plan: Plan, results: Path, tell: Callable[[str], None]) -> Path:
-    """The folder with the history. Raises HarnessError, ClientError when there was nothing to judge."""
+def run(plan: Plan, results: Path, tell: Callable[[str], None], work: Callable[..., None] | None = None) -> Path:
+    """The folder with the history. `work` replaces `_work`. Raises HarnessError, ClientError if there was nothing to judge."""
     stamp = datetime.datetime.now(datetime.UTC).strftime("%Y%m%dT%H%M%S")
     folder = results / f"{stamp}-{plan.workload}-{plan.nemesis}-{plan.seed}{'-' if plan.defect else ''}{plan.defect}"
     folder.mkdir(parents=True)
@@ -197,7 +197,7 @@ def run(plan: Plan, results: Path, tell: Callable[[str], None]) -> Path:
             with cluster:
                 tell("starting the cluster")
                 cluster.start()
-                _work(plan, cluster, course, tell)
+                (work or _work)(plan, cluster, course, tell)
     finally:
         try:
             _keep(plan, home, folder, course)
@@ -227,7 +227,7 @@ def _module(plan: Plan) -> tuple[str, ...]:
 
 def _work(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], None]) -> None:
     """Everything between a cluster that has started and one that is to be stopped."""
-    stages = _Stages(plan, cluster, course)
+    stages = Stages(plan, cluster, course)
     stages.call(worker.PREPARE, 0)
     course.began = time.monotonic()
     tell(f"{plan.workload} under {plan.nemesis} for {plan.seconds:g} s")
@@ -305,7 +305,7 @@ def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], N
     course.note_proxies(cluster)
 
 
-class _Stages:
+class Stages:
     """The worker processes of a run."""
 
     def __init__(self, plan: Plan, cluster: Cluster, course: Course) -> None:

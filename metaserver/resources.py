@@ -18,6 +18,7 @@ from keelfs.metaserver.session.stalls import Stalls
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.prefetcher import Prefetcher
+from keelfs.metaserver.vitals import Vitals
 from keelfs.protos.latency import Durations
 from keelfs.raft.membership import Member
 
@@ -43,6 +44,7 @@ class ServerResources:
     syncs: Callable[[], Durations] = Durations  # of the log, since the start
     totals: NodeTotals = field(default_factory=NodeTotals)
     stalls: Stalls = field(default_factory=Stalls)
+    vitals: Vitals = field(default_factory=Vitals)
     admin_calls: AdminCalls = field(default_factory=AdminCalls)
     restart: Restart = field(default_factory=Restart)
 

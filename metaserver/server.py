@@ -281,6 +281,7 @@ class Server:
         self._start_task(self._watch_log, "log")
         self._start_task(partial(space.make_room, self.resources), "disk space")
         self._start_task(self._time.run, "time")
+        self._start_task(self._take_vitals, "vitals")
         self._start_task(self._watch_health, "health")
         self._start_task(partial(stall_notices.run, self.resources.stalls, self.config, self._members), "stalls")
         if self.config.verify_interval_s:
@@ -409,6 +410,9 @@ class Server:
 
     async def _watch_log(self) -> None:
         raise await asyncio.shield(self._replicator.failed)
+
+    async def _take_vitals(self) -> None:
+        await self.resources.vitals.run(self.config.data_dir, lambda: self._replicator.status().index_committed)
 
     async def _watch_certificates(self) -> None:
         """Review the certificates of admin connections regularly. The peer port and client streams have their own checks."""

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from keelfs.protos import activity_pb2 as _activity_pb2
 from keelfs.protos import changelog_pb2 as _changelog_pb2
 from keelfs.protos import raft_pb2 as _raft_pb2
 import builtins as _builtins
@@ -849,6 +850,7 @@ class StatusReply(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     CATALOG_BEHIND_MS_FIELD_NUMBER: _builtins.int
     MIRRORS_FIELD_NUMBER: _builtins.int
+    EVIDENCE_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     cluster_id: _builtins.str
     node_id: _builtins.str
@@ -955,6 +957,8 @@ class StatusReply(_message.Message):
     def mirrors(self) -> _containers.RepeatedCompositeFieldContainer[_changelog_pb2.KnownMirror]:
         """of this Raft group; only the leader knows their newest reports"""
 
+    @_builtins.property
+    def evidence(self) -> Global___Evidence: ...
     def __init__(
         self,
         *,
@@ -1010,14 +1014,115 @@ class StatusReply(_message.Message):
         group: _builtins.int = ...,
         catalog_behind_ms: _builtins.int = ...,
         mirrors: _abc.Iterable[_changelog_pb2.KnownMirror] | None = ...,
+        evidence: Global___Evidence | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "evidence", b"evidence"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "deletions_held", b"deletions_held", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "overheads", b"overheads", "policies_failing", b"policies_failing", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_pending_deletion", b"slices_pending_deletion", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "deletions_held", b"deletions_held", "directories_leased", b"directories_leased", "evidence", b"evidence", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "overheads", b"overheads", "policies_failing", b"policies_failing", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_pending_deletion", b"slices_pending_deletion", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusReply: _TypeAlias = StatusReply  # noqa: Y015
+
+@_typing.final
+class Evidence(_message.Message):
+    """what a node has recently observed"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SYNC_S_FIELD_NUMBER: _builtins.int
+    SYNC_WAITS_S_FIELD_NUMBER: _builtins.int
+    DISK_ERROR_FIELD_NUMBER: _builtins.int
+    DISK_FULL_FIELD_NUMBER: _builtins.int
+    INDEX_DUE_FIELD_NUMBER: _builtins.int
+    LEADER_SILENT_S_FIELD_NUMBER: _builtins.int
+    CHANGELOG_CUT_AT_FIELD_NUMBER: _builtins.int
+    STORES_FIELD_NUMBER: _builtins.int
+    MOUNTS_FIELD_NUMBER: _builtins.int
+    MIRROR_FIELD_NUMBER: _builtins.int
+    sync_s: _builtins.float
+    """the median time of its last probes of its disk"""
+    sync_waits_s: _builtins.float
+    """the age of the probe that is under way"""
+    disk_error: _builtins.str
+    """of the last probe"""
+    disk_full: _builtins.bool
+    index_due: _builtins.int
+    """it was committed more than 10 s ago, so every node should have applied it"""
+    leader_silent_s: _builtins.float
+    """since it last heard from a leader"""
+    changelog_cut_at: _builtins.int
+    """the last record that it has removed for lack of space within an hour; 0 = none"""
+    @_builtins.property
+    def stores(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreEvidence]:
+        """At the leader:
+        only those with errors
+        """
+
+    @_builtins.property
+    def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_activity_pb2.Hint]: ...
+    @_builtins.property
+    def mirror(self) -> _changelog_pb2.MirrorStatusReply:
+        """of a mirror: its lag and its troubles"""
+
+    def __init__(
+        self,
+        *,
+        sync_s: _builtins.float = ...,
+        sync_waits_s: _builtins.float = ...,
+        disk_error: _builtins.str = ...,
+        disk_full: _builtins.bool = ...,
+        index_due: _builtins.int = ...,
+        leader_silent_s: _builtins.float = ...,
+        changelog_cut_at: _builtins.int = ...,
+        stores: _abc.Iterable[Global___StoreEvidence] | None = ...,
+        mounts: _abc.Iterable[_activity_pb2.Hint] | None = ...,
+        mirror: _changelog_pb2.MirrorStatusReply | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "mirror", b"mirror", "mounts", b"mounts", "stores", b"stores", "sync_s", b"sync_s", "sync_waits_s", b"sync_waits_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Evidence: _TypeAlias = Evidence  # noqa: Y015
+
+@_typing.final
+class StoreEvidence(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    FAILING_S_FIELD_NUMBER: _builtins.int
+    WORKED_BEFORE_FIELD_NUMBER: _builtins.int
+    MOUNT_REQUESTS_FIELD_NUMBER: _builtins.int
+    MOUNT_ERRORS_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    error: _builtins.str
+    failing_s: _builtins.float
+    """of the leader's own probes: why they fail, and for how long"""
+    worked_before: _builtins.bool
+    """with `error`: this leader has been able to read the store"""
+    mount_requests: _builtins.int
+    mount_errors: _builtins.int
+    """recently, as the mounts report"""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.str = ...,
+        error: _builtins.str = ...,
+        failing_s: _builtins.float = ...,
+        worked_before: _builtins.bool = ...,
+        mount_requests: _builtins.int = ...,
+        mount_errors: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "failing_s", b"failing_s", "mount_errors", b"mount_errors", "mount_requests", b"mount_requests", "volume", b"volume", "worked_before", b"worked_before"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreEvidence: _TypeAlias = StoreEvidence  # noqa: Y015
 
 @_typing.final
 class SetAsideFile(_message.Message):

@@ -987,6 +987,7 @@ class KnownMirror(_message.Message):
     OWN_STORE_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
     LACKS_FIELD_NUMBER: _builtins.int
+    TROUBLE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
     """admin addresses of its nodes"""
@@ -1011,6 +1012,8 @@ class KnownMirror(_message.Message):
     in_part: _builtins.bool
     """it has the metadata of some volumes only"""
     own_store: _builtins.bool
+    trouble: _builtins.str
+    """from its last report: why it does not follow, or does not copy data"""
     @_builtins.property
     def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the volumes of which that store has all data up to `index`; "*" = all"""
@@ -1037,10 +1040,11 @@ class KnownMirror(_message.Message):
         own_store: _builtins.bool = ...,
         covers: _abc.Iterable[_builtins.str] | None = ...,
         lacks: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        trouble: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "has_reported", b"has_reported", "in_part", b"in_part", "index", b"index", "lacks", b"lacks", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "has_reported", b"has_reported", "in_part", b"in_part", "index", b"index", "lacks", b"lacks", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "through", b"through", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1100,6 +1104,7 @@ class ReportRequest(_message.Message):
     IN_PART_FIELD_NUMBER: _builtins.int
     OWN_STORE_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
+    TROUBLE_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     USED_VOLUME_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
@@ -1119,6 +1124,7 @@ class ReportRequest(_message.Message):
     announced: _builtins.bool
     in_part: _builtins.bool
     own_store: _builtins.bool
+    trouble: _builtins.str
     used_volume: _builtins.int
     @_builtins.property
     def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1145,13 +1151,14 @@ class ReportRequest(_message.Message):
         in_part: _builtins.bool = ...,
         own_store: _builtins.bool = ...,
         covers: _abc.Iterable[_builtins.str] | None = ...,
+        trouble: _builtins.str = ...,
         incomplete: _abc.Iterable[_builtins.int] | None = ...,
         used_volume: _builtins.int = ...,
         used: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "own_store", b"own_store", "site", b"site", "source", b"source", "through", b"through", "used", b"used", "used_volume", b"used_volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "own_store", b"own_store", "site", b"site", "source", b"source", "through", b"through", "trouble", b"trouble", "used", b"used", "used_volume", b"used_volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

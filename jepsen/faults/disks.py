@@ -5,7 +5,9 @@ A node whose disk is damaged is no use: it has to be found out, and is replaced,
 
 from __future__ import annotations
 
+import os
 import random
+import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -76,6 +78,22 @@ def stall_leader_disk(cluster: Cluster, leader: str, rng: random.Random) -> Faul
 
 def stall_disks(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
     return _stall(cluster, nodes.majority(cluster, rng), rng)
+
+
+def _hang(cluster: Cluster, name: str) -> Fault:
+    """Nothing is written until the fault is mended."""
+    cluster.disks[name].freeze()
+    writer = threading.Thread(target=os.utime, args=[cluster.data(name)], daemon=True)
+    writer.start()
+    return Fault(name, lambda: "a write hangs" if writer.is_alive() else "")
+
+
+def hang_leader_disk(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    return _hang(cluster, leader)
+
+
+def hang_follower_disk(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
+    return _hang(cluster, nodes.follower(cluster, leader, rng))
 
 
 def _fail(cluster: Cluster, name: str) -> Fault:

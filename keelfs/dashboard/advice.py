@@ -6,9 +6,11 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from keelfs.admin.node.cluster_view import ClusterView, Level, judge, of_mirror, summary
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.group_activity import MOVE
-from keelfs.protos import changelog_pb2
+from keelfs.admin.node.health import judge, summary
+from keelfs.admin.node.problems import Level
 
 #: The causes of hints that only give advice: nothing fails, and nothing will.
 HARMLESS: Final = frozenset(
@@ -23,23 +25,21 @@ class HealthSummary(NamedTuple):
     further: tuple[str, ...] = ()  # problems besides the one in the sentence
 
 
-def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = None) -> HealthSummary:
-    """Summarize the servers' health. `mirror`: the cluster's own standing as a mirror, if known."""
+def health(view: ClusterView) -> HealthSummary:
+    """Put the verdict into words."""
     verdict = judge(view)
-    problems = [*verdict.problems, *filter(None, [None if mirror is None else of_mirror(mirror)])]
-    if not problems and any(one.backups and one.backups.volumes and not one.backups.status.has_state for one in view.groups):
-        return HealthSummary(
-            "unknown", "The cluster works, but its leader has not confirmed a complete backup yet.", "Wait a minute."
-        )
+    problems = verdict.problems
     if not problems:
         return HealthSummary(Level.OK.value, f"The cluster is healthy: {_standing(view, verdict.may_lose)}.", "Nothing to do.")
     first, advice, further = problems[0].text, sentence(problems[0].advice), tuple(map(str, problems[1:]))
+    if verdict.level is Level.UNKNOWN:
+        return HealthSummary(Level.UNKNOWN.value, f"The cluster's health is unknown. {sentence(first)}", advice, further)
     if verdict.level is Level.DOWN:
         said = f"Only {summary(view)}. {first}." if view.others else f"The cluster is down, because {first}."
         return HealthSummary(Level.DOWN.value, said, advice, further)
     if view.others:
         return HealthSummary(Level.DEGRADED.value, f"The cluster works, but has a problem. {sentence(first)}", advice, further)
-    at_risk = not verdict.may_lose and view.together < len(view.voters)
+    at_risk = not verdict.may_lose and verdict.working < len(view.voters)
     risk = ", and one more failure would stop it" if at_risk else ""
     return HealthSummary(Level.DEGRADED.value, f"The cluster works, but {first}{risk}.", advice, further)
 
@@ -47,7 +47,7 @@ def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = N
 def overall(
     servers: HealthSummary, problems: Sequence[str], unread: Mapping[str, str], *, has_hints: bool = False
 ) -> HealthSummary:
-    """Summarize all sources: healthy only if every one was read, and none has a problem.
+    """Add what else needs attention to the summary. The level stays that of the verdict.
 
     `problems`: of all sources but the servers' own health, as sentences, the worst first. `unread`: sources, and why.
     """
@@ -55,19 +55,17 @@ def overall(
     if servers.level != Level.OK.value:
         return servers._replace(further=(*servers.further, *problems, *gaps))
     if problems:
-        count = f"are {len(problems)} problems" if len(problems) > 1 else "is 1 problem"
+        count = f"are {len(problems)} warnings" if len(problems) > 1 else "is 1 warning"
         more = f", and {' and '.join(unread)} could not be read" if unread else ""
-        return HealthSummary(
-            Level.DEGRADED.value, f"The servers work, but there {count}{more}.", problems[0], (*problems[1:], *gaps)
-        )
+        return HealthSummary(servers.level, f"The servers work, but there {count}{more}.", problems[0], (*problems[1:], *gaps))
     if gaps:
-        return HealthSummary("unknown", "The servers work, but problems may be hidden.", gaps[0], gaps[1:])
+        return HealthSummary(servers.level, "The servers work, but warnings may be missing.", gaps[0], gaps[1:])
     return servers._replace(advice="Nothing is urgent. See the hints below.") if has_hints else servers
 
 
 def silence(why: str) -> HealthSummary:
     advice = "Check that the servers run, and that the dashboard can reach them."
-    return HealthSummary(Level.DOWN.value, "No node of the cluster answers.", advice, (why,))
+    return HealthSummary(judge(cluster_view.silence(())).level.value, "No node of the cluster answers.", advice, (why,))
 
 
 def sentence(text: str) -> str:

@@ -162,7 +162,7 @@ class Dashboard:
         if page is pages.PAGES[0] and (offered := pages.menu(visit)) and page not in offered:
             return _redirect(offered[0].path)
         return self._render(
-            request, visit, page.gather.__name__, {"title": page.title, "live": True} | await page.gather(visit)
+            request, visit, page.gather.__name__, {"title": page.title, "live": True} | await pages.with_health(page, visit)
         )
 
     async def _action(self, name: str, request: Request, visit: Visit) -> Response:

@@ -8,7 +8,10 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
-from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS, ClusterView, judge, of_mirror
+from keelfs.admin.node import mirror_health
+from keelfs.admin.node.cluster_view import ClusterView
+from keelfs.admin.node.health import HealthVerdict, judge
+from keelfs.admin.node.problems import ProblemKind
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.changes import Position
@@ -38,34 +41,44 @@ _PAGE_MAX: Final = 1_000_000
 _IN_TRASH: Final = re.compile(rb"^/%b/[^/]+/[^/]+/\d+-\d+-" % re.escape(TRASH_NAME))
 
 
+def _health(view: ClusterView | ClientError) -> advice.HealthSummary:
+    return advice.silence(str(view)) if isinstance(view, ClientError) else advice.health(view)
+
+
+async def with_health(page: WebPage, visit: Visit) -> Shown:
+    """Gather a page. Visitors who may see the cluster's health get it on every page."""
+    if not visit.has(_OPERATOR):
+        return await page.gather(visit)
+    shown, view = await asyncio.gather(page.gather(visit), visit.attempt(questions.HEALTH))
+    return {"health": _health(view)} | shown
+
+
 async def overview(visit: Visit) -> Shown:
-    (view, mirror, activity), slow, volumes, timeline, cluster = await asyncio.gather(
-        asyncio.gather(visit.attempt(questions.HEALTH), visit.attempt(questions.MIRROR), visit.attempt(questions.ACTIVITY)),
+    view, activity, slow, volumes, timeline, cluster = await asyncio.gather(
+        visit.attempt(questions.HEALTH),
+        visit.attempt(questions.ACTIVITY),
         visit.attempt(questions.MOUNTS, "", "", "latency", 0, TOP),
         visit.attempt(questions.VOLUMES),
         visit.attempt(questions.TIMELINE),
         known(visit),
     )
-    if not isinstance(view, ClientError):
-        health = advice.health(view, None if isinstance(mirror, ClientError) else mirror)
-    elif is_refusal(view):
+    if isinstance(view, ClientError) and is_refusal(view):
         raise view
-    else:
-        health = advice.silence(str(view))
+    warnings = () if isinstance(view, ClientError) else judge(view).warnings
     findings, hints = cluster.findings, [] if isinstance(activity, ClientError) else cluster.hints(activity.hints)
     problems = [
         *(one.summary for one in findings),
-        *(one.text for one in hints if one.cause not in advice.HARMLESS),
-        *(advice.sentence(one.text) for one in (() if isinstance(view, ClientError) else view.every_warning)),
+        *(one.text for one in hints if one.cause not in advice.HARMLESS | set(ProblemKind)),
+        *(advice.sentence(one.text) for one in warnings),
     ]
-    sources = {"the mounts' activity": activity, "the mirror's state": mirror}
-    unread = {name: str(one) for name, one in sources.items() if isinstance(one, ClientError)} | cluster.unread
+    unread = ({"the mounts' activity": str(activity)} if isinstance(activity, ClientError) else {}) | cluster.unread
     if stale := next((one.stale for one in visit.used if one.stale), ""):
         unread["the newest figures"] = stale
     if visit.missing:
         unread["all Raft groups"] = visit.missing[0]
     return {
-        "health": advice.overall(health, problems, unread, has_hints=bool(hints)),
+        "health": advice.overall(_health(view), problems, unread, has_hints=bool(hints)),
+        "warnings": warnings,
         "view": view,
         "groups": [] if isinstance(view, ClientError) else _groups(view, activity),
         "activity": activity,
@@ -81,10 +94,10 @@ async def overview(visit: Visit) -> Shown:
 
 def _groups(
     view: ClusterView, activity: activity_pb2.OverviewReply | ClientError
-) -> list[tuple[ClusterView, str, activity_pb2.GroupActivity | None]]:
+) -> list[tuple[ClusterView, HealthVerdict, activity_pb2.GroupActivity | None]]:
     """Each Raft group with its health and its load. Empty in a cluster with one."""
     loads = {} if isinstance(activity, ClientError) else {one.number: one for one in activity.groups}
-    return [(one, judge(one).level.value, loads.get(one.group)) for one in view.others and view.groups]
+    return [(one, judge(one), loads.get(one.group)) for one in view.others and view.groups]
 
 
 def _last_hour(periods: Sequence[activity_pb2.Period]) -> Shown:
@@ -105,7 +118,7 @@ def _last_hour(periods: Sequence[activity_pb2.Period]) -> Shown:
 
 async def nodes(visit: Visit) -> Shown:
     view = await visit.ask(questions.HEALTH)
-    return {"view": view, "health": advice.health(view)}
+    return {"view": view, "judge": judge}
 
 
 async def volumes(visit: Visit) -> Shown:
@@ -228,8 +241,8 @@ async def backups(visit: Visit) -> Shown:
 async def mirrors(visit: Visit) -> Shown:
     own = await visit.ask(questions.MIRROR)
     known = [] if own.mirrors else await visit.ask(questions.MIRRORS)
-    trouble = problem.text if (problem := of_mirror(own)) else ""
-    return {"own": own, "trouble": trouble, "known": known, "lag_max_ms": MIRROR_LAG_MAX_MS}
+    rows = [(mirror, next(mirror_health.at_source([mirror]), None)) for mirror in known]
+    return {"own": own, "findings": list(mirror_health.at_mirror(own)), "known": rows}
 
 
 async def changelog(visit: Visit) -> Shown:

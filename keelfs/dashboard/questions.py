@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Concatenate, Final, TypeVar
 
-from keelfs.admin.node import cluster_view
+from keelfs.admin.node import cluster_view, mirror_health
 from keelfs.admin.node.all_groups import Gathered
 from keelfs.admin.node.group_activity import Leaders
 from keelfs.admin_client import AdminClient
@@ -88,7 +88,7 @@ def _mount(asked: AdminClient | Leaders, session: int) -> Any:
 def _worst_mirror(leaders: Leaders) -> Gathered[changelog_pb2.MirrorStatusReply]:
     """The status of the Raft group whose mirroring is worst. Each group follows its source by itself."""
     found = leaders.ask(AdminClient.mirror_status)
-    worst = max(found.value.values(), key=lambda one: (cluster_view.of_mirror(one) is not None, one.lag_ms))
+    worst = max(found.value.values(), key=lambda one: (len(list(mirror_health.at_mirror(one))), one.lag_ms))
     return Gathered(worst, found.missing)
 
 

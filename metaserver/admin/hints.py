@@ -122,6 +122,13 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
         "Free space or inodes on the disk, or mount with a lower --cache-free or another --cache-dir.",
     ),
     HintRule(
+        "cache-member-failing",
+        lambda it: bool(it.moment.failing_member),
+        1,
+        "avoids the member {it.moment.failing_member} of its cache group",
+        "Read the reason in the mount's log, and check that member and the network to it.",
+    ),
+    HintRule(
         "store-slow",
         _store_wait_s,
         0.2,
@@ -216,7 +223,8 @@ CAUSES: Final = (
     "mount-blocks",
     *("store-errors", "io-errors", "volume-nearly-full", "log-disk-slow", "leader-cpu-bound", "store-slow", "metadata-slow"),
     *("request-stuck", "mount-silent", "quota-nearly-full", "contended-directory", "recall-slow", "mount-cpu-bound"),
-    *("cache-disk-out", "cache-disk-full", "sessions-nearly-full", "much-old-data", "other-version", "statistics-off"),
+    *("cache-disk-out", "cache-disk-full", "cache-member-failing", "sessions-nearly-full", "much-old-data"),
+    *("other-version", "statistics-off"),
 )
 
 
@@ -228,8 +236,8 @@ class RuleMatch(NamedTuple):
     seen: Seen
 
 
-def findings(seen: Seen) -> list[RuleMatch]:
-    return [RuleMatch(rule, value, seen) for rule in MOUNT_RULES if (value := rule.measure(seen)) >= rule.limit]
+def findings(seen: Seen, rules: Sequence[HintRule[Seen]] = MOUNT_RULES) -> list[RuleMatch]:
+    return [RuleMatch(rule, value, seen) for rule in rules if (value := rule.measure(seen)) >= rule.limit]
 
 
 def about_mount(found: RuleMatch, volume: str, subject: str = "This mount", others: int = 0) -> Hint:

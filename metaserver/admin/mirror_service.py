@@ -300,6 +300,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             through=request.through,
             node=request.node,
             held=held,
+            trouble=request.trouble,
         )
         async with leader_state.granting:
             await node_grants.add_own(self._resources, leader_state.writes)

@@ -20,7 +20,7 @@ from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity import claims
 from keelfs.metaserver.activity.usage import usage_of
-from keelfs.metaserver.admin import backup_admin
+from keelfs.metaserver.admin import backup_admin, evidence
 from keelfs.metaserver.data.store_watch import lost_text
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.elected_state import ElectedState
@@ -165,6 +165,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         catalog_behind_ms=int(leader_state.catalog.behind_s * 1000) if leader_state is not None else 0,
         mirrors=_mirrors(resources, leader_state),
     )
+    told.evidence.CopyFrom(await evidence.collect(resources, leader_state, volumes))
     await _add_volumes(told, store, volumes, brief=brief)
     if isinstance(leader_state, LeaderState):
         await backup_admin.add_status(told, resources, leader_state, volumes)

@@ -35,6 +35,7 @@ from keelfs.raft.log.disk import Disk
 SEGMENT_MAX: Final = 64 << 20
 #: `shrink` keeps the records of this time, so that working backups and mirrors miss none.
 RECENT_S: Final = 30.0
+_CUT_REPORTED_S: Final = 3600.0
 _PIECE_BYTES: Final = 1 << 20
 _PIECE_RECORDS: Final = 1 << 13
 
@@ -236,6 +237,12 @@ class Changelog:
         if fresh and (not self._segments.all or fresh[0].before.index > self._segments.last.index):  # some were given up
             return fresh[0].before.index + 1
         return self._segments.first
+
+    @property
+    def recently_cut_at(self) -> int:
+        """The last record that was recently removed for lack of space; 0 if none was."""
+        index, at_s = self._segments.last_cut
+        return index if time.monotonic() - at_s < _CUT_REPORTED_S else 0
 
     @property
     def size(self) -> int:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import time
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
@@ -83,6 +84,7 @@ class Segments:
         self._segment_bytes = segment_bytes
         self._keep_ns = keep_ns
         self._unpackable = ""
+        self.last_cut = 0, 0.0  # the last record that was removed for lack of space, and the monotonic time of that
         self.all: tuple[ChangelogSegment, ...] = ()
 
     @property
@@ -279,6 +281,7 @@ class Segments:
             first=self.all[0].base.index,
             last=self.all[0].last.index,
         )
+        self.last_cut = self.all[0].last.index, time.monotonic()
         self._remove_oldest()
         return True
 

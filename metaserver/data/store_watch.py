@@ -3,7 +3,8 @@
 Rules
  - The leader reads the ownership records of each volume that has a session. A foreign record goes into the volume's settings
    (`store_lost`), so the next leader knows it too. An adoption removes the setting, as does a record that names the volume.
- - A store that does not answer, or has no record, changes nothing.
+ - A store that does not answer, or has no record, changes nothing, but is evidence for the cluster's health. For that, stores
+   without sessions are read too, less often.
  - The servers may lack the store's keys, so mounts read the record too. A mount's report bars only its own session.
  - Changes that a mount has made under a lease are accepted, because its programs have seen them succeed. Leases are recalled.
 """
@@ -12,11 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 from collections.abc import Iterator
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import keys, numbers, reads
 from keelfs.core.cluster import moves, succession
@@ -30,11 +33,14 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.metaserver.settings import store_lost
+from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
 
 #: docs/internals/objects.md promises 15 s. Each check is a request that an idle volume pays for.
 INTERVAL_S: Final = 10.0
+_IDLE_ROUNDS: Final = 6
+_NO_ANSWER: Final = "it does not answer"
 _ID_MAX: Final = 64
 
 _log = get_logger(__name__)
@@ -47,6 +53,13 @@ def lost_text(volume: str, owner: str) -> str:
     )
 
 
+def _store_of(volume: Volume) -> str:
+    try:
+        return str(json.loads(volume.settings_json)["store"])
+    except (ValueError, LookupError, TypeError):  # fsck reports damaged settings
+        return ""
+
+
 class StoreWatch:
     """Watches who owns the volumes' objects, during one leadership."""
 
@@ -56,6 +69,9 @@ class StoreWatch:
         self._lost: dict[int, str] = {}  # why, by volume
         self._reported: dict[int, tuple[int, str]] = {}  # the volume and why, by session
         self._confirmed: set[int] = set()  # volumes whose own record the last look has found
+        self._answered_s: dict[str, float] = {}  # by store
+        self._ever_read: set[int] = set()
+        self._failing: dict[int, tuple[float, str]] = {}  # since when no probe has succeeded, and why, by volume
 
     @property
     def handlers(self) -> Handlers:
@@ -80,6 +96,16 @@ class StoreWatch:
         """One report for each volume about which the leader knows nothing itself."""
         by_volume = dict(self._reported.values())
         return (why for volume, why in by_volume.items() if volume not in self._lost and volume not in self._confirmed)
+
+    def evidence(self, volume: Volume) -> admin_pb2.StoreEvidence:
+        """What the probes of a volume's store have shown; empty if the last one has succeeded."""
+        if volume.id not in self._failing:
+            return admin_pb2.StoreEvidence()
+        since_s, error = self._failing[volume.id]
+        if error == _NO_ANSWER:  # the probe may only be waiting behind those of thousands of other volumes
+            since_s = max(since_s, self._answered_s.get(_store_of(volume), since_s))
+        failing_s = self._resources.clock() - since_s
+        return admin_pb2.StoreEvidence(error=error, failing_s=failing_s, worked_before=volume.id in self._ever_read)
 
     def report(self, session: LiveSession, record: pb.StoreOwner) -> None:
         """Record that a mount has found this foreign ownership record. An empty record withdraws its report."""
@@ -106,19 +132,48 @@ class StoreWatch:
         """Check the stores' owners regularly. Each volume has its own task, so that none waits for another's store."""
         looking: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            while True:
+            for turn in itertools.count():
                 await asyncio.sleep(INTERVAL_S)
                 looking = {number: task for number, task in looking.items() if not task.done()}
-                for number in {*self._lost, *(one.volume for one in sessions)} - looking.keys():
+                used = {*self._lost, *(one.volume for one in sessions)}
+                idle = set() if turn % _IDLE_ROUNDS else await self._one_per_idle_store(used)
+                for number in {*used, *idle, *self._failing} - looking.keys():
                     looking[number] = group.create_task(self._look(buckets, writes, number))
                     await asyncio.sleep(0)
+
+    async def _one_per_idle_store(self, used: set[int]) -> set[int]:
+        by_store: dict[str, int] = {}
+        with contextlib.suppress(CorruptState):
+            async for volume in paced(list(reads.volumes(self._txn))):
+                if volume.is_live and (store := _store_of(volume)) and (store not in by_store or volume.id in used):
+                    by_store[store] = volume.id
+        return set(by_store.values()) - used
+
+    async def _probe(self, buckets: Buckets, volume: Volume) -> list[pb.StoreOwner | None]:
+        """Read a volume's ownership records, and note how that went. Raises FsError."""
+        cluster = moves.owner_id(self._txn, volume.id, self._resources.cluster_id())
+        objects = buckets.of_volume(volume.name, volume.settings_json, cluster)
+        since_s, _ = self._failing.setdefault(volume.id, (self._resources.clock(), _NO_ANSWER))
+        try:
+            if records := await objects.owners():
+                self._ever_read.add(volume.id)
+                self._answered_s[_store_of(volume)] = self._resources.clock()
+            if records and await objects.lacks_space():
+                self._failing[volume.id] = since_s, "it is full"
+            elif not records and volume.id in self._ever_read:
+                self._failing[volume.id] = since_s, "the volume's ownership record has disappeared from it"
+            else:
+                del self._failing[volume.id]
+        except FsError as error:
+            self._failing[volume.id] = since_s, str(error)
+            raise
+        return records
 
     async def _look(self, buckets: Buckets, writes: Writes, number: int) -> None:
         """Look again after each change, because a change of ownership may have crossed it."""
         try:
             while (volume := reads.volume(self._txn, number)).is_live:
-                cluster = moves.owner_id(self._txn, number, self._resources.cluster_id())
-                found = await buckets.of_volume(volume.name, volume.settings_json, cluster).owners()
+                found = await self._probe(buckets, volume)
                 (self._confirmed.add if found else self._confirmed.discard)(number)
                 owner = next(filter(None, (self._stranger(one, number) for one in found if one is not None)), "")
                 if not found or owner == store_lost(reads.volume(self._txn, number).settings_json):
@@ -129,6 +184,8 @@ class StoreWatch:
             self._confirmed.discard(number)
             if self._txn.get(keys.volume(number)) is None:
                 self._lost.pop(number, None)
+                self._failing.pop(number, None)
+                self._ever_read.discard(number)
 
     def _stranger(self, record: pb.StoreOwner, volume: int) -> str:
         """The owner in a foreign record, for messages. Empty if it is the source that this cluster has replaced, and

@@ -46,7 +46,7 @@ class MirrorState(ElectedState):
         super().__init__(resources, MirrorWrites(resources, why_read_only), self._local_sessions(resources))
         self.source: Final = source
         self.follower: Final = Follower(resources)
-        self.reports: Final = Reports(resources, source, self.follower)
+        self.reports: Final = Reports(resources, source, self.follower, self.copying)
         self._forwarded = ForwardedSessions(resources, source, self.sessions, self.tables.interest, self.follower, self.reports)
         self._serve_as(self._forwarder(self._forwarded, _NoObstacles(), self.barrier, why_read_only, self.reports.uses))
 

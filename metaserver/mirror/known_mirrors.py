@@ -24,6 +24,7 @@ from keelfs.core.data import sources
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
@@ -32,6 +33,7 @@ _log = get_logger(__name__)
 
 NOTE_S: Final = 10.0
 GRACE_S: Final = 60.0
+_TROUBLE_CHARS_MAX: Final = 500
 
 
 class _LastReport(NamedTuple):
@@ -41,6 +43,7 @@ class _LastReport(NamedTuple):
     has_ns: int
     at_s: float
     through: str
+    trouble: str
 
 
 class MirrorProgress(NamedTuple):
@@ -84,7 +87,16 @@ class Mirrors:
                 return
 
     async def report(
-        self, cluster: str, source: str, index: int, now_ns: int, *, through: str = "", node: str = "", held: Holdings = NOTHING
+        self,
+        cluster: str,
+        source: str,
+        index: int,
+        now_ns: int,
+        *,
+        through: str = "",
+        node: str = "",
+        held: Holdings = NOTHING,
+        trouble: str = "",
     ) -> bool:
         """Handle a mirror's report that it has everything up to `index`, which has the timestamp `now_ns`. Returns whether its
         position counts. Raises ReplicationError, FsError."""
@@ -95,7 +107,7 @@ class Mirrors:
         # During its first copy, a mirror reports metadata only.
         if cluster in self._last_reports and index < self._last_reports[cluster].index:
             self._complete_s.pop(cluster, None)
-        self._last_reports[cluster] = _LastReport(index, has_ns, self._clock(), through)
+        self._last_reports[cluster] = _LastReport(index, has_ns, self._clock(), through, trouble[:_TROUBLE_CHARS_MAX])
         if complete:
             self._complete_s[cluster] = self._clock()
         position = next((one for one in positions.all_positions(self._txn) if one.cluster == cluster), None)
@@ -138,7 +150,9 @@ class Mirrors:
         now_s = self._clock()
         for known in self.progress():
             told = _described(self._txn, known, self._last_record())
-            if not told.has_reported:
+            if told.has_reported:
+                told.trouble = self._last_reports[known.cluster].trouble
+            else:
                 told.silent_ms = int((now_s - self._began_s) * 1000)
                 if not told.announced:  # it may have been gone since the report that was logged
                     told.lag_ms = max(told.lag_ms, (self._writes.now_ns - known.has_ns) // 1_000_000)
@@ -215,6 +229,6 @@ def _lacks(txn: ReadTxn, known: MirrorProgress) -> Iterator[tuple[str, str]]:
         if volume.id in arriving:
             yield volume.name, "has not copied this volume yet"
         elif incomplete & {positions.EVERY_VOLUME, volume.id}:
-            yield volume.name, "lacks blocks, or may lose them; run `keelfs mirror status` there"
+            yield volume.name, LACKS_BLOCKS
         elif sources.has_any(volume.settings_json):
             yield volume.name, "lacks the data that was imported in place"

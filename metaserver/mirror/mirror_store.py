@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import time
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice
@@ -47,6 +48,8 @@ _log = get_logger(__name__)
 
 ARRIVALS_MAX: Final = 200_000
 ANSWER_MAX: Final = 50_000
+#: A mirror that makes no progress for so long is in trouble.
+STALLED_S: Final = 60.0
 #: A moved file with more slices is found by listing everything again.
 _FILE_SLICES_MAX: Final = 10_000
 #: A pack is not recorded again while it is among this many of the newest slices.
@@ -71,6 +74,7 @@ class Copying:
         self._arrivals: deque[Arrival] = deque()
         self._next = now_ns  # so that positions of another leadership are not valid here
         self._told = changelog_pb2.CopyReport(trouble="the copying process has not reported yet")
+        self._waiting_since_s: float | None = None  # for a report, while the store is behind
 
     # --- new slices ---
 
@@ -183,13 +187,23 @@ class Copying:
         progress = ops.MirrorStore(told.store, told.data_index, told.data_ns, incomplete=incomplete)
         if told.data_index and at.store.is_changed_by(progress):
             await self._propose(progress)
-        self._told = told
+        self._told, self._waiting_since_s = told, None
 
     async def set_store(self, url: str, only: tuple[str, ...] = ()) -> None:
         """Set the mirror's store; empty: none. `only`: see core/cluster/mirror.py. Raises FsError, ReplicationError."""
         await self._propose(ops.MirrorStore(url, only=only))
         self._told = changelog_pb2.CopyReport(trouble="the copying process has not started yet")
         _log.info("the mirror's store was changed", store=url or None)
+
+    def trouble(self, at: mirror.Mirror) -> str:
+        """Say why data is not copied. A process that hangs reports nothing, so this notices its silence. Call it regularly."""
+        if at.store is None or not at.store.whole or at.store.index >= at.index:
+            self._waiting_since_s = None
+        elif self._waiting_since_s is None:
+            self._waiting_since_s = time.monotonic()
+        elif (waited_s := time.monotonic() - self._waiting_since_s) > STALLED_S:
+            return self._told.trouble or f"copying has made no progress for {waited_s:.0f} s"
+        return self._told.trouble
 
     def status(self, at: mirror.Mirror) -> dict[str, Any]:
         """The fields of MirrorStatusReply about the store."""
@@ -203,7 +217,7 @@ class Copying:
             "data_lag_ms": max(at.now_ns - at.store.now_ns, 0) // 1_000_000 if whole and at.store.index < at.index else 0,
             "pending_bytes": self._told.pending_bytes,
             "lost_blocks": self._told.lost_blocks,
-            "data_trouble": self._told.trouble,
+            "data_trouble": self.trouble(at),
         }
 
     async def names(self, at: mirror.Mirror) -> list[str]:

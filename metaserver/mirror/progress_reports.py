@@ -21,6 +21,7 @@ from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.mirror import new_source
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.local_uses import LocalUses
+from keelfs.metaserver.mirror.mirror_store import STALLED_S, Copying
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
@@ -34,7 +35,8 @@ REPORT_S: Final = 1.0
 class Reports:
     """Sends the reports. `run` lasts until cancelled."""
 
-    def __init__(self, resources: ServerResources, mirrors: mirror.Mirror, follower: Follower) -> None:
+    def __init__(self, resources: ServerResources, mirrors: mirror.Mirror, follower: Follower, copying: Copying) -> None:
+        self._copying = copying
         self._follower = follower
         self._resources = resources
         self._cluster = mirrors.cluster
@@ -80,6 +82,7 @@ class Reports:
             index=index,
             now_ns=now_ns,
             through=self._between.source if self._between is not None else "",
+            trouble=self._own_trouble(at),
             **mirror.holdings(txn, at)._asdict(),
         )
         self.uses.fill(request)
@@ -90,6 +93,13 @@ class Reports:
         if failure and failure != self._last_failure:
             _log.warning("cannot report to the source which deleted data this mirror still needs", reason=failure)
         self._last_failure = failure
+
+    def _own_trouble(self, at: mirror.Mirror) -> str:
+        """Say why the mirror does not keep up. A short interruption, as by an election at the source, is no trouble."""
+        source_report = self._follower.source_report
+        if at.halted or source_report.needs_copy or self._follower.silent_s > STALLED_S:
+            return at.halted or source_report.trouble
+        return self._copying.trouble(at) if at.store is not None and at.store.whole else ""
 
     async def _tell(self, cluster: OtherCluster, request: changelog_pb2.ReportRequest) -> str:
         """Send a report. Returns the reason for a failure, or an empty string."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.core.cluster import positions
 
@@ -11,6 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from keelfs.protos import changelog_pb2
+
+LACKS_BLOCKS: Final = "lacks blocks, or may lose them; run `keelfs mirror status` there"
 
 
 class MirrorCoverage(NamedTuple):

@@ -37,6 +37,9 @@ class Ballast:
 
     def refill(self) -> None:
         """Bring the file to its full size, if that leaves as much space free."""
+        with contextlib.suppress(OSError):
+            if self.path.stat().st_size >= SIZE_BYTES:  # opening it for writing would wait for a disk that hangs
+                return
         with _resizing, contextlib.suppress(OSError), open(self.path, "ab", opener=_private) as file:
             if 0 < 2 * (SIZE_BYTES - file.tell()) <= shutil.disk_usage(self.data_dir).free:
                 os.posix_fallocate(file.fileno(), 0, SIZE_BYTES)

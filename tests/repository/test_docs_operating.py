@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 from keelfs.admin.backup.rehearsal import Rehearsed
 from keelfs.admin.fsck.quota_check import QuotaRecount
 from keelfs.admin.node import cluster_view, node_directory, node_settings, state_comparison
+from keelfs.admin.node.health import judge
 from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin.volume.cloning import Cloned
 from keelfs.admin.volume.compaction import CompactionReport
@@ -128,7 +129,7 @@ def test_the_json_of_status() -> None:
 def test_the_json_of_a_cluster() -> None:
     cluster = FakeCluster.of("n1")
     view = cluster_view.look([admin_of("n1")], cluster.connect)
-    facts = status.describe(view, cluster_view.judge(view), admin_pb2.StatusReply())
+    facts = status.describe(view, judge(view), admin_pb2.StatusReply())
     assert sorted(documented("### keelfs status --json")) == sorted(facts)
     assert sorted(documented("### keelfs status --json", 1)) == sorted(facts["nodes"][0])
     facts = verify.describe(state_comparison.compare(FakeNode(cluster, "n1"), 1.0, cluster.connect))

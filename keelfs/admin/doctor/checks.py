@@ -59,7 +59,7 @@ CHECKS: Final = (
     Check("cluster", "mtu", facts.RouteFacts, cluster.mtu),
     Check("cluster", "clock", facts.NodeClock, cluster.clock),
     Check("cluster", "versions", facts.Versions, cluster.versions),
-    Check("cluster", "mirror", facts.MirrorFacts, cluster.mirror),
+    Check("cluster", "mirror", facts.HealthFacts, cluster.mirror),
     Check("cluster", "hints", facts.Hints, cluster.hints),
     Check("store", "store", facts.StoreFacts, store.access, store.IF_FAILED),
     Check("store", "store-latency", facts.StoreFacts, store.latency),

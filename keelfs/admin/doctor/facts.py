@@ -244,16 +244,6 @@ class Hints:
     hints: tuple[tuple[str, str], ...]  # text, advice
 
 
-@dataclass(frozen=True, slots=True)
-class MirrorFacts:
-    """A mirror's status, as in MirrorStatusReply."""
-
-    source: str
-    lag_ms: int
-    trouble: str = ""
-    data_trouble: str = ""
-
-
 # a store
 
 

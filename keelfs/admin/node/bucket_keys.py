@@ -10,11 +10,13 @@ import asyncio
 import contextlib
 import errno
 import math
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import cache, cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from urllib.parse import unquote, urlsplit
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ARCHIVED_ERRNO
@@ -280,6 +282,13 @@ class _Volume:
     async def owners(self) -> list[pb.StoreOwner | None]:
         with _errors():
             return await self._primary.owners(self._names.owned(), self._owner_id)
+
+    async def lacks_space(self) -> bool:
+        if not is_local(url := self._settings.store_url):
+            return False
+        with _errors():
+            usage = await in_daemon_thread(partial(shutil.disk_usage, unquote(urlsplit(url).path)))
+        return usage.free < self._settings.block_bytes < usage.total  # some file systems give no sizes
 
     async def delete(self, pending: Sequence[tuple[int, int]]) -> list[int]:
         def run() -> list[int]:

@@ -19,11 +19,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from keelfs.admin.node.cluster_view import LAG_MAX
 from keelfs.admin.node.joining import CLOSE, find
 from keelfs.base.retry import RetryPolicy
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.groups.addresses import shifted
+from keelfs.metaserver.port.health import LAG_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

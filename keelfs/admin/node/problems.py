@@ -4,24 +4,46 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
+from typing import Final
+
+
+class Level(enum.StrEnum):
+    """The health of a cluster, from the best to the worst."""
+
+    OK = "ok"
+    UNKNOWN = "unknown"
+    DEGRADED = "degraded"
+    DOWN = "down"
 
 
 class ProblemKind(enum.StrEnum):
-    """The values appear in JSON (docs/reference/json.md)."""
+    """The values appear in JSON, metrics and alerts (docs/reference/health.md)."""
 
     NO_LEADER = "no-leader"
     NO_MAJORITY = "no-majority"
+    NO_ANSWER = "no-answer"
+    UNCONFIRMED = "unconfirmed"
     NODE_SILENT = "node-silent"
+    NODE_UNSEEN = "node-unseen"
     NODE_MOVED = "node-moved"
     NODE_WRONG_DATA = "node-wrong-data"
     NODE_DISCONNECTED = "node-disconnected"
     NODE_BEHIND = "node-behind"
     NODE_READ_ONLY = "node-read-only"
     NODE_WITHOUT_VOTE = "node-without-vote"
+    DISK_FAILING = "disk-failing"
+    DISK_SLOW = "disk-slow"
+    DISK_FULL = "disk-full"
+    CHANGELOG_CUT = "changelog-cut"
     VOLUME_DAMAGED = "volume-damaged"
     STORE_LOST = "store-lost"
+    STORE_FAILING = "store-failing"
+    STORE_UNSEEN = "store-unseen"
+    STORE_SLOW = "store-slow"
     BACKUP_MISSING = "backup-missing"
+    BACKUP_FAILING = "backup-failing"
     REHEARSAL_FAILED = "rehearsal-failed"
+    REHEARSAL_INCOMPLETE = "rehearsal-incomplete"
     CERTIFICATE_EXPIRING = "certificate-expiring"
     CLOCK_WRONG = "clock-wrong"
     CLOCK_JUMPED = "clock-jumped"
@@ -30,17 +52,47 @@ class ProblemKind(enum.StrEnum):
     DELETIONS_HELD = "deletions-held"
     MIRROR_BEHIND = "mirror-behind"
     MIRROR_LACKS_GROUP = "mirror-lacks-group"
+    MIRROR_HALTED = "mirror-halted"
+    MIRROR_LACKS_DATA = "mirror-lacks-data"
+    MIRROR_WITHOUT_COPY = "mirror-without-copy"
+    MIRROR_LATE = "mirror-late"
+    MIRROR_LAPSED = "mirror-lapsed"
+    SITE_AT_RISK = "site-at-risk"
+    MOUNT_BLOCKS = "mount-blocks"
+    MOUNT_SILENT = "mount-silent"
+    CACHE_DISK_OUT = "cache-disk-out"
+    CACHE_DISK_FULL = "cache-disk-full"
+    CACHE_MEMBER_FAILING = "cache-member-failing"
+
+
+#: The faults of a node, each with a few words for tables.
+OF_NODES: Final = {
+    ProblemKind.NODE_SILENT: "does not answer",
+    ProblemKind.NODE_UNSEEN: "does not answer here",
+    ProblemKind.NODE_MOVED: "has moved",
+    ProblemKind.NODE_WRONG_DATA: "has the wrong data",
+    ProblemKind.NODE_DISCONNECTED: "cut off",
+    ProblemKind.NODE_BEHIND: "behind",
+    ProblemKind.NODE_READ_ONLY: "read-only",
+    ProblemKind.DISK_FAILING: "its disk fails",
+    ProblemKind.DISK_SLOW: "its disk is slow",
+    ProblemKind.DISK_FULL: "its disk is full",
+}
+OF_BACKUPS: Final = tuple(kind for kind in ProblemKind if kind.startswith(("backup-", "rehearsal-")))
+OF_MIRRORS: Final = tuple(kind for kind in ProblemKind if kind.startswith(("mirror-", "site-")))
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
     """A problem of a cluster. `subject` names a node, volume or client, or is empty. `text` says what is wrong, and `advice`
-    what to do. Both start in lower case and have no full stop; commands in them stand between backticks."""
+    what to do. Both start in lower case and have no full stop; commands in them stand between backticks. `level`: the best
+    health that the cluster can have with it, so OK for a warning."""
 
     kind: ProblemKind
     subject: str
     text: str
     advice: str
+    level: Level = Level.DEGRADED
 
     def __str__(self) -> str:
         return f"{self.text}; {self.advice}"

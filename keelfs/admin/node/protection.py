@@ -4,16 +4,17 @@ A volume is protected against the loss of the servers if the store has its lates
 for long, is a problem too, because nobody knows then whether a restore works.
 
 Only a mirror with a store of its own is known to survive the site: KeelFS cannot tell where a store is. To have no mirror is
-no problem. One that is silent or far behind is a warning.
+no problem.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from keelfs.admin.node.problems import Problem, ProblemKind
+from keelfs.admin.node.mirror_health import fault_of
+from keelfs.admin.node.problems import Level, Problem, ProblemKind
 from keelfs.base.console import age_text, counted, size_text
 from keelfs.core.cluster import backups
 from keelfs.metaserver.mirror import site_loss
@@ -23,9 +24,6 @@ from keelfs.protos import admin_pb2, changelog_pb2
 LAG_MAX_S: Final = 60
 #: Leaders rehearse every day.
 UNREHEARSED_MAX_S: Final = 7 * 86400
-#: A mirror reports every second, but may need long to copy a burst of file data.
-MIRROR_SILENT_MAX_S: Final = 60
-MIRROR_LACKS_MAX_S: Final = 3600
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,27 +102,27 @@ def of_volumes(group: GroupBackups, mirrors: Sequence[changelog_pb2.KnownMirror]
         found = VolumeProtection(one.volume, status.store, loss_s, ages[0], ages[1], one.interval_s, error or one.error)
         if (cover := site_loss.best_cover(mirrors, one.volume)) is not None:
             in_part = "cannot be promoted, only dumped" * cover.mirror.in_part
-            faults = (_lateness(cover.mirror) or in_part, cover.mirror.lacks.get(one.volume, ""))
+            faults = (fault_of(cover.mirror) or in_part, cover.mirror.lacks.get(one.volume, ""))
             note = "; ".join(f"the mirror {fault}" for fault in faults if fault)
             found = replace(found, site_loss_s=cover.lacks_s, mirror=cover.mirror.cluster, mirror_note=note)
         yield found
 
 
-def _lateness(mirror: changelog_pb2.KnownMirror) -> str:
-    if (silent_s := mirror.silent_ms // 1000) > MIRROR_SILENT_MAX_S:
-        return f"has been silent for {'' if mirror.has_reported else 'at least '}{age_text(silent_s)}"
-    if (lag_s := mirror.lag_ms // 1000) > MIRROR_LACKS_MAX_S:
-        return f"{'is' if mirror.has_reported else 'has not reported to this leader yet, and may be'} {age_text(lag_s)} behind"
-    return ""
-
-
 def problems(group: GroupBackups) -> Iterator[Problem]:
-    yield from [problem for _, problem in _group_problems(group)]
+    """Judge the backups of a Raft group, for health.py."""
+    yield from (of_group := [problem for _, problem in _group_problems(group)])
+    if group.volumes and not group.status.has_state and not of_group:
+        text = "the leader has not found or written a complete backup yet"
+        yield Problem(ProblemKind.UNCONFIRMED, "", text, "wait a minute", Level.UNKNOWN)
+    if group.status.rehearsal_warning:
+        text = f"the last rehearsal of a restore warns: {group.status.rehearsal_warning}"
+        advice = "run `keelfs backup verify` where all stores can be reached"
+        yield Problem(ProblemKind.REHEARSAL_INCOMPLETE, "", text, advice, Level.OK)
     for one in group.volumes:
         if one.error:
             text = f"volume {one.volume} gets no earlier backups: {one.error}"
             yield Problem(
-                ProblemKind.BACKUP_MISSING, one.volume, text, "the leader keeps trying; `keelfs backup run` tries now"
+                ProblemKind.BACKUP_FAILING, one.volume, text, "the leader keeps trying; `keelfs backup run` tries now"
             )
 
 
@@ -143,7 +141,8 @@ def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
         )
         what = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
         text = f"{what if status.has_state else 'the backups lack a current state'}: {why}"
-        yield status.error or "the backups are behind", Problem(ProblemKind.BACKUP_MISSING, "", text, advice)
+        kind = ProblemKind.BACKUP_FAILING if status.has_state else ProblemKind.BACKUP_MISSING
+        yield status.error or "the backups are behind", Problem(kind, "", text, advice)
     elif not status.store and group.volumes:
         which = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
         text = f"no backup protects {which} against the loss of the servers"
@@ -158,19 +157,6 @@ def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
         text = f"no restore was rehearsed for {age_text(age_s)}"
         advice = "run `keelfs backup verify`, and check the leader's log and its option --rehearsal-interval"
         yield "a rehearsal is overdue", Problem(ProblemKind.REHEARSAL_FAILED, "", text, advice)
-
-
-def warnings(group: GroupBackups, mirrors: Iterable[changelog_pb2.KnownMirror]) -> tuple[Problem, ...]:
-    found = []
-    if text := group.status.rehearsal_warning:
-        advice = "run `keelfs backup verify` where all stores can be reached"
-        found.append(Problem(ProblemKind.REHEARSAL_FAILED, "", f"the last rehearsal of a restore warns: {text}", advice))
-    for one in mirrors:
-        if one.covers and (late := _lateness(one)):
-            text = f"the mirror {one.cluster[:8]} at {one.source}, which protects against the loss of this site, {late}"
-            advice = "run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget`"
-            found.append(Problem(ProblemKind.MIRROR_BEHIND, one.site, text, advice))
-    return tuple(found)
 
 
 def held_deletions(held: admin_pb2.HeldData) -> Problem:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from keelfs.admin.node.problems import Level
 from keelfs.admin_client import asked
 from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, fields_of, say, size_text
 from keelfs.base.errors import ClientError
@@ -131,8 +132,10 @@ def _owner_fields(reply: changelog_pb2.MirrorStatusReply) -> list[tuple[str, obj
 
 
 def _state(reply: changelog_pb2.MirrorStatusReply) -> str:
+    from keelfs.admin.node.mirror_health import at_mirror
+
     if not reply.trouble:
-        return "follows"
+        return ", but ".join(["follows", *(problem.text for problem in at_mirror(reply) if problem.level is not Level.OK)])
     return f"{'halted' if reply.halted else 'cannot catch up' if reply.needs_copy else 'waits'}: {reply.trouble}"
 
 
@@ -266,6 +269,8 @@ def copy(
 
 def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List the mirrors of a cluster."""
+    from keelfs.admin.node.mirror_health import at_source
+
     with asked(server, admin_at) as client:
         clients, standing = client.each_group(), client.mirror_status()
         found = [({"group": group} if len(clients) > 1 else {}, one) for group in clients for one in clients[group].mirrors()]
@@ -292,6 +297,8 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
                 for place, one in found
             ),
         )
+        for problem in at_source([one for _, one in found]):
+            say(f"{'warning' if problem.level is Level.OK else problem.level}: {problem}")
 
 
 def forget(

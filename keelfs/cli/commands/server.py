@@ -201,11 +201,17 @@ def _metrics(address: str, is_missed: Callable[[], bool]) -> Metrics:
     if not address:
         return contextlib.nullcontext
     from keelfs.metaserver.port.health import can_vote
-    from keelfs.metrics import catalog, endpoint
+    from keelfs.metrics import catalog, endpoint, health
 
-    return lambda node: endpoint.serving(
-        address, catalog.SERVER, node, lambda: can_vote(node.resources.replicator.status()) and not is_missed()
-    )
+    @contextlib.asynccontextmanager
+    async def serving(node: Server) -> AsyncIterator[None]:
+        def is_ready() -> bool:
+            return can_vote(node.resources.replicator.status()) and not is_missed()
+
+        async with health.watching(node) as verdict, endpoint.serving(address, (*catalog.SERVER, verdict), node, is_ready):
+            yield
+
+    return serving
 
 
 def _serve(config: ServerConfig, ready: ReadyPipe, metrics: str) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
@@ -11,7 +12,9 @@ import typer
 
 from keelfs.admin.node import all_groups, cluster_view
 from keelfs.admin.node.certificate_use import CaUse
-from keelfs.admin.node.cluster_view import ClusterView, HealthVerdict, NodeView
+from keelfs.admin.node.cluster_view import ClusterView, NodeView
+from keelfs.admin.node.health import HealthVerdict, judge, summary
+from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin_client import admin
 from keelfs.base.console import counted, emit_fields, emit_json, emit_table, fields_of, say, show, size_text, time_text
@@ -37,13 +40,13 @@ def describe(view: ClusterView, verdict: HealthVerdict, reply: admin_pb2.StatusR
 
 def describe_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int, admin_pb2.StatusReply]) -> dict[str, Any]:
     """The whole status of a cluster with several Raft groups as JSON."""
-    groups = [{"group": one.group} | describe(one, cluster_view.judge(one), replies.get(one.group)) for one in view.groups]
+    groups = [{"group": one.group} | describe(one, judge(one), replies.get(one.group)) for one in view.groups]
     return describe(view, verdict, replies.get(view.group)) | {"groups": groups}
 
 
 def describe_health(view: ClusterView, verdict: HealthVerdict) -> dict[str, Any]:
     """The health of a cluster as JSON (schema in docs/reference/json.md)."""
-    groups = [{"group": one.group} | describe_health(one, cluster_view.judge(one)) for one in view.others and view.groups]
+    groups = [{"group": one.group} | describe_health(one, judge(one)) for one in view.others and view.groups]
     return {
         "cluster_id": view.cluster_id,
         "health": verdict.level.value,
@@ -52,7 +55,7 @@ def describe_health(view: ClusterView, verdict: HealthVerdict) -> dict[str, Any]
         "quorum": view.quorum,
         "may_lose": verdict.may_lose,
         "problems": [asdict(one) for one in verdict.problems],
-        "warnings": [asdict(one) for one in view.every_warning],
+        "warnings": [asdict(one) for one in verdict.warnings],
         "cas": [one._asdict() for one in view.cas],
         "backups": [asdict(one) for one in view.every_backup],
     } | ({"groups": groups} if groups else {})
@@ -60,7 +63,7 @@ def describe_health(view: ClusterView, verdict: HealthVerdict) -> dict[str, Any]
 
 def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
-    return fields_of(reply, "sessions_by_ca", "group", "catalog_behind_ms", "mirrors") | {
+    return fields_of(reply, "sessions_by_ca", "group", "catalog_behind_ms", "mirrors", "evidence") | {
         "soft_exceeded": [quota.describe(one) for one in reply.soft_exceeded],
         "backup": fields_of(reply.backup) if reply.HasField("backup") else None,
         "stalls": [fields_of(one.stall) | {"age_s": one.age_s} for one in reply.stalls],
@@ -121,7 +124,7 @@ def status(
         bool,
         typer.Option(
             "--check",
-            help="Show only the health. Exit code 0: healthy, 3: it has a problem, 11: it has no leader or no majority.",
+            help="Show only the health. Exit code 0: healthy, 3: degraded or unknown, 11: down, or no leader answers.",
         ),
     ] = False,
     admin_at: AdminOption = "",
@@ -131,19 +134,19 @@ def status(
     addresses = server_admin_addresses(server, admin_at)
     addresses += tuple([at for at in noted_admin_addresses(server) if not admin_at and at not in addresses])
     try:
-        view = cluster_view.look_at_groups(addresses, lambda at: admin(at, cluster_view.DEADLINE_S, target=server))
+        view = _look(addresses, server)
     except ClientError as error:
         if as_json and error.exit_code == ExitCode.UNAVAILABLE:  # refused credentials say nothing about the health
-            health = describe_health(ClusterView("", "", 0, ()), cluster_view.judge_silence(addresses))
+            health = describe_health(view := cluster_view.silence(addresses), judge(view))
             emit_json(health if check else health | {"nodes": [], "server": None})
         raise
-    verdict = cluster_view.judge(view)
+    verdict = judge(view)
     if check:
         if as_json:
             emit_json(describe_health(view, verdict))
         else:
             _show_health(view, verdict)
-        raise typer.Exit(verdict.level.exit_code)
+        raise typer.Exit(verdict.exit_code)
     if view.others:
         replies = _ask_groups(view, server)
         if as_json:
@@ -160,7 +163,7 @@ def status(
         return
     _show_health(view, verdict)
     if reply.name:
-        emit_table("", _NODE_COLUMNS, map(_row, view.nodes))
+        emit_table("", _NODE_COLUMNS, (_row(node, verdict) for node in view.nodes))
     _tell_format(view.nodes)
     _show_backups(view.every_backup)
     _show_cas(view.cas)
@@ -168,6 +171,16 @@ def status(
     for node in view.nodes:
         if node.name == view.leader and reply.role != "leader":
             show(f"only the leader lists the mounts; see them with: keelfs status {node.client}")
+
+
+def _look(addresses: Sequence[str], server: str) -> ClusterView:
+    """Ask all nodes. A new leader needs a moment to read its backups and to hear from its mirrors, so wait for that."""
+    until_s = time.monotonic() + cluster_view.DEADLINE_S
+    while True:
+        view = cluster_view.look_at_groups(addresses, lambda at: admin(at, cluster_view.DEADLINE_S, target=server))
+        if time.monotonic() > until_s or all(problem.kind is not ProblemKind.UNCONFIRMED for problem in judge(view).problems):
+            return view
+        time.sleep(cluster_view.DEADLINE_S / 10)
 
 
 def _ask_groups(view: ClusterView, server: str) -> dict[int, admin_pb2.StatusReply]:
@@ -189,7 +202,9 @@ def _show_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int
     columns = ("group", "health", "leader", "voters", "mounts", "inodes", "metadata", "memory")
     emit_table("", columns, (_group_row(one, replies.get(one.group)) for one in view.groups))
     if any(one.name for one in replies.values()):
-        emit_table("", ("group", *_NODE_COLUMNS), ((one.group, *_row(node)) for one in view.groups for node in one.nodes))
+        emit_table(
+            "", ("group", *_NODE_COLUMNS), ((one.group, *_row(node, judge(one))) for one in view.groups for node in one.nodes)
+        )
     _tell_format([node for one in view.groups for node in one.nodes])
     _show_backups(view.every_backup)
     _show_cas(_cas_of(view.groups))
@@ -197,16 +212,21 @@ def _show_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int
     for reply in replies.values():
         joined.MergeFrom(reply)  # it appends to the lists
     joined.refusals.update(sum((Counter(dict(one.refusals)) for one in replies.values()), Counter[str]()))
-    emit_fields((*((("cluster", view.cluster_id),) if view.cluster_id else ()), *_troubles(joined), *_late_mirrors(joined)))
+    emit_fields((*((("cluster", view.cluster_id),) if view.cluster_id else ()), *_troubles(joined)))
     _show_lists(joined)
 
 
 def _group_row(view: ClusterView, reply: admin_pb2.StatusReply | None) -> tuple[object, ...]:
-    health = view.group, cluster_view.judge(view).level.value, view.leader or "none"
+    health = view.group, judge(view).level.value, view.leader or "none"
     if reply is None:
         return *health, "", "", "", "", ""
     sizes = reply.inodes, size_text(reply.store_bytes), size_text(reply.rss_bytes)
-    return *health, f"{view.together} of {len(view.voters)}", len(reply.sessions) if reply.role == "leader" else "", *sizes
+    return (
+        *health,
+        f"{judge(view).working} of {len(view.voters)}",
+        len(reply.sessions) if reply.role == "leader" else "",
+        *sizes,
+    )
 
 
 def _cas_of(groups: Sequence[ClusterView]) -> list[CaUse]:
@@ -232,17 +252,17 @@ def _show_health(view: ClusterView, verdict: HealthVerdict) -> None:
     show(f"{verdict.level.value}: {_summary(view, verdict)}")
     for problem in verdict.problems:
         show(f"- {problem}")
-    for warning in view.every_warning:
+    for warning in verdict.warnings:
         show(f"- warning: {warning}")
 
 
 def _summary(view: ClusterView, verdict: HealthVerdict) -> str:
     if view.others:
         reserve = f", {counted(verdict.may_lose, 'more voter', 'more voters')} may fail"
-        return cluster_view.summary(view) + reserve * (verdict.level is not cluster_view.Level.DOWN)
-    count = f"{view.together} of {len(view.voters)} voters work together"
+        return summary(view) + reserve * verdict.serves
+    count = f"{verdict.working} of {len(view.voters)} voters work together"
     if not view.leader:
-        return f"no leader among {len(view.voters)} voters"
+        return f"no leader among {len(view.voters)} voters" if verdict.level is Level.DOWN else "the leader does not answer"
     return f"{view.leader} leads, {count}, {verdict.may_lose} more may fail"
 
 
@@ -265,8 +285,7 @@ def _show_backups(volumes: Iterable[VolumeProtection]) -> None:
         show(f"and {counted(len(rows) - _BACKUPS_SHOWN, 'more volume', 'more volumes')}; --json lists all")
 
 
-def _row(node: NodeView) -> tuple[object, ...]:
-    note = "does not answer" if not node.answers else f"read-only: {node.read_only_reason}" if node.read_only else ""
+def _row(node: NodeView, verdict: HealthVerdict) -> tuple[object, ...]:
     lag = "" if node.lag is None else node.lag
     return (
         node.name,
@@ -277,7 +296,7 @@ def _row(node: NodeView) -> tuple[object, ...]:
         "yes" if node.reachable else "no",
         node.client,
         node.version,
-        note or ("its certificate expires soon" if node.certificate_expiring else ""),
+        verdict.note_on(node.name) or ("its certificate expires soon" if node.certificate_expiring else ""),
     )
 
 
@@ -302,7 +321,6 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
             ("orphans", reply.orphans),
             ("slices to delete", reply.slices_pending_deletion),
             *((("leases", _leases_text(reply)),) if reply.role == "leader" else ()),
-            *_late_mirrors(reply),
         )
     )
     _show_lists(reply)
@@ -312,10 +330,6 @@ def _troubles(reply: admin_pb2.StatusReply) -> list[tuple[str, str]]:
     overdue = [("schedules overdue", why) for why in reply.schedules_overdue]
     overdue += [("policies failing", why) for why in reply.policies_failing]
     return overdue + [("store adopted", why) for why in reply.stores_lost]
-
-
-def _late_mirrors(reply: admin_pb2.StatusReply) -> list[tuple[str, str]]:
-    return [("mirrors late", f"{len(reply.mirrors_lapsed)}; see: keelfs mirror list")] if reply.mirrors_lapsed else []
 
 
 def _show_lists(reply: admin_pb2.StatusReply) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.group_activity import Leaders
+from keelfs.admin.node.health import judge
 from keelfs.admin_client import AdminClient, client_for
 from keelfs.base.console import fields_of
 from keelfs.base.errors import ClientError
@@ -78,7 +79,7 @@ class ClusterPoller:
 def describe(reading: Reading) -> dict[str, Any]:
     """A complete reading as JSON (schema in docs/reference/json.md)."""
     assert reading.view is not None
-    verdict = cluster_view.judge(reading.view)
+    verdict = judge(reading.view)
     health = {"health": verdict.level.value, "leader": reading.view.leader, "problems": [*map(asdict, verdict.problems)]}
     seen = fields_of(reading.overview, "counts")  # which only serve to add rates up
     if not seen["groups"]:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from rich.cells import cell_len
 from rich.text import Text
 
-from keelfs.admin.node.cluster_view import Level, judge, summary
+from keelfs.admin.node.health import judge, summary
+from keelfs.admin.node.problems import Level
 from keelfs.base.console import counted, duration_text, rate_text, size_text
 from keelfs.base.owner_names import USERS
 from keelfs.base.printable import plain
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 #: The orders of MountsRequest, by the key that chooses each.
 SORT_KEYS: Final = {"l": "latency", "o": "operations", "r": "read", "w": "written", "e": "errors", "c": "hits", "h": "host"}
 _KEYS_HELP: Final = "q quit   sort: l latency  o ops  r read  w written  e errors  c cache  h host"
-_COLORS: Final = {Level.OK: "green", Level.DEGRADED: "yellow", Level.DOWN: "red"}
+_COLORS: Final = {Level.OK: "green", Level.UNKNOWN: "yellow", Level.DEGRADED: "yellow", Level.DOWN: "red"}
 _NAME_CELLS_MIN: Final = 20
 _GAP: Final = "  "
 
@@ -153,8 +154,9 @@ def _header(reading: Reading, volume: str) -> list[Text]:
     view, seen, now = reading.view, reading.overview, time.strftime("%H:%M:%S", time.localtime(reading.time_s))
     if view is None:
         return [Text.assemble(f"{now}  ", ("no node answers", "bold red"))]
-    level = judge(view).level
-    facts = [f"leader {view.leader or 'none'}", f"{view.together} of {counted(len(view.voters), 'voter', 'voters')}"]
+    verdict = judge(view)
+    level = verdict.level
+    facts = [f"leader {view.leader or 'none'}", f"{verdict.working} of {counted(len(view.voters), 'voter', 'voters')}"]
     facts = [summary(view)] if view.others else facts
     if reading.error is None:
         facts += [counted(seen.sessions, "mount", "mounts") + (f" of {volume}" if volume else "")]

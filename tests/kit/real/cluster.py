@@ -40,9 +40,11 @@ from typing import Any, Final, Self
 from jepsen.founding import add_groups, found_cluster, make_certificates
 from jepsen.programs import Program, start_all
 from keelfs.admin.node import cluster_view, group_directory, local_plan, processes, state_comparison
-from keelfs.admin.node.cluster_view import ClusterView, Level
+from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.admin.node.problems import Level
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
@@ -377,8 +379,8 @@ class Cluster:
     def healthy(self) -> None:
         """Wait until the cluster has no problem. A failure names those that it still has."""
 
-        def verdict() -> cluster_view.HealthVerdict | None:
-            return None if (view := self.view()) is None else cluster_view.judge(view)
+        def verdict() -> HealthVerdict | None:
+            return None if (view := self.view()) is None else judge(view)
 
         try:
             wait_for(lambda: (found := verdict()) and found.level is Level.OK, "a healthy cluster", 2 * DEADLINE_S)

@@ -24,6 +24,7 @@ from keelfs.metaserver import server
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.port.ports import ServedAddresses
+from keelfs.metaserver.vitals import Vitals
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2
@@ -64,6 +65,7 @@ def replace_surroundings(world: World) -> None:
     Workers.run = Workers.send = in_thread
     wal.HousekeepingThread = InlineHousekeeper
     server.Ports = _Ports
+    Vitals.run = lambda *_: asyncio.sleep(0)  # it would probe the real disk, in a real thread
     on_host = SimpleNamespace(
         is_current=True,
         owned=set(),

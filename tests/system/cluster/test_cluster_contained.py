@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node import cluster_view
-from keelfs.admin.node.cluster_view import Level
+from keelfs.admin.node.health import judge
 from keelfs.admin.node.local_plan import LocalNode
+from keelfs.admin.node.problems import Level
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core.codec import encode_counter
@@ -88,7 +88,7 @@ def test_an_apply_that_fails_costs_one_volume_its_writes(home: Path) -> None:
         assert (main / "before").read_bytes() == b"kept"
         view = cluster.view()
         assert view is not None
-        verdict = cluster_view.judge(view)
+        verdict = judge(view)
         assert verdict.level is Level.DEGRADED
         assert ["'test' is damaged" in problem.text for problem in verdict.problems] == [True]
         assert "damaged, read-only" in cluster.keelfs("volume", "list", cluster.url).stdout

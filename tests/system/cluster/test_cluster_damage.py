@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from keelfs.admin.node import node_directory
-from keelfs.admin.node.cluster_view import Level, judge
+from keelfs.admin.node.health import judge
+from keelfs.admin.node.problems import Level
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_identity
 from keelfs.raft.log.record import LogEntry, encode_batch

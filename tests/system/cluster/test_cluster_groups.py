@@ -15,6 +15,7 @@ from unittest.mock import patch
 import pytest
 
 from keelfs.admin.node import cluster_view, group_directory, processes
+from keelfs.admin.node.health import judge
 from keelfs.admin.stores import mirror_copying
 from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.base.exit_codes import ExitCode
@@ -304,7 +305,7 @@ def test_a_mirror_with_its_own_store_has_all_files_of_all_groups_when_the_source
             until(lambda: has_data(source, mirror), "all data")
             with source.admin() as client:
                 view = cluster_view.look_at_groups(client.addresses, source.connect)
-            assert not cluster_view.judge(view).problems
+            assert not judge(view).problems
             assert all(best_cover(one.mirrors, "moved") for one in view.groups)
 
             with mirror.admin() as client, closing(MirrorCopier(client, pace=Pace(0))) as copier:

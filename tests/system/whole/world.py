@@ -19,6 +19,7 @@ from jepsen.founding import start_and_join
 from keelfs.admin.node import cluster_view, groups, local_plan
 from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin.node.health import judge
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.base.errors import ClientError
 from keelfs.metaserver.groups.addresses import shifted
@@ -274,7 +275,7 @@ class World:
 
 def _works(view: ClusterView, has_jumped: bool) -> bool:
     """Whether a Raft group has no problem, except that a jump of the clocks has made its rehearsal overdue."""
-    return all(has_jumped and one.text.startswith("no restore was rehearsed for") for one in cluster_view.judge(view).problems)
+    return all(has_jumped and one.text.startswith("no restore was rehearsed for") for one in judge(view).problems)
 
 
 def _kill_groups(data: Path) -> bool:

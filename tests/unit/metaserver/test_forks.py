@@ -17,6 +17,7 @@ import pytest
 from keelfs.admin.node import cluster_view, image_download, node_directory
 from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.admin.node.free_ports import free_port_pair
+from keelfs.admin.node.health import judge
 from keelfs.admin.node.node_settings import complete
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient, admin
@@ -169,7 +170,7 @@ async def is_refused(peer: Peer) -> bool:
 
 async def problems(site: Harness) -> str:
     view = await asyncio.to_thread(cluster_view.look, [site.admin], admin)
-    return "\n".join(one.text for one in cluster_view.judge(view).problems)
+    return "\n".join(one.text for one in judge(view).problems)
 
 
 async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_takes_it_back(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from keelfs.admin.node import cluster_view, reconnecting
 from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin.node.health import judge
 from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -72,7 +73,7 @@ async def test_one_node_that_moves_needs_no_help_and_all_need_one_command_that_s
         for node in nodes:
             await node.start()
         addresses = [node.admin for node in nodes]
-        problems = cluster_view.judge(await asyncio.to_thread(cluster_view.look, addresses, connect)).problems
+        problems = judge(await asyncio.to_thread(cluster_view.look, addresses, connect)).problems
         assert [one.kind for one in problems] == [ProblemKind.NO_LEADER, *[ProblemKind.NODE_MOVED] * 3]
         assert {one.advice for one in problems} == {f"run `keelfs cluster reconnect {','.join(n.listen for n in nodes)}`"}
 

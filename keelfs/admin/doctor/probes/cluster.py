@@ -19,6 +19,7 @@ from keelfs.admin.doctor.scope import DoctorScope, Remote
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.group_activity import Leaders
+from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.client.volume_url import VolumeUrl, parse_address
@@ -26,7 +27,7 @@ from keelfs.core.access import grant
 from keelfs.core.access.grant import Role
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from keelfs.protos import activity_pb2, admin_pb2
 from keelfs.tls.certificates import describe
 
 _T = TypeVar("_T")
@@ -166,9 +167,6 @@ class ClusterProbes:
             if one.leader:
                 mirror = self._ask(one.leader_first[0], AdminClient.mirror_status)
                 self.replies["mirror" if one.group <= FIRST else f"mirror-group-{one.group}"] = mirror
-                probes.observe(
-                    facts.MirrorFacts, f"group {one.group}" if view.others else "", partial(_mirror, mirror), steps=3
-                )
 
     def _observe_group(self, view: ClusterView) -> None:
         """Probe the nodes of a further Raft group, which has its own ports but shares the machines with the first."""
@@ -240,11 +238,7 @@ def _versions(view: ClusterView, mounts: Probe[activity_pb2.MountsReply] | None)
 
 def _hints(overview: Probe[activity_pb2.OverviewReply]) -> facts.Hints | facts.Unknown:
     reply = overview.result()
-    return reply if isinstance(reply, facts.Unknown) else facts.Hints(tuple((one.text, one.advice) for one in reply.hints))
-
-
-def _mirror(status: Probe[changelog_pb2.MirrorStatusReply]) -> facts.MirrorFacts | facts.Unknown:
-    reply = status.result()
     if isinstance(reply, facts.Unknown):
         return reply
-    return facts.MirrorFacts(reply.source, reply.lag_ms, reply.trouble, reply.data_trouble)
+    in_verdict = set(ProblemKind)
+    return facts.Hints(tuple((hint.text, hint.advice) for hint in reply.hints if hint.cause not in in_verdict))

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from dataclasses import replace
+from collections.abc import Container
 from typing import Final
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
-from keelfs.admin.node import cluster_view
-from keelfs.admin.node.problems import ProblemKind
+from keelfs.admin.node.health import HealthVerdict, is_outage, judge, summary
+from keelfs.admin.node.problems import OF_BACKUPS, OF_MIRRORS, Level, ProblemKind
 from keelfs.base.console import age_text, counted, duration_text, size_text
 from keelfs.metaserver.access.tokens import SKEW_S
 
@@ -19,42 +19,39 @@ _ROUND_TRIP_MAX_S: Final = 0.02
 _NAMED_MAX: Final = 10
 _MTU_MIN: Final = 1280  # what IPv6 requires; tunnels leave more
 _OFFSET_MAX_S: Final = 2.0
-_OF_BACKUPS: Final = (ProblemKind.BACKUP_MISSING, ProblemKind.REHEARSAL_FAILED)
+
+
+def _findings(verdict: HealthVerdict, kinds: Container[ProblemKind]) -> Verdicts:
+    """Show a part of the verdict. The checks `health`, `backups` and `mirror` together show all of it."""
+    for finding in verdict.problems:
+        if finding.kind in kinds:
+            silent = finding.subject if finding.kind in (ProblemKind.NODE_SILENT, ProblemKind.NODE_UNSEEN) else None
+            text = f"unknown: {finding.text}" if finding.level is Level.UNKNOWN else finding.text
+            yield problem(text, finding.advice, down=is_outage(finding), silent=silent)
+    yield from [warning(finding.text, finding.advice) for finding in verdict.warnings if finding.kind in kinds]
 
 
 def health(fact: facts.HealthFacts) -> Verdicts:
-    view = fact.view
-    others = tuple([replace(one, backups=None) for one in view.others])
-    verdict = cluster_view.judge(replace(view, backups=None, others=others))  # they have a check of their own
-    for one in verdict.problems:
-        silent = one.subject if one.kind is ProblemKind.NODE_SILENT else None
-        yield problem(one.text, one.advice, down=verdict.level is cluster_view.Level.DOWN, silent=silent)
-    for one in view.every_warning:
-        yield warning(one.text, one.advice)
+    view, verdict = fact.view, judge(fact.view)
+    yield from _findings(verdict, {*ProblemKind} - {*OF_BACKUPS, *OF_MIRRORS})
     if not verdict.problems and view.others:
-        yield ok(f"{cluster_view.summary(view)}, {verdict.may_lose} voters may fail")
+        yield ok(f"{summary(view)}, {verdict.may_lose} voters may fail")
     elif not verdict.problems:
         yield ok(
-            f"{view.leader} leads, {view.together} of {len(view.voters)} voters work together, {verdict.may_lose} may fail"
+            f"{view.leader} leads, {verdict.working} of {len(view.voters)} voters work together, {verdict.may_lose} may fail"
         )
 
 
 def backups(fact: facts.HealthFacts) -> Verdicts:
     every = fact.view.every_backup
-    troubles = [one for one in cluster_view.judge(fact.view).problems if one.kind in _OF_BACKUPS]
-    for trouble in troubles:
-        yield problem(trouble.text, trouble.advice)
+    yield from (troubles := list(_findings(judge(fact.view), OF_BACKUPS)))
     if off := [one.volume for one in every if one.store and not one.interval_s]:
         more = f" and {len(off) - _NAMED_MAX} more" if len(off) > _NAMED_MAX else ""
         text = f"earlier backups are off for {', '.join(off[:_NAMED_MAX])}{more}, so only the latest state can be restored"
         yield warning(text, "keelfs volume set URL --backup-interval 1h")
     if not all(one.leader for one in fact.view.groups):
         yield skipped("only a leader knows the state of its volumes' backups")
-    elif troubles or not every:
-        return
-    elif any(one.server_loss_s is None for one in every):
-        yield warning("the leader has not found or written a complete backup yet", "run this command again in a minute")
-    else:
+    elif every and not troubles and all(one.server_loss_s is not None for one in every):
         worst = max(every, key=lambda one: one.server_loss_s or 0)
         oldest = max(every, key=lambda one: math.inf if one.rehearsal_age_s is None else one.rehearsal_age_s)
         mirrored = f"{sum(bool(one.mirror) for one in every)} of {counted(len(every), 'volume', 'volumes')}"
@@ -120,16 +117,11 @@ def versions(fact: facts.Versions) -> Verdicts:
         yield ok(f"this command, {nodes} and {mounts} run {fact.own}")
 
 
-def mirror(fact: facts.MirrorFacts) -> Verdicts:
-    if not fact.source:
-        return
-    text, advice = f"{age_text(fact.lag_ms // 1000)} behind its source {fact.source}", "keelfs mirror status shows details"
-    if fact.trouble:
-        yield problem(f"it does not follow its source: {fact.trouble}", advice)
-    elif fact.data_trouble:
-        yield problem(f"it cannot copy all data: {fact.data_trouble}", advice)
-    else:
-        yield warning(text, advice) if fact.lag_ms > cluster_view.MIRROR_LAG_MAX_MS else ok(text)
+def mirror(fact: facts.HealthFacts) -> Verdicts:
+    yield from (troubles := list(_findings(judge(fact.view), OF_MIRRORS)))
+    slowest = max((group.status_of(group.leader).evidence.mirror for group in fact.view.groups), key=lambda own: own.lag_ms)
+    if slowest.mirrors and not troubles:
+        yield ok(f"{age_text(slowest.lag_ms // 1000)} behind its source {slowest.source}")
 
 
 def hints(fact: facts.Hints) -> Verdicts:

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, HealthVerdict, Level, judge, look
-from keelfs.admin.node.problems import ProblemKind
+from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, look
+from keelfs.admin.node.health import HealthVerdict, judge
+from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.node.protection import GroupBackups
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode

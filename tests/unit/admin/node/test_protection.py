@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 from keelfs.admin.node import protection
-from keelfs.admin.node.cluster_view import ClusterView, Level, judge, look
+from keelfs.admin.node.cluster_view import ClusterView, look
+from keelfs.admin.node.health import judge
+from keelfs.admin.node.problems import Level
 from keelfs.dashboard import advice
 from keelfs.protos.admin_pb2 import BackupStatus, StatusReply, VolumeBackup
 from keelfs.protos.changelog_pb2 import KnownMirror

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.node.cluster_view import stall_warnings
+from keelfs.admin.node.health import stall_warnings
 from keelfs.cli.commands import status
 from keelfs.core import entry as ops
 from keelfs.core import machine

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from keelfs.admin.node import all_groups, cluster_view, group_activity
-from keelfs.admin.node.cluster_view import Level
+from keelfs.admin.node.health import judge
+from keelfs.admin.node.problems import Level
 from keelfs.base.errors import ClientError
 from keelfs.protos import activity_pb2 as pb
 from keelfs.protos import admin_pb2
@@ -88,7 +89,7 @@ def test_a_dead_machine_is_one_problem_and_a_group_without_a_leader_comes_first(
     for fake in fakes:
         fake.silent.add("n3")
     first, *others = [replace(cluster_view.look([admin_of("n1")], one.connect), group=n) for n, one in enumerate(fakes, 1)]
-    verdict = cluster_view.judge(replace(first, others=tuple(others)))
+    verdict = judge(replace(first, others=tuple(others)))
     assert verdict.level is Level.DOWN
     assert [one.text for one in verdict.problems] == [
         "Raft group 3: there is no leader: 2 of 3 voters answer, and 2 are needed",

@@ -12,8 +12,9 @@ import pytest
 
 from keelfs.admin.mirror import mirrored_groups
 from keelfs.admin.node import cluster_view
-from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS, ClusterView, Level
-from keelfs.admin.node.problems import ProblemKind
+from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS, ClusterView
+from keelfs.admin.node.health import judge
+from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.volume import relocation
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -36,7 +37,7 @@ async def view_of(cluster: Groups) -> ClusterView:
 
 
 def lacking(view: ClusterView) -> list[tuple[str, str]]:
-    verdict = cluster_view.judge(view)
+    verdict = judge(view)
     assert (verdict.level is Level.OK) == (not verdict.problems)
     return [(one.subject, one.text.partition(":")[0]) for one in verdict.problems if one.kind is ProblemKind.MIRROR_LACKS_GROUP]
 

@@ -17,6 +17,7 @@ import grpc
 import pytest
 
 from keelfs.admin.node import all_groups, cluster_view
+from keelfs.admin.node.health import judge
 from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -146,7 +147,7 @@ async def test_a_group_that_cannot_copy_the_catalog(cluster: Groups, monkeypatch
     await until(lambda: second.leader_state.catalog.behind_s > 0.01)
     assert (await scrape(second))(BEHIND) > 0
     view = await asyncio.to_thread(cluster_view.look_at_groups, [cluster.listen(1, 1)], lambda at: connected(cluster, at))
-    (problem,) = [one for one in cluster_view.judge(view).problems if one.kind is ProblemKind.CATALOG_BEHIND]
+    (problem,) = [one for one in judge(view).problems if one.kind is ProblemKind.CATALOG_BEHIND]
     assert problem.text.startswith("Raft group 2: ")
     await cluster.start(1)
     await until(lambda: not second.leader_state.catalog.behind_s)

@@ -1,0 +1,223 @@
+"""Checks the cluster's own verdict under each fault: it must name the faulty part in time, and be ok again afterwards.
+
+The cluster is idle, which hides the most, unless only programs can meet the fault.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import re
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from jepsen import worker
+from jepsen.cluster import Cluster
+from jepsen.equipment import Equipment
+from jepsen.faults.fault import Begin
+from jepsen.mending import mend
+from jepsen.nemeses import NEMESES
+from jepsen.run import Course, Plan, Stages, run
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.health import HealthVerdict, judge
+from keelfs.admin.node.problems import Level, Problem
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+
+LIMIT_S: Final = 120.0
+HEADER: Final = "| fault | what | verdict | seconds to name | seconds to recover |\n|---|---|---|---|---|"
+_LOOK_S: Final = 0.5
+_HARMLESS_S: Final = 5.0
+_SEED: Final = 0  # with this one, some clocks are off by more than what is allowed
+
+
+class Expected(NamedTuple):
+    """Findings of these `kinds` must name every part that the pattern `parts` finds in the fault's description. Without
+    `kinds`, no part stays faulty, and the cluster must be ok in spite of the fault. `repeats`: the fault ends by itself."""
+
+    kinds: str = ""
+    parts: str = r"\bn\d"
+    repeats: bool = False
+
+
+def _rows(faults: str, expected: Expected) -> dict[str, Expected]:
+    return dict.fromkeys(faults.split(), expected)
+
+
+_CLIENT, _MEMBER = r"client\d", r"^\w+"
+
+EXPECTED: Final = {
+    **_rows("kill_follower kill_leader kill_majority restart_leader freeze_leader freeze_follower", Expected("node-silent")),
+    **_rows("lose_power_of_one lose_power_of_majority flip_log flip_state", Expected("node-silent")),
+    **_rows("kill_all lose_power_of_all lose_cluster", Expected("no-answer")),
+    **_rows("cut_leader cut_leader_with_client cut_follower one_way", Expected("node-disconnected", r"^n\d")),
+    "cut_link": Expected("node-disconnected", r"n\d$"),
+    **_rows("deafen_client abort_client cut_client kill_client", Expected("mount-silent", _CLIENT)),
+    **_rows("cut_mount_for_long freeze_mount_for_long", Expected("mount-silent", _CLIENT)),
+    **_rows("stall_leader_disk stall_disks", Expected("disk-slow", repeats=True)),
+    # A node stops if its log fails, and falls silent if its event loop waits for the disk.
+    **_rows("hang_leader_disk hang_follower_disk fail_leader_disk fail_follower_disk", Expected("disk-failing node-silent")),
+    **_rows("fill_leader fill_follower fill_all", Expected("disk-full")),
+    **_rows(
+        "jump_clocks set_leader_days_ahead set_leader_days_back elect_node_days_off",
+        Expected("clock-wrong", r"n\d(?= [+-]\d{3})"),
+    ),
+    "drift_clocks": Expected("clock-wrong", r"n\d(?= x2)"),
+    **_rows("kill_mirror freeze_mirror cut_mirror", Expected("mirror-late", r"m\d")),
+    **_rows("store_refuses store_stalls store_breaks_off", Expected("store-failing", "store")),
+    "store_is_late": Expected("store-slow", "store"),
+    **_rows("kill_members freeze_members", Expected("cache-member-failing mount-silent", _MEMBER)),
+    **_rows("impostor liar trickler", Expected("cache-member-failing", _MEMBER)),
+    "fill_members": Expected("cache-disk-full", _MEMBER),
+    **_rows("kill_group freeze_group", Expected("no-answer", r"Raft group \d")),
+    # TCP and checksums make up for these.
+    **_rows("flapping lose_packets delay_packets duplicate_packets flip_cached_bits old_key", Expected()),
+    # Planned changes, and processes that are started again at once.
+    **_rows("restart_all replace_node add_node swap_node", Expected()),
+    **_rows("move_volume move_and_abort move_and_kill_source move_and_kill_target", Expected()),
+}
+
+
+class Outcome(NamedTuple):
+    """A time is None if the limit has passed. `verdict` is then the last one."""
+
+    fault: str
+    what: str
+    verdict: str
+    named_s: float | None
+    recovered_s: float | None
+
+    @property
+    def passed(self) -> bool:
+        return self.named_s is not None and self.recovered_s is not None
+
+    def __str__(self) -> str:
+        named, recovered = ("NEVER" if seconds is None else f"{seconds:.0f}" for seconds in (self.named_s, self.recovered_s))
+        named = named if EXPECTED[self.fault].kinds or self.named_s is None else "-"
+        return f"| {self.fault} | {self.what.replace('|', '/')} | {self.verdict} | {named} | {recovered} |"
+
+
+def plans(names: Collection[str] = ()) -> dict[Plan, list[Begin]]:
+    """Divide these faults, or all, among clusters. Faults that need the same equipment share one."""
+    by_equipment: dict[Equipment, Plan] = {}
+    by_fault: dict[Begin, Plan] = {}
+    for nemesis in NEMESES.values():
+        needs = nemesis.needs
+        workload = "mirrors" if needs.mirror else "models" if needs.group else "closed-files" if needs.expiry else "versions"
+        plan = Plan(
+            "restores" if needs.restores else workload, nemesis.name, groups=1 + needs.raft_groups, processes=1, pause_ms=300
+        )
+        plan = by_equipment.setdefault(needs, plan)
+        for fault in nemesis.faults:
+            if not names or fault.__name__ in names:
+                by_fault.setdefault(fault, plan)
+    return {plan: [fault for fault in by_fault if by_fault[fault] == plan] for plan in by_fault.values()}
+
+
+def check(plan: Plan, faults: Collection[Begin], results: Path, show: Callable[[Outcome], None]) -> bool:
+    """Try the faults one after the other, and return whether all have passed. Raises HarnessError, ClientError."""
+    outcomes = []
+
+    def work(plan: Plan, cluster: Cluster, course: Course, _: object) -> None:
+        with contextlib.ExitStack() as stack:
+            if cluster.store or cluster.group:
+                stages = Stages(plan, cluster, course)
+                stages.call(worker.PREPARE, 0)
+                stack.enter_context(stages.programs())
+            for fault in faults:
+                cluster.await_health()
+                outcomes.append(_try(cluster, fault))
+                show(outcomes[-1])
+
+    run(plan, results, lambda _: None, work)
+    return all(outcome.passed for outcome in outcomes)
+
+
+def _verdict(cluster: Cluster) -> HealthVerdict:
+    """The verdict of `keelfs status`, with new connections as the command has."""
+
+    def connect(address: str) -> contextlib.closing[AdminClient]:
+        return contextlib.closing(AdminClient(address, cluster_view.DEADLINE_S, tls=cluster.plan.client_tls))
+
+    addresses = [node.admin for node in cluster.plan.nodes]
+    try:
+        return judge(cluster_view.look_at_groups(addresses, connect))
+    except ClientError:
+        return judge(cluster_view.silence(addresses))
+
+
+@contextlib.contextmanager
+def _watching(cluster: Cluster) -> Iterator[list[tuple[float, HealthVerdict]]]:
+    """Collect verdicts, each with the seconds since now. A thread does that, because some faults are over when they return."""
+    verdicts: list[tuple[float, HealthVerdict]] = []
+    ending, began_s = threading.Event(), time.monotonic()
+
+    def watch() -> None:
+        while not ending.wait(_LOOK_S):
+            verdict = _verdict(cluster)
+            verdicts.append((time.monotonic() - began_s, verdict))
+
+    thread = threading.Thread(target=watch, name="verdicts")
+    thread.start()
+    try:
+        yield verdicts
+    finally:
+        ending.set()
+        thread.join()
+
+
+def _first(
+    verdicts: list[tuple[float, HealthVerdict]], is_wanted: Callable[[HealthVerdict], object], meanwhile: Callable[[], object]
+) -> tuple[float | None, HealthVerdict]:
+    """Wait for a wanted verdict, and return its time. After the limit, return None and the last verdict."""
+    while True:
+        for at_s, verdict in verdicts[:]:
+            if at_s > LIMIT_S or is_wanted(verdict):
+                return (at_s if at_s <= LIMIT_S else None), verdict
+        meanwhile()
+
+
+def _pause() -> None:
+    time.sleep(_LOOK_S)
+
+
+def _try(cluster: Cluster, fault: Begin) -> Outcome:
+    name, leader = fault.__name__, cluster.await_leader()
+    expected = EXPECTED[name]
+
+    def begin() -> str:
+        return fault(cluster, leader, random.Random(_SEED)).what
+
+    def naming(verdict: HealthVerdict, part: str) -> list[Problem]:
+        pattern = rf"\b({part}|{re.escape(cluster.lab.address.get(part, part))})\b"
+        findings = [finding for finding in (*verdict.problems, *verdict.warnings) if finding.kind in expected.kinds.split()]
+        return [finding for finding in findings if re.search(pattern, finding.text)]
+
+    def is_named(verdict: HealthVerdict) -> bool:
+        return bool(parts) and all(naming(verdict, part) for part in parts)
+
+    def is_ok(verdict: HealthVerdict) -> bool:
+        return verdict.level is Level.OK and not any(naming(verdict, part) for part in parts)
+
+    with _watching(cluster) as verdicts:
+        what = begin()
+        parts = re.findall(expected.parts, what) or re.findall(expected.parts, name)
+        if not expected.kinds:
+            time.sleep(_HARMLESS_S)
+            verdicts.clear()
+        named_s, verdict = _first(verdicts, is_named if expected.kinds else is_ok, begin if expected.repeats else _pause)
+    mending_s = time.monotonic()
+    mend(cluster)
+    mending_s = time.monotonic() - mending_s
+    with _watching(cluster) as verdicts:
+        ok_s, afterwards = _first(verdicts, is_ok, _pause)
+    findings = [finding for part in parts for finding in naming(verdict, part)]
+    words = dict.fromkeys(f"{'warning ' * (finding.level is Level.OK)}{finding.kind} {finding.subject}" for finding in findings)
+    if named_s is None or ok_s is None:
+        verdict = verdict if named_s is None else afterwards
+        words = dict.fromkeys(finding.text for finding in (*verdict.problems, *verdict.warnings))
+    text = ", ".join([verdict.level, *map(str.strip, words)])
+    return Outcome(name, what, text, named_s, None if ok_s is None else mending_s + ok_s)

@@ -1,0 +1,350 @@
+"""Judges the health of a cluster. `judge` is pure, and the commands, the dashboard, the metrics and the alerts show its result.
+
+Rules (docs/reference/health.md lists every finding):
+- A node is judged by recent evidence: whether its disk syncs, and whether it has applied what was committed a while ago.
+- What cannot be seen is unknown. A node counts as failed only if another node misses it too.
+- The faults of learners are warnings. One that has caught up should be promoted, unless there are three or five voters: then
+  it is there to serve mounts.
+- The faults of single clients are warnings too: a tenant must not be able to hold up an upgrade.
+- Each Raft group is judged by itself, and the cluster has the health of the worst one.
+- A mirror that follows one Raft group and not another is a problem of the other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from keelfs.admin.node import all_groups, certificate_use, clocks, mirror_health, protection
+from keelfs.admin.node.cluster_view import ClusterView, NodeView
+from keelfs.admin.node.problems import OF_NODES, Level, Problem, ProblemKind
+from keelfs.base.console import age_text, duration_text
+from keelfs.base.exit_codes import ExitCode
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.cluster.succession import REPLACED
+from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+
+CATALOG_LAG_MAX_MS: Final = 10_000  # longer than an election in the first group
+SYNC_SLOW_S: Final = 0.25
+SYNC_HANGS_S: Final = 10.0
+STORE_FAILING_S: Final = 15.0  # two probes in a row
+#: A busy S3 service always refuses some requests.
+_STORE_ERRORS_MIN: Final = 3
+_STORE_ERRORS_SHARE: Final = 0.05
+_LEADER_SILENT_MAX_S: Final = 2.0  # the longest election timeout
+#: Every Raft group on a machine meets these, each in its own words.
+_OF_MACHINE: Final = (
+    ProblemKind.NODE_SILENT,
+    ProblemKind.NODE_UNSEEN,
+    ProblemKind.NODE_MOVED,
+    ProblemKind.DISK_FAILING,
+    ProblemKind.DISK_SLOW,
+    ProblemKind.CLOCK_WRONG,
+    ProblemKind.CLOCK_JUMPED,
+    ProblemKind.CERTIFICATE_EXPIRING,
+)
+
+
+class HealthVerdict(NamedTuple):
+    level: Level
+    problems: tuple[Problem, ...]  # the worst first
+    warnings: tuple[Problem, ...]  # they do not change the level
+    working: int  # voters that are connected, keep up, and have a disk that answers
+    may_lose: int  # voters that may fail from now on without stopping the cluster
+
+    @property
+    def exit_code(self) -> ExitCode:
+        if not self.problems:
+            return ExitCode.OK
+        return ExitCode.UNAVAILABLE if is_outage(self.problems[0]) else ExitCode.PARTIAL
+
+    @property
+    def serves(self) -> bool:
+        """Whether the cluster is known to have a leader and a majority."""
+        return self.exit_code != ExitCode.UNAVAILABLE
+
+    def note_on(self, node: str) -> str:
+        """The worst finding about a node in a few words, for its row in a table; empty if there is none."""
+        kinds = (finding.kind for finding in (*self.problems, *self.warnings) if finding.subject == node)
+        return next((OF_NODES[kind] for kind in kinds if kind in OF_NODES), "")
+
+
+def is_outage(problem: Problem) -> bool:
+    """Whether the problem stops a Raft group, or may do so unseen."""
+    return problem.level is Level.DOWN or problem.kind is ProblemKind.NO_ANSWER
+
+
+def judge(view: ClusterView) -> HealthVerdict:
+    """Judge the nodes, stores, backups and mirrors of all Raft groups in the view."""
+    by_group = [(group.group, list(_of_group(group))) for group in view.groups]
+    findings = _joined([*by_group, *_of_mirrors(view.groups)]) if view.others else by_group[0][1]
+    problems = [finding for finding in findings if finding.level is not Level.OK]
+    problems.sort(key=lambda problem: (not is_outage(problem), -list(Level).index(problem.level)))
+    return HealthVerdict(
+        level=problems[0].level if problems else Level.OK,
+        problems=tuple(problems),
+        warnings=tuple(finding for finding in findings if finding.level is Level.OK),
+        working=_working(view),
+        may_lose=max(min(_working(group) - group.quorum for group in view.groups), 0),
+    )
+
+
+def summary(view: ClusterView) -> str:
+    """A sentence that says how many of a cluster's Raft groups work."""
+    return f"{sum(judge(group).serves for group in view.groups)} of {len(view.groups)} Raft groups work"
+
+
+def _of_group(view: ClusterView) -> Iterator[Problem]:
+    if not view.nodes:
+        yield _silence(view)
+        return
+    yield from _of_quorum(view)
+    yield from [_has_moved(node, view) for node in view.nodes if node.name in view.moved]
+    for node in view.nodes:
+        yield from _of_node(node, view) if node.voter else _as_warnings(_of_node(node, view))
+    yield from _of_volumes(view)
+    if len(view.voters) < 3 or not len(view.voters) % 2:
+        yield from [_without_vote(node.name) for node in view.nodes if not node.voter and node.answers and _works(node, view)]
+    statuses = list(view.statuses.values())
+    yield from certificate_use.urgent(statuses)
+    yield from clocks.wrong(view.clocks_ahead_s)
+    yield from _as_warnings([*certificate_use.warnings(statuses), *clocks.jumps(statuses), *stall_warnings(statuses)])
+    if view.catalog_behind_ms > CATALOG_LAG_MAX_MS:
+        text = "the leader cannot copy the catalog, so new and revoked grants do not arrive"
+        advice = "check that the first Raft group has a leader, and that the other nodes reach its admin port"
+        yield Problem(ProblemKind.CATALOG_BEHIND, "", text, advice)
+    leader = view.status_of(view.leader)
+    for store in leader.evidence.stores:
+        yield from _of_store(store)
+    if view.backups is not None:
+        yield from protection.problems(view.backups)
+        yield from mirror_health.at_source(view.mirrors)
+    yield from mirror_health.at_mirror(leader.evidence.mirror)
+    yield from _as_warnings(map(protection.held_deletions, leader.deletions_held))
+    yield from [_of_mount(hint) for hint in leader.evidence.mounts if hint.cause in list(ProblemKind)]  # not of a later release
+
+
+def _as_warnings(problems: Iterable[Problem]) -> list[Problem]:
+    return [replace(problem, level=Level.OK) for problem in problems]
+
+
+# --- several Raft groups ---
+
+
+def _of_mirrors(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[Problem]]]:
+    """Yield each group with the mirrors that lack it: they have never reported to it, or now report only to others."""
+
+    def reporting(view: ClusterView) -> set[str]:
+        return {one.site for one in view.mirrors if not one.announced and one.silent_ms <= mirror_health.SILENT_MAX_MS}
+
+    led = [view for view in groups if view.leader]
+    sites = {one.site: one for view in reversed(led) for one in view.mirrors if not one.announced}
+    alive = {site for view in led for site in reporting(view)}
+    for view in led:
+        following = reporting(view) | ({one.site for one in view.mirrors if not one.announced} - alive)
+        yield view.group, [_lacks_group(one) for site, one in sorted(sites.items()) if site not in following]
+
+
+def _lacks_group(mirror: changelog_pb2.KnownMirror) -> Problem:
+    advice = "a mirror copies a new group by itself when all its nodes run; see `keelfs mirror status` and the logs there"
+    if mirror.in_part:
+        advice = "a mirror that was created with --volume cannot follow several Raft groups; replace it by one of all volumes"
+    text = f"its volumes are missing or outdated at the mirror {mirror.cluster[:8]} at {mirror.source}"
+    return Problem(ProblemKind.MIRROR_LACKS_GROUP, mirror.site, text, f"{advice}. If it is gone, run `keelfs mirror forget`")
+
+
+def _joined(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem, ...]:
+    """Each problem once, with the groups that have it."""
+    found: dict[object, tuple[Problem, list[int]]] = {}
+    for number, problems in by_group:
+        for one in problems:
+            found.setdefault((one.kind, one.subject, one.level) if one.kind in _OF_MACHINE else one, (one, []))[1].append(
+                number
+            )
+    return tuple([replace(one, text=f"{all_groups.in_words(sorted(numbers))}: {one.text}") for one, numbers in found.values()])
+
+
+# --- the majority ---
+
+
+def _silence(view: ClusterView) -> Problem:
+    where = f"at {', '.join(view.silent_at)}" if view.silent_at else "that is known without the first group"
+    advice = (
+        "start its nodes. If they run, their logs say why this group does not" if view.group > FIRST else _start("the nodes")
+    )
+    return Problem(ProblemKind.NO_ANSWER, "", f"no node answers {where}", advice, Level.UNKNOWN)
+
+
+def _unseen_leader(view: ClusterView) -> str:
+    """The leader that does not answer here, although another node hears from it; empty if there is none."""
+    current = [status for status in view.statuses.values() if status.term == view.term]
+    heard = {status.leader for status in current if status.evidence.leader_silent_s <= _LEADER_SILENT_MAX_S}
+    return next((node.name for node in view.nodes if node.name in heard and not node.answers), "")
+
+
+def _of_quorum(view: ClusterView) -> Iterator[Problem]:
+    silent = [node.name for node in view.voters if not node.answers]
+    voters, needed = len(view.voters), f"and {view.quorum} are needed"
+    advice = (
+        _start(" and ".join(silent))
+        if silent
+        else "wait a few seconds for an election, then check the network between the nodes"
+    )
+    if view.moved:
+        advice = _reconnect(view)
+    hanging = [node.name for node in view.voters if node.reachable and _hangs(node, view)]
+    if not view.leader and (leader := _unseen_leader(view)):
+        text = f"the leader {leader} does not answer here, but other nodes hear from it"
+        yield Problem(ProblemKind.NO_ANSWER, leader, text, "ask again from one of the nodes", Level.UNKNOWN)
+    elif not view.leader:
+        text = f"there is no leader: {voters - len(silent)} of {voters} voters answer, {needed}"
+        yield Problem(ProblemKind.NO_LEADER, "", text, advice, Level.DOWN)
+    elif view.together < view.quorum:
+        text = f"the leader {view.leader} reaches {view.together} of {voters} voters, {needed}"
+        yield Problem(ProblemKind.NO_MAJORITY, "", text, advice, Level.DOWN)
+    elif (writing := view.together - len(hanging)) < view.quorum:
+        text = f"{writing} of {voters} voters can write their log, {needed}"
+        yield Problem(ProblemKind.NO_MAJORITY, "", text, f"check the disk of {' and '.join(hanging)}", Level.DOWN)
+
+
+def _has_moved(node: NodeView, view: ClusterView) -> Problem:
+    text = f"{node.name} is at {node.client} now, and the cluster knows it at another address"
+    return Problem(ProblemKind.NODE_MOVED, node.name, text, _reconnect(view))
+
+
+def _reconnect(view: ClusterView) -> str:
+    if view.group > FIRST:
+        return "this Raft group finds its nodes by itself once the first group has"
+    nodes = ",".join(node.client if node.answers else f"ADDRESS-OF-{node.name}" for node in view.nodes)
+    return f"run `keelfs cluster reconnect {nodes}`"
+
+
+def _start(names: str) -> str:
+    return f"start {names} with `keelfs server --data DIR`, or check the machine and network. Replace a node whose disk is lost"
+
+
+# --- nodes ---
+
+
+def _hangs(node: NodeView, view: ClusterView) -> bool:
+    return view.status_of(node.name).evidence.sync_waits_s > SYNC_HANGS_S
+
+
+def _is_behind(node: NodeView, view: ClusterView) -> bool:
+    """Whether the node lacks an entry that is no longer new. For a silent node, only the leader can tell."""
+    leader = view.status_of(view.leader)
+    index = node.index_applied if node.answers else leader.index_last - (node.lag or 0)
+    return max(index, 0) < leader.evidence.index_due
+
+
+def _works(node: NodeView, view: ClusterView) -> bool:
+    is_broken = _hangs(node, view) or view.status_of(node.name).evidence.disk_error
+    return node.reachable and not is_broken and not _is_behind(node, view)
+
+
+def _working(view: ClusterView) -> int:
+    return sum(_works(node, view) for node in view.voters)
+
+
+def _of_node(node: NodeView, view: ClusterView) -> Iterator[Problem]:
+    name, leader, evidence = node.name, view.leader, view.status_of(node.name).evidence
+    if not node.answers:  # that it is also disconnected and behind follows from this
+        text = f"{name} does not answer at {node.admin}"
+        if _works(node, view) or _unseen_leader(view):
+            advice = f"the cluster does not miss it so far. Check {name}, and the network from here to that port"
+            yield Problem(ProblemKind.NODE_UNSEEN, name, text, advice, Level.UNKNOWN)
+        else:
+            yield Problem(ProblemKind.NODE_SILENT, name, text, _start(name))
+        return
+    yield from _of_disk(name, evidence)
+    if node.node_id and node.node_id != node.incarnation:
+        advice = "remove it, and add it again with an empty directory"
+        yield Problem(ProblemKind.NODE_WRONG_DATA, name, f"{name} at {node.admin} does not have this member's data", advice)
+    if leader and not node.reachable:
+        advice = f"check the network and the certificates between {name} and the leader"
+        yield Problem(ProblemKind.NODE_DISCONNECTED, name, f"{name} is not connected to the leader {leader}", advice)
+    elif _is_behind(node, view):
+        ahead = "its own log" if name == leader else "the leader"
+        advice = f"wait for {name} to catch up. If the lag grows, check the disk and network there"
+        yield Problem(ProblemKind.NODE_BEHIND, name, f"{name} is more than 10 s behind {ahead}", advice)
+    if node.read_only:
+        advice = f"check the free disk space and the log of {name}"
+        if node.read_only_reason.startswith(REPLACED):
+            advice = "mount that one. `keelfs mirror demote` turns this cluster into its mirror"
+        yield Problem(ProblemKind.NODE_READ_ONLY, name, f"{name} is read-only: {node.read_only_reason}", advice)
+
+
+def _of_disk(name: str, evidence: admin_pb2.Evidence) -> Iterator[Problem]:
+    disk, advice = f"the disk of {name}", "check the disk, its load and the kernel's log there, or replace the node"
+    if evidence.sync_waits_s > SYNC_HANGS_S:
+        text = f"{disk} hangs: a write has been waiting for {age_text(round(evidence.sync_waits_s))}"
+        yield Problem(ProblemKind.DISK_FAILING, name, text, advice)
+    elif evidence.disk_full:
+        yield Problem(ProblemKind.DISK_FULL, name, f"{disk} is full", "free space there, or enlarge it")
+    elif evidence.disk_error:
+        yield Problem(ProblemKind.DISK_FAILING, name, f"{disk} cannot be written: {evidence.disk_error}", advice)
+    elif evidence.sync_s > SYNC_SLOW_S:
+        yield Problem(ProblemKind.DISK_SLOW, name, f"{disk} is slow: a write takes {duration_text(evidence.sync_s)}", advice)
+    if evidence.changelog_cut_at:
+        text = f"{name} has removed its changelog up to index {evidence.changelog_cut_at} for lack of space"
+        advice = "enlarge its disk. Mirrors and other readers that had not come so far may have to start over"
+        yield Problem(ProblemKind.CHANGELOG_CUT, name, text, advice, Level.OK)
+
+
+def _without_vote(name: str) -> Problem:
+    advice = f"make it a voter with `keelfs cluster promote {name}`"
+    return Problem(ProblemKind.NODE_WITHOUT_VOTE, name, f"{name} has caught up but has no vote", advice)
+
+
+# --- volumes, stores and clients ---
+
+
+def _of_volumes(view: ClusterView) -> Iterator[Problem]:
+    for name in view.damaged:
+        yield Problem(
+            ProblemKind.VOLUME_DAMAGED,
+            name,
+            f"volume {name!r} is damaged and read-only",
+            "repair it with `keelfs fsck --repair`",
+        )
+    for why in view.stores_lost:  # the server's own sentence, which names the volume and the remedy
+        yield Problem(ProblemKind.STORE_LOST, "", why, "first find out whether the other cluster still runs")
+
+
+def _of_store(store: admin_pb2.StoreEvidence) -> Iterator[Problem]:
+    name, is_failing = f"the store of volume {store.volume}", store.failing_s > STORE_FAILING_S
+    advice = "check the store, its free space, its credentials and the network to it"
+    if is_failing and store.worked_before:
+        yield Problem(ProblemKind.STORE_FAILING, store.volume, f"{name} fails: {store.error}", advice)
+    elif store.mount_errors >= max(_STORE_ERRORS_MIN, _STORE_ERRORS_SHARE * store.mount_requests):
+        text = f"{name} fails: {store.mount_errors} of the last {store.mount_requests} requests of its mounts got errors"
+        yield Problem(ProblemKind.STORE_FAILING, store.volume, text, f"{advice}. `keelfs top --sort errors` shows the mounts")
+    elif is_failing:  # servers need no access to a volume's store
+        text = f"the leader cannot check {name}: {store.error}"
+        yield Problem(ProblemKind.STORE_UNSEEN, store.volume, text, "run `keelfs doctor` on a mount's machine", Level.OK)
+
+
+def _of_mount(hint: activity_pb2.Hint) -> Problem:
+    text, advice = (sentence[:1].lower() + sentence[1:].removesuffix(".") for sentence in (hint.text, hint.advice))
+    return Problem(ProblemKind(hint.cause), f"session {hint.session}", text, advice, Level.OK)
+
+
+def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
+    """One for each client whose requests have stalled a leader, about its last one."""
+    recent = sorted((one for status in statuses for one in status.stalls), key=lambda one: -one.age_s)
+    last = {(one.stall.identity, one.stall.place, one.stall.address): one for one in recent}
+    return tuple(map(_stall, last.values()))
+
+
+def _stall(recent: admin_pb2.RecentStall) -> Problem:
+    stall = recent.stall
+    place = stall.place.decode(errors="replace")  # VOLUME/PATH, "commands" or empty (metaserver/limits/owners.py)
+    place = f" with a token for {place!r}" if "/" in place else place and " for a user's command"
+    return Problem(
+        ProblemKind.LEADER_STALLED,
+        stall.identity,
+        f"a {stall.operation} request of {stall.identity or 'a client'}{place} stalled the leader {stall.node} for "
+        f"{stall.seconds:.1f} s, {age_text(recent.age_s)} ago (session {stall.session}, {stall.client!r} at {stall.address})",
+        "the client is refused for a while, longer each time. Report this as a bug; `keelfs grant revoke` stops the client",
+    )

@@ -1,0 +1,90 @@
+"""The rules of health.py for mirrors, at the mirror and at its source. Pure.
+
+A mirror with a store of its own protects its source, so its faults are problems there too. Those of other mirrors are warnings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from keelfs.admin.node.problems import Level, Problem, ProblemKind
+from keelfs.base.console import age_text, counted, size_text
+from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS
+from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply
+
+#: A mirror hears from its source, and reports to it, every second.
+SILENT_MAX_MS: Final = 60_000
+#: A burst of file data may take long to copy. Copying that makes no progress is reported much sooner, as a trouble.
+DATA_LAG_MAX_MS: Final = 3_600_000
+
+_DETAILS: Final = "see the details with `keelfs mirror status`"
+_GONE: Final = "run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget`"
+_SHARES: Final = "has the metadata, but no copy of the data, so it does not survive the loss of its source's store"
+
+
+def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
+    """Judge a cluster as a mirror, if it is one."""
+    if not mirror.mirrors:
+        return
+    if mirror.needs_copy:
+        advice = "rebuild it with `keelfs mirror create --replace`"
+        yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {mirror.trouble}", advice)
+    elif mirror.trouble:
+        yield Problem(ProblemKind.MIRROR_BEHIND, "", f"this mirror does not follow its source: {mirror.trouble}", _DETAILS)
+    elif (behind_ms := max(mirror.lag_ms, mirror.silent_ms)) > SILENT_MAX_MS:
+        text = f"this mirror is {age_text(behind_ms // 1000)} behind its source"
+        yield Problem(ProblemKind.MIRROR_BEHIND, "", text, _DETAILS)
+    if mirror.lapsed:
+        text = "the source no longer keeps deleted data for this mirror, so some files may be unreadable here"
+        yield Problem(ProblemKind.MIRROR_BEHIND, "", text, "let it catch up")
+    if not mirror.store:
+        advice = "if it should, give it a store with `keelfs mirror store`"
+        yield Problem(ProblemKind.MIRROR_WITHOUT_COPY, "", f"this mirror {_SHARES}", advice, Level.OK)
+    elif why := _why_lacking(mirror):
+        yield Problem(ProblemKind.MIRROR_LACKS_DATA, "", f"this mirror's own store lacks data: {why}", _DETAILS)
+
+
+def _why_lacking(mirror: MirrorStatusReply) -> str:
+    if mirror.data_trouble:
+        return mirror.data_trouble
+    if mirror.lost_blocks:
+        return f"{counted(mirror.lost_blocks, 'block is', 'blocks are')} missing or damaged in the source's store"
+    if not mirror.data_index:
+        return f"the first copy is not complete, {size_text(mirror.pending_bytes)} are pending"
+    return f"it is {age_text(mirror.data_lag_ms // 1000)} behind" if mirror.data_lag_ms > DATA_LAG_MAX_MS else ""
+
+
+def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
+    """Judge the mirrors of a Raft group by their reports to its leader."""
+    has_copy = any(mirror.covers for mirror in mirrors)
+    for mirror in mirrors:
+        name = f"the mirror {mirror.cluster[:8]} at {mirror.source}"
+        level = Level.DEGRADED if mirror.own_store else Level.OK
+        if mirror.lapsed:
+            text = f"{name} was away or behind for too long, so deleted data is no longer kept for it"
+            yield Problem(ProblemKind.MIRROR_LAPSED, mirror.site, text, _GONE, level)
+        elif mirror.announced:
+            continue
+        elif fault := fault_of(mirror) or "lacks blocks, or may lose them" * (LACKS_BLOCKS in mirror.lacks.values()):
+            kind = ProblemKind.SITE_AT_RISK if mirror.own_store else ProblemKind.MIRROR_LATE
+            yield Problem(kind, mirror.site, f"{name} {fault}", _GONE, level)
+        elif mirror.own_store and not mirror.has_reported:
+            text = f"{name} has not reported to this leader yet"
+            yield Problem(ProblemKind.UNCONFIRMED, mirror.site, text, "wait a minute", Level.UNKNOWN)
+        elif not has_copy:
+            text = f"{name} {'has no complete copy of any volume' if mirror.own_store else _SHARES}"
+            advice = f"run `keelfs mirror {'status' if mirror.own_store else 'store'}` there if it should protect this site"
+            yield Problem(ProblemKind.MIRROR_WITHOUT_COPY, mirror.site, text, advice, Level.OK)
+
+
+def fault_of(mirror: KnownMirror) -> str:
+    """Say why a mirror does not keep up, in words that follow its name. Empty if it does."""
+    if mirror.silent_ms > SILENT_MAX_MS:
+        return f"has been silent for {'' if mirror.has_reported else 'at least '}{age_text(mirror.silent_ms // 1000)}"
+    if mirror.trouble:
+        return f"reports: {mirror.trouble}"
+    if mirror.lag_ms > DATA_LAG_MAX_MS:
+        verb = "is" if mirror.has_reported else "has not reported to this leader yet, and may be"
+        return f"{verb} {age_text(mirror.lag_ms // 1000)} behind"
+    return ""

@@ -1,0 +1,96 @@
+"""The verdict of `keelfs status` as metrics, from which the alerts follow. Each Raft group's leader has that of its group.
+
+The leader asks all nodes, as the command does. It does so in the background, because a silent node would hold up a scrape.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.health import HealthVerdict, judge
+from keelfs.admin.node.problems import OF_NODES, Level, ProblemKind
+from keelfs.admin_client import AdminClient
+from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks, in_daemon_thread
+from keelfs.client.session.tls import ClientTlsFiles
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.metrics.metric import Metric, MetricGroup
+
+if TYPE_CHECKING:
+    from keelfs.metaserver.config import ServerConfig
+    from keelfs.metaserver.server import Server
+
+_log = get_logger(__name__)
+
+INTERVAL_S: Final = 5.0
+#: Other subjects may be clients, whose names the metrics must not show.
+_WITH_SUBJECT: Final = (*OF_NODES, ProblemKind.VOLUME_DAMAGED, ProblemKind.STORE_FAILING)
+
+
+def _findings(verdict: HealthVerdict) -> dict[tuple[str, str], int]:
+    findings = (*verdict.problems, *verdict.warnings)
+    return {(finding.kind.value, finding.subject if finding.kind in _WITH_SUBJECT else ""): 1 for finding in findings}
+
+
+METRICS: Final[tuple[Metric[HealthVerdict], ...]] = (
+    Metric(
+        "keelfs_health",
+        "gauge",
+        "1 for the level that `keelfs status` shows, and 0 for the others.",
+        lambda it: {level.value: level is it.level for level in Level},
+        ("level",),
+    ),
+    Metric("keelfs_health_finding", "gauge", "1 for each of its problems and warnings.", _findings, ("kind", "subject")),
+    Metric(
+        "keelfs_health_voters_working",
+        "gauge",
+        "Voters that are connected, keep up, and have a disk that answers.",
+        lambda it: it.working or None,
+    ),
+)
+
+
+def _look(config: ServerConfig, own_address: str) -> HealthVerdict:
+    """Ask the nodes, and judge this node's Raft group. The first group's verdict also covers the cluster as a whole."""
+    tls = config.tls and ClientTlsFiles.given(str(config.tls.ca), str(config.tls.cert), str(config.tls.key))
+    look = cluster_view.look_at_groups if config.group == FIRST else cluster_view.look
+
+    def connect(address: str) -> contextlib.closing[AdminClient]:
+        return contextlib.closing(AdminClient(address, cluster_view.DEADLINE_S, tls=tls, insecure=config.insecure))
+
+    view = look([own_address], connect)
+    own, whole = judge(view.groups[0]), judge(view)
+    across = [problem for problem in whole.problems if problem.kind is ProblemKind.MIRROR_LACKS_GROUP]
+    return own._replace(level=whole.level, problems=(*own.problems, *across))
+
+
+@contextlib.asynccontextmanager
+async def watching(server: Server) -> AsyncIterator[MetricGroup[Server, HealthVerdict]]:
+    """Keep the verdict up to date while the server leads, and yield its metrics."""
+    verdict: HealthVerdict | None = None
+
+    async def watch() -> None:
+        nonlocal verdict
+        while True:
+            while server.leader_state is None:
+                verdict = None
+                await asyncio.sleep(INTERVAL_S / 10)
+            address = server.resources.own_admin()
+            try:
+                verdict = await in_daemon_thread(partial(_look, server.config, address))
+            except Exception as error:  # an old verdict must never stay
+                _log.warning("the health of the cluster cannot be judged", why=str(error))
+                verdict = judge(cluster_view.silence([address]))
+            await asyncio.sleep(INTERVAL_S)
+
+    tasks = BackgroundTasks()
+    tasks.start(watch(), "health metrics")
+    try:
+        yield MetricGroup(lambda _: None if server.leader_state is None else verdict, METRICS)
+    finally:
+        await tasks.close()

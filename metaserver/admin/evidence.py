@@ -1,0 +1,74 @@
+"""Collects what a node has recently observed, for the verdict on the cluster's health (keelfs/admin/node/health.py)."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from keelfs import __version__
+from keelfs.base.paced import paced
+from keelfs.core.cluster import mirror
+from keelfs.core.model import Volume
+from keelfs.metaserver.admin import hints
+from keelfs.metaserver.background import space
+from keelfs.metaserver.leader.elected_state import ElectedState
+from keelfs.metaserver.leader.mirror_state import MirrorState
+from keelfs.metaserver.resources import ServerResources
+from keelfs.protos import admin_pb2, changelog_pb2
+
+_STORES_MAX: Final = 100
+#: The hints that name a faulty part. The others are about load, and about how programs use the cluster.
+_CAUSES: Final = ("mount-blocks", "mount-silent", "store-slow", "cache-disk-out", "cache-disk-full", "cache-member-failing")
+_RULES: Final = [rule for rule in hints.MOUNT_RULES if rule.cause in _CAUSES]
+
+
+async def collect(
+    resources: ServerResources, leader_state: ElectedState | None, volumes: Sequence[Volume]
+) -> admin_pb2.Evidence:
+    evidence = resources.vitals.described()
+    evidence.leader_silent_s = resources.replicator.alone_s()
+    with contextlib.suppress(OSError):  # the disk's probe reports that
+        evidence.disk_full = bool(resources.pressure.full) or space.room_bytes(resources) < resources.config.reserve_bytes
+    if resources.changelog is not None:
+        evidence.changelog_cut_at = resources.changelog.recently_cut_at
+    if isinstance(leader_state, MirrorState) and (position := mirror.find(resources.store)) is not None:
+        evidence.mirror.CopyFrom(_mirroring(leader_state, position))
+    if leader_state is not None:
+        await _add_mounts_and_stores(evidence, leader_state, volumes, resources.clock())
+    return evidence
+
+
+def _mirroring(state: MirrorState, position: mirror.Mirror) -> changelog_pb2.MirrorStatusReply:
+    follower = state.follower
+    return changelog_pb2.MirrorStatusReply(
+        mirrors=True,
+        source=position.source,
+        lag_ms=follower.behind_ns(position) // 1_000_000,
+        silent_ms=int(follower.silent_s * 1000),
+        trouble=position.halted or follower.source_report.trouble,
+        needs_copy=bool(position.halted) or follower.source_report.needs_copy,
+        lapsed=state.reports.lapsed,
+        **state.copying.status(position),
+    )
+
+
+async def _add_mounts_and_stores(
+    evidence: admin_pb2.Evidence, state: ElectedState, volumes: Sequence[Volume], now_s: float
+) -> None:
+    matches, requests, errors = [], Counter[int](), Counter[int]()
+    async for session in paced(state.tables.all_sessions()):
+        recent, blocking_s = session.reports.recent(now_s), state.leases.claims.blocking_s(session.id)
+        seen = hints.Seen(session, session.reports.moment, recent, now_s, __version__, state.sessions.ttl_s, "", blocking_s)
+        matches += hints.findings(seen, _RULES)
+        requests[session.volume] += int(recent.store)
+        errors[session.volume] += int(recent.store_errors)
+    evidence.mounts.extend(hints.about_mounts(matches, lambda _: ""))
+    stores = []
+    async for volume in paced(volumes):
+        if volume.is_live and ((store := state.stores.evidence(volume)).error or errors[volume.id]):
+            store.volume, store.mount_requests, store.mount_errors = volume.name, requests[volume.id], errors[volume.id]
+            stores.append(store)
+    stores.sort(key=lambda store: (not store.worked_before, -store.mount_errors / max(store.mount_requests, 1)))
+    evidence.stores.extend(stores[:_STORES_MAX])

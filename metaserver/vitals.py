@@ -1,0 +1,66 @@
+"""Measures a node's disk and progress. These are only facts: keelfs/admin/node/health.py judges them.
+
+An idle node writes nothing, so it syncs a small file of its own to learn whether its disk works.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import statistics
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from keelfs.base.tasks import in_daemon_thread
+from keelfs.protos import admin_pb2
+
+INTERVAL_S: Final = 2.0
+#: The samples that are kept. Together they must last longer than it takes to ask all nodes, of which some may be silent.
+_SAMPLES: Final = 7
+
+
+def _time_sync(path: Path) -> float:
+    """Overwrite the file durably, and return how long that took. Raises OSError."""
+    began_s = time.perf_counter()
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
+    try:
+        os.write(descriptor, b"\0")
+        os.fdatasync(descriptor)
+        return time.perf_counter() - began_s
+    finally:
+        os.close(descriptor)
+
+
+class Vitals:
+    """The recent samples of one node."""
+
+    def __init__(self) -> None:
+        self._syncs_s = deque([0.0] * _SAMPLES, _SAMPLES)
+        self._commit_indexes = deque([0] * _SAMPLES, _SAMPLES)
+        self._syncing_since_s: float | None = None
+        self._disk_error = ""
+
+    async def run(self, data_dir: Path, commit_index: Callable[[], int]) -> None:
+        """Take samples until cancelled."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            self._commit_indexes.append(commit_index())
+            self._syncing_since_s = time.monotonic()
+            try:
+                self._syncs_s.append(await in_daemon_thread(partial(_time_sync, data_dir / "state" / "probe")))
+                self._disk_error = ""
+            except OSError as error:
+                self._disk_error = error.strerror or str(error)
+            self._syncing_since_s = None
+
+    def described(self) -> admin_pb2.Evidence:
+        return admin_pb2.Evidence(
+            sync_s=statistics.median(self._syncs_s),
+            sync_waits_s=0 if self._syncing_since_s is None else time.monotonic() - self._syncing_since_s,
+            disk_error=self._disk_error,
+            index_due=self._commit_indexes[0],
+        )
