@@ -166,6 +166,7 @@ nav:
       - reference/nodes.md
       - reference/messages.md
       - reference/credentials.md
+      - reference/health.md
       - reference/metrics.md
       - reference/compatibility.md
       - reference/package.md

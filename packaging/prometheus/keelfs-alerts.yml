@@ -1,5 +1,7 @@
 # Alerts for KeelFS. Each has a page in docs/operations/runbook/. They need the labels that prometheus.yml describes, and a scrape at least
 # every 30 s. If you change them, keep these rules (docs/internals/decisions/0053-observation.md):
+# - Nodes, stores, backups and mirrors are judged by the verdict of `keelfs status` (docs/reference/health.md). Only trends, clients
+#   and what a cluster cannot say about itself have limits here.
 # - Series of the leader move to another instance in a failover. `last_over_time` bridges the gap, and `by` drops the instance.
 #   So one bad sample lasts two minutes, and `for` must be longer.
 # - `unless ... ALERTS` hides a consequence while its cause fires. The cause comes first in the group, and has the shorter `for`.
@@ -11,25 +13,30 @@ groups:
       - record: cluster:keelfs_mirror_halted:max
         expr: max by (cluster, group) (last_over_time(keelfs_mirror_halted[2m]))
 
+      # The leader's findings, or during an election the last leader's. A new leader needs up to a minute to notice some faults,
+      # so their alerts always look back instead.
+      - record: cluster:keelfs_health_finding:max
+        expr: |
+          max by (cluster, group, kind, subject) (
+            keelfs_health_finding or last_over_time(keelfs_health_finding[2m]) unless on (cluster, group) keelfs_health
+          )
+
       # ---- Nodes
 
       - alert: KeelFSNoLeader
         expr: |
           count by (cluster, group) (up{job="keelfs"})
           unless on (cluster, group) keelfs_node_has_leader == 1
+          or max by (cluster, group) (keelfs_health_finding{kind=~"no-leader|no-majority"})
         for: 90s
         labels: {severity: critical}
         annotations:
           summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} has no leader, or none of its nodes answers."
           runbook: docs/operations/runbook/no-leader.md
 
-      # A leader refuses changes below 64 MiB, and below 256 MiB if its log cannot grow.
       - alert: KeelFSDiskFull
         expr: |
-          min by (cluster, node) (
-            last_over_time(keelfs_disk_available_bytes[2m]) < 64 * 2^20
-            or last_over_time(keelfs_disk_available_bytes[2m]) < 256 * 2^20 and last_over_time(keelfs_node_read_only[2m]) == 1
-          )
+          max by (cluster, node) (label_replace(cluster:keelfs_health_finding:max{kind="disk-full"}, "node", "$1", "subject", "(.*)"))
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -38,7 +45,7 @@ groups:
 
       - alert: KeelFSReadOnly
         expr: |
-          max by (cluster, group) (last_over_time(keelfs_node_read_only[2m])) == 1
+          max by (cluster, group) (cluster:keelfs_health_finding:max{kind=~"node-read-only|store-lost"})
           unless on (cluster) ALERTS{alertname="KeelFSDiskFull", alertstate="firing"}
         for: 5m
         labels: {severity: critical}
@@ -46,17 +53,18 @@ groups:
           summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} refuses changes, although its disks have space."
           runbook: docs/operations/runbook/read-only.md
 
-      # A voter is missing, and the others would lose their majority with one more. The current leader's count comes first, so
+      # A voter does not work, and the others would lose their majority with one more. The current leader's count comes first, so
       # that the short absences of a rolling restart do not add up.
       - alert: KeelFSQuorumAtRisk
         expr: |
           (
-            min by (cluster, group) (keelfs_cluster_voters_reachable)
-            or min by (cluster, group) (last_over_time(keelfs_cluster_voters_reachable[2m]))
+            min by (cluster, group) (keelfs_health_voters_working)
+            or min by (cluster, group) (last_over_time(keelfs_health_voters_working[2m]))
           )
             < max by (cluster, group) (last_over_time(keelfs_cluster_voters[2m]))
             <= max by (cluster, group) (last_over_time(keelfs_cluster_voters[2m])) / 2 + 1
           unless on (cluster, group) ALERTS{alertname="KeelFSNoLeader", alertstate="firing"}
+          unless on (cluster) ALERTS{alertname="KeelFSDiskFull", alertstate="firing"}
         for: 4m
         labels: {severity: critical}
         annotations:
@@ -67,9 +75,9 @@ groups:
       - alert: KeelFSNodeDown
         expr: |
           min by (cluster, group, node) (
-            up{job="keelfs"}
-            or label_replace(last_over_time(keelfs_member_reachable[2m]), "node", "$1", "member", "(.*)")
-          ) == 0
+            up{job="keelfs"} == 0
+            or label_replace(cluster:keelfs_health_finding:max{kind=~"node-silent|node-disconnected"}, "node", "$1", "subject", "(.*)")
+          )
           unless on (cluster, group) ALERTS{alertname=~"KeelFSNoLeader|KeelFSQuorumAtRisk", alertstate="firing"}
         for: 10m
         labels: {severity: warning}
@@ -77,20 +85,17 @@ groups:
           summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} cannot be reached."
           runbook: docs/operations/runbook/node-down.md
 
-      # The same limit as that of `keelfs status --check`.
       - alert: KeelFSReplicaBehind
         expr: |
           max by (cluster, group, node) (
-            label_replace(
-              last_over_time(keelfs_member_lag_entries[2m]) > 10000 and last_over_time(keelfs_member_reachable[2m]) == 1,
-              "node", "$1", "member", "(.*)"
-            )
+            label_replace(last_over_time(keelfs_health_finding{kind=~"node-behind|disk-slow|disk-failing"}[2m]), "node", "$1", "subject", "(.*)")
           )
           unless on (cluster, node) ALERTS{alertname="KeelFSDiskFull", alertstate="firing"}
+          unless on (cluster, group) ALERTS{alertname="KeelFSQuorumAtRisk", alertstate="firing"}
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} is {{ $value | humanize }} log entries behind."
+          summary: "Node {{ $labels.node }} in cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} is behind, or its disk is slow or fails."
           runbook: docs/operations/runbook/replica-behind.md
 
       # A rolling restart of five nodes can cause five elections.
@@ -130,7 +135,7 @@ groups:
 
       - alert: KeelFSCatalogBehind
         expr: |
-          max by (cluster, group) (last_over_time(keelfs_catalog_behind_seconds[2m])) > 0
+          max by (cluster, group) (last_over_time(keelfs_health_finding{kind="catalog-behind"}[2m]))
           unless on (cluster) ALERTS{alertname="KeelFSNoLeader", alertstate="firing", group=~"1|"}
         for: 5m
         labels: {severity: critical}
@@ -142,25 +147,20 @@ groups:
 
       - alert: KeelFSVolumeQuarantined
         expr: |
-          max by (cluster, volume) (last_over_time(keelfs_volume_quarantined[2m])) == 1
+          max by (cluster, volume) (label_replace(cluster:keelfs_health_finding:max{kind="volume-damaged"}, "volume", "$1", "subject", "(.*)"))
           unless on (cluster) cluster:keelfs_mirror_halted:max
         labels: {severity: critical}
         annotations:
           summary: "Volume {{ $labels.volume }} in cluster {{ $labels.cluster }} is damaged and read-only."
           runbook: docs/operations/runbook/volume-quarantined.md
 
-      # A share, because a busy S3 service always refuses some requests.
       - alert: KeelFSStoreErrors
         expr: |
-          sum by (cluster, volume) (rate(keelfs_mounts_store_errors_total[2m]))
-            / sum by (cluster, volume) (rate(keelfs_mounts_store_duration_seconds_count[2m]))
-            > 0.05
+          max by (cluster, volume) (label_replace(last_over_time(keelfs_health_finding{kind="store-failing"}[2m]), "volume", "$1", "subject", "(.*)"))
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: >-
-            {{ $value | humanizePercentage }} of the requests to the object store of volume {{ $labels.volume }}
-            in cluster {{ $labels.cluster }} fail.
+          summary: "The object store of volume {{ $labels.volume }} in cluster {{ $labels.cluster }} fails."
           runbook: docs/operations/runbook/store-errors.md
 
       - alert: KeelFSIOErrors
@@ -184,7 +184,7 @@ groups:
       # The volumes of a Raft group share their backups, so there is one alert for all. `keelfs status` lists them.
       - alert: KeelFSNoBackup
         expr: |
-          max by (cluster, group) (last_over_time(keelfs_volume_unprotected{loss="servers"}[2m])) == 1
+          max by (cluster, group) (last_over_time(keelfs_health_finding{kind="backup-missing"}[2m]))
           unless on (cluster, group) ALERTS{alertname="KeelFSReadOnly", alertstate="firing"}
         for: 10m
         labels: {severity: warning}
@@ -192,13 +192,10 @@ groups:
           summary: "No backup is known to protect the volumes of cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }}."
           runbook: docs/operations/runbook/no-backup.md
 
-      # A new leader counts the lag from zero. So its limit must stay well below two minutes.
       - alert: KeelFSBackupTooOld
         expr: |
-          max by (cluster, group) (
-            (last_over_time(keelfs_volume_server_loss_seconds[2m]) > 60 or last_over_time(keelfs_backup_failing[2m]) == 1)
-            unless on (cluster, volume) ALERTS{alertname=~"KeelFSStoreErrors|KeelFSVolumeQuarantined", alertstate="firing"}
-          )
+          max by (cluster, group) (last_over_time(keelfs_health_finding{kind="backup-failing"}[2m]))
+          unless on (cluster) ALERTS{alertname=~"KeelFSStoreErrors|KeelFSVolumeQuarantined", alertstate="firing"}
           unless on (cluster, group) ALERTS{alertname=~"KeelFSReadOnly|KeelFSNoBackup", alertstate="firing"}
         for: 15m
         labels: {severity: warning}
@@ -208,10 +205,7 @@ groups:
 
       - alert: KeelFSRestoreUnproven
         expr: |
-          max by (cluster, group) (
-            last_over_time(keelfs_backup_rehearsal_failed[2m]) == 1
-            or last_over_time(keelfs_backup_unrehearsed_seconds[2m]) > 7 * 86400
-          )
+          max by (cluster, group) (cluster:keelfs_health_finding:max{kind="rehearsal-failed"})
           unless on (cluster, group) ALERTS{alertname=~"KeelFSReadOnly|KeelFSNoBackup|KeelFSBackupTooOld", alertstate="firing"}
         for: 20m
         labels: {severity: warning}
@@ -256,9 +250,7 @@ groups:
       # One alert for a cluster: its certificates are often made on the same day, and all end with their CA.
       - alert: KeelFSCertificateExpiring
         expr: |
-          min by (cluster) (
-            last_over_time({__name__=~"keelfs_(session_)?certificate_expiry_timestamp_seconds"}[2m])
-          ) - time() < 90 * 86400
+          max by (cluster) (cluster:keelfs_health_finding:max{kind="certificate-expiring"})
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -266,7 +258,8 @@ groups:
           runbook: docs/operations/runbook/certificate-expiring.md
 
       - alert: KeelFSClockJumped
-        expr: max by (cluster) (abs(last_over_time(keelfs_clock_jump_seconds[2m]))) > 60
+        expr: |
+          max by (cluster) (cluster:keelfs_health_finding:max{kind="clock-jumped"})
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -276,21 +269,17 @@ groups:
       # ---- Mirrors
 
       - alert: KeelFSMirrorHalted
-        expr: cluster:keelfs_mirror_halted:max == 1
+        expr: |
+          max by (cluster, group) (last_over_time(keelfs_health_finding{kind="mirror-halted"}[2m]))
         for: 3m
         labels: {severity: critical}
         annotations:
           summary: "Mirror {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} has stopped following its source."
           runbook: docs/operations/runbook/mirror-halted.md
 
-      # A new leader counts the source's silence from zero. So the limit on the lag must stay well below two minutes.
       - alert: KeelFSMirrorBehind
         expr: |
-          max by (cluster, group) (
-            last_over_time(keelfs_mirror_lag_seconds[2m]) > 60
-            or last_over_time(keelfs_mirror_data_lag_seconds[2m]) > 3600
-            or last_over_time(keelfs_mirror_data_failing[2m]) == 1
-          )
+          max by (cluster, group) (last_over_time(keelfs_health_finding{kind=~"mirror-behind|mirror-lacks-data"}[2m]))
           unless on (cluster, group) ALERTS{alertname="KeelFSMirrorHalted", alertstate="firing"}
           unless on (cluster) ALERTS{alertname="KeelFSDiskFull", alertstate="firing"}
         for: 10m
@@ -300,7 +289,8 @@ groups:
           runbook: docs/operations/runbook/mirror-behind.md
 
       - alert: KeelFSMirrorLapsed
-        expr: max by (cluster, group) (last_over_time(keelfs_mirrors_lapsed[2m])) > 0
+        expr: |
+          max by (cluster, group) (last_over_time(keelfs_health_finding{kind="mirror-lapsed"}[2m]))
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -310,10 +300,25 @@ groups:
       # Measured at the source, so it also fires if this Prometheus does not see the mirror. To have no mirror is no fault.
       - alert: KeelFSSiteAtRisk
         expr: |
-          max by (cluster, group) (last_over_time(keelfs_volume_site_loss_seconds[2m])) > 3600
+          max by (cluster, group) (last_over_time(keelfs_health_finding{kind=~"site-at-risk|mirror-lacks-group"}[2m]))
           unless on (cluster, group) ALERTS{alertname="KeelFSMirrorLapsed", alertstate="firing"}
         for: 20m
         labels: {severity: warning}
         annotations:
-          summary: "With its site, cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} would lose the changes of {{ $value | humanizeDuration }}."
+          summary: "A mirror no longer protects cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} against the loss of its site."
           runbook: docs/operations/runbook/site-at-risk.md
+
+      # ---- All other findings that need somebody
+
+      - alert: KeelFSNeedsAttention
+        expr: |
+          max by (cluster, group, kind) (
+            cluster:keelfs_health_finding:max{kind=~"no-answer|unconfirmed|node-unseen|node-moved|node-wrong-data|node-without-vote"}
+            or cluster:keelfs_health_finding:max{kind=~"clock-wrong|changelog-cut|mount-blocks"}
+          )
+          unless on (cluster, group) ALERTS{alertname="KeelFSNoLeader", alertstate="firing"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The status of cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} reports {{ $labels.kind }}."
+          runbook: docs/operations/runbook/needs-attention.md

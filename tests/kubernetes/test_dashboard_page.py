@@ -83,7 +83,7 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
             assert "keelfs-placeholder" not in page
             for login in (operator, admin):
                 page = eventually(lambda login=login: "could not read" not in (now := text(login, "/")) and now, "all sources")
-                assert re.search(r"The servers work, but there are \d+ problems", page), page
+                assert re.search(r"The servers work, but there are \d+ warnings", page), page
                 assert f"kubectl -n {namespace.name} edit pvc nearly" in page
                 assert "Operations per second" in page
                 assert not re.search("Nothing to do|keelfs quota set", page), page

@@ -7,7 +7,8 @@ import shlex
 
 import pytest
 
-from keelfs.metrics import catalog
+from keelfs.admin.node.problems import ProblemKind
+from keelfs.metrics import catalog, health
 from tests.command_reference import COMMANDS, options
 from tests.kit.real.prometheus import faster, promtool
 from tests.kit.real.rule_cases import STORIES
@@ -29,6 +30,20 @@ def test_alerts_pages_and_index_agree() -> None:
     assert listed == [(name, pages[name].name, alert["labels"]["severity"]) for name, alert in ALERTS.items()]
 
 
+def test_the_reference_lists_every_finding_and_every_problem_has_an_alert() -> None:
+    rows = re.findall(
+        r"^\| `([a-z-]+)` \| ([a-z, ]+) \| (\w*) ?\|", (ROOT / "docs/reference/health.md").read_text(), re.MULTILINE
+    )
+    assert sorted(kind for kind, _, _ in rows) == sorted(ProblemKind)
+    alert_of = {
+        kind: name.removeprefix("KeelFS")
+        for name, alert in ALERTS.items()
+        for kinds in re.findall(r'kind=~?"(.*?)"', alert["expr"])
+        for kind in kinds.split("|")
+    }
+    assert {kind: alert for kind, level, alert in rows if alert or level != "warning"} == alert_of
+
+
 def test_every_alert_fires_in_a_story() -> None:
     assert {f"KeelFS{one.alert}" for story in STORIES.values() for one in story.fires if one.summary} == set(ALERTS)
 
@@ -45,7 +60,7 @@ def test_the_page_of(name: str) -> None:
 
 
 def test_rules_and_board_use_metrics_of_the_catalog() -> None:
-    metrics = [one for group in catalog.SERVER for one in group.metrics]
+    metrics = [one for group in catalog.SERVER for one in group.metrics] + list(health.METRICS)
     known = {one.name + end for one in metrics for end in (("_bucket", "_count") if one.kind == "histogram" else ("",))}
     used = metrics_in(" ".join([RULES.read_text(), *(query for _, query in QUERIES), str(BOARD["templating"])]))
     assert "keelfs_session_certificate_expiry_timestamp_seconds" in used

@@ -1,7 +1,7 @@
 """Stories for `promtool test rules`: what happens to a cluster, and which alerts fire from when to when.
 
-Each story is a cluster in the same Prometheus. Its series are those of real scrapes; a story only changes their values, and
-moves those of the leader. Times are minutes.
+Each story is a cluster in the same Prometheus. Its series are those of real scrapes; a story only changes their values, adds
+findings, and moves the series of the leader. Times are minutes.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from keelfs.admin.node.problems import ProblemKind
 from tests.kit.real.shipped import ALERTS, RULES, metrics_in
 
 Series = tuple[str, tuple[tuple[str, str], ...]]  # name and labels
@@ -20,6 +21,7 @@ Value = float | Callable[[float], float]  # by the minute
 
 END: Final = 75
 STEP_S: Final = 30  # the longest scrape interval that the rules allow
+FINDING: Final = "keelfs_health_finding"
 GIB, DAY_S = 2**30, 86400
 _MINUTES: Final = [step * STEP_S / 60 for step in range(END * 60 // STEP_S + 1)]
 _USED: Final = metrics_in(RULES.read_text())
@@ -35,6 +37,7 @@ class Set:
     end: float = END + 1
     node: str = ""
     of: str = ""
+    subject: str = ""  # of a finding
 
 
 @dataclass(frozen=True)
@@ -48,8 +51,13 @@ class Fires:
     summary: str = ""  # at its begin, with @ for the cluster
 
 
+def finds(kind: str, subject: str = "", begin: float = 10, end: float = END + 1) -> Set:
+    """The leader's verdict has this finding for a time."""
+    return Set(FINDING, 1, begin, end, of=ProblemKind(kind), subject=subject)
+
+
 def down(node: str, begin: float = 10, end: float = END + 1) -> tuple[Set, ...]:
-    return Set("up", 0, begin, end, node), Set("keelfs_member_reachable", 0, begin, end, of=node)
+    return Set("up", 0, begin, end, node), finds("node-silent", node, begin, end)
 
 
 def rising(per_minute: float, begin: float = 10, end: float = END) -> Callable[[float], float]:
@@ -90,47 +98,39 @@ class Story:
 
     def moment(self, scrapes: Mapping[str, Mapping[Series, float]], minute: float) -> Iterator[tuple[str, Series, float]]:
         """What Prometheus gets from each node."""
-        voters = [name for name in self.names if self.value("", _reachable(name), minute, 1)]
+        findings = [event for event in self.events if event.metric == FINDING and event.begin <= minute < event.end]
+        missing = {finding.subject for finding in findings if finding.of in ("node-silent", "node-disconnected")}
+        voters = [name for name in self.names if name not in missing]
         leader = self.leader(minute, voters)
         healthy = {
             "keelfs_node_has_leader": bool(leader),
             "keelfs_cluster_voters": self.nodes,
-            "keelfs_cluster_voters_reachable": len(voters),
-            "keelfs_member_reachable": 1,
+            "keelfs_health_voters_working": len(voters),
             "keelfs_disk_size_bytes": 100 * GIB,
             "keelfs_disk_available_bytes": 30 * GIB,
         }
         for node in self.names:
             up = self.value(node, ("up", ()), minute, 1)
             yield node, ("up", ()), up
-            for series, real in self._members(scrapes[self.scrape if node == leader else "follower"]).items() if up else ():
+            for series, real in scrapes[self.scrape if node == leader else "follower"].items() if up else ():
                 yield node, series, self.value(node, series, minute, healthy.get(series[0], real))
-
-    def _members(self, scrape: Mapping[Series, float]) -> dict[Series, float]:
-        """The scrape, with the members of this cluster."""
-        return {
-            (name, tuple((key, member if key == "member" else value) for key, value in labels)): real
-            for (name, labels), real in scrape.items()
-            for member in (self.names if "member" in dict(labels) else [""])
-        }
+            for finding in findings if up and node == leader else ():
+                yield node, (FINDING, (("kind", finding.of), ("subject", finding.subject))), 1
 
 
-def _reachable(node: str) -> Series:
-    return "keelfs_member_reachable", (("member", node),)
-
-
-G1, G2, BEHIND = {"group": "1"}, {"group": "2"}, Set("keelfs_catalog_behind_seconds", 30, 10, 60)
+G1, G2, BEHIND = {"group": "1"}, {"group": "2"}, finds("catalog-behind", end=60)
 N2, N3, VOLUME = {"node": "n2"}, {"node": "n3"}, {"volume": "test"}
-FREE, LAG = "keelfs_disk_available_bytes", "keelfs_member_lag_entries"
-STORE_ERRORS, REFUSED = "keelfs_mounts_store_errors_total", "keelfs_sessions_refused_total"
-REQUESTS = counts("keelfs_mounts_store_duration_seconds_count", 1000)
+FREE, REFUSED, FAULTS = "keelfs_disk_available_bytes", "keelfs_sessions_refused_total", "keelfs_state_page_faults_total"
 EIO = counts("keelfs_mounts_errors_total", 5)
-BACKUP_FAILS, QUARANTINE = Set("keelfs_backup_failing", 1), Set("keelfs_volume_quarantined", 1)
+BACKUP_FAILS, QUARANTINE = finds("backup-failing"), finds("volume-damaged", "test")
 QUOTA = Set("keelfs_quota_max_usage_ratio", 0.95)
-EXPIRY, SESSION_EXPIRY = "keelfs_certificate_expiry_timestamp_seconds", "keelfs_session_certificate_expiry_timestamp_seconds"
-MIRROR_LAG = Set("keelfs_mirror_lag_seconds", lambda minute: 60 * (minute - max(one for one in (10, 12, 50) if one <= minute)))
-FAULTS, UNREHEARSED = "keelfs_state_page_faults_total", "keelfs_backup_unrehearsed_seconds"
-SITE_LOSS = Set("keelfs_volume_site_loss_seconds", 7200)
+MIRROR_LAG, SITE_LOSS = finds("mirror-behind"), finds("site-at-risk")
+
+
+def noticed_late(kind: str) -> tuple[Set, ...]:
+    """Each leader needs a minute to notice the fault."""
+    return finds(kind, "", 11.5, 12), finds(kind, "", 13.5, 50), finds(kind, "", 51.5)
+
 
 STORIES: Final = {
     "healthy": Story(),
@@ -152,21 +152,21 @@ STORIES: Final = {
         )
     ),
     "one-of-three": Story(
-        (*down("n3", 10, 60), Set(LAG, 50_000, 10, 60, of="n3")),
+        down("n3", 10, 60),
         (Fires("QuorumAtRisk", 14, 60, summary="Cluster @ has only 2 voters left, and stops if one more fails."),),
     ),
     "two-of-three": Story((*down("n3"), *down("n2", 30)), (Fires("QuorumAtRisk", 14, 31.5), Fires("NoLeader", 31.5))),
     "one-of-five": Story(
-        down("n3", 10, 60), (Fires("NodeDown", 20, 62, N3, "Node n3 in cluster @ cannot be reached."),), nodes=5
+        down("n3", 10, 60), (Fires("NodeDown", 20, 60, N3, "Node n3 in cluster @ cannot be reached."),), nodes=5
     ),
     "two-of-five": Story((*down("n3"), *down("n4", 30)), (Fires("NodeDown", 20, 34, N3), Fires("QuorumAtRisk", 34)), nodes=5),
-    "cut-off-of-five": Story((Set("keelfs_member_reachable", 0, of="n3"),), (Fires("NodeDown", 20, labels=N3),), nodes=5),
+    "cut-off-of-five": Story((finds("node-disconnected", "n3"),), (Fires("NodeDown", 20, labels=N3),), nodes=5),
     "leader-not-scraped": Story((Set("up", 0, 20, 40, "n2"),), (Fires("NodeDown", 30, 40, N2),)),
     "slow-replica": Story(
-        (Set(LAG, 50_000, 10, 60, of="n3"), Set(LAG, 9000, of="n2")),
-        (Fires("ReplicaBehind", 20, 60, N3, "Node n3 in cluster @ is 50k log entries behind."),),
+        (finds("disk-slow", "n3", 10, 60),),
+        (Fires("ReplicaBehind", 20, 62, N3, "Node n3 in cluster @ is behind, or its disk is slow or fails."),),
     ),
-    "replica-catches-up": Story((Set(LAG, 50_000, 10, 17, of="n3"),)),
+    "replica-catches-up": Story((finds("node-behind", "n3", 10, 17),)),
     "flapping": Story(
         (Set("keelfs_raft_term", rising(2, 10, 30), 0),),
         (Fires("LeaderFlapping", 18, 42.5, summary="Cluster @ keeps changing its leader."),),
@@ -184,17 +184,15 @@ STORIES: Final = {
     ),
     "cache-fills": Story((Set(FAULTS, rising(600_000, end=30), of="prefetch"),)),
     # Raft groups
-    "groups-healthy": Story(scrape="group", first_group=Story()),
+    "groups-healthy": Story(first_group=Story()),
     "group-dies": Story(
         (*down("n2"), *down("n3")),
         (Fires("NoLeader", 11.5, labels=G2, summary="Cluster @ (Raft group 2) has no leader, or none of its nodes answers."),),
-        scrape="group",
         first_group=Story(),
     ),
     "groups-differ": Story(
         down("n3", 10, 60),
-        (Fires("QuorumAtRisk", 14, 60, G2), Fires("NodeDown", 20, 62, G1 | N2)),
-        scrape="group",
+        (Fires("QuorumAtRisk", 14, 60, G2), Fires("NodeDown", 20, 60, G1 | N2)),
         first_group=Story(down("n2", 10, 60), nodes=5),
     ),
     "catalog-out-of-reach": Story(
@@ -203,30 +201,33 @@ STORIES: Final = {
             Fires(
                 "CatalogBehind",
                 15,
-                60,
+                62,
                 G2,
                 "Revoked grants do not reach cluster @ (Raft group 2), which cannot copy the catalog.",
             ),
         ),
-        scrape="group",
         first_group=Story(),
     ),
-    "first-group-dies": Story(
-        (BEHIND,), (Fires("NoLeader", 11.5, labels=G1),), scrape="group", first_group=Story((*down("n2"), *down("n3")))
-    ),
+    "first-group-dies": Story((BEHIND,), (Fires("NoLeader", 11.5, labels=G1),), first_group=Story((*down("n2"), *down("n3")))),
     # Disks
     "disk-full": Story(
         (
             Set(FREE, 2**20, 10, 60, "n2"),
             Set(FREE, 50 * GIB, 60, node="n2"),
-            Set("keelfs_node_read_only", 1, 10, 60, "n2"),
-            Set(LAG, 50_000, 10, 60, of="n2"),
+            *(finds(kind, "n2", 10, 60) for kind in ("disk-full", "node-read-only", "node-behind")),
             Set("up", 0, 30, 30.5, "n2"),
         ),
         (Fires("DiskFull", 11, 60, N2, "The disk of node n2 in cluster @ is full."),),
     ),
-    "no-space-for-the-log": Story(
-        (Set(FREE, 200 * 2**20, 0), Set("keelfs_node_read_only", 1, node="n2")), (Fires("DiskFull", 11, labels=N2),)
+    "disk-hangs": Story((finds("disk-failing", "n2"), Set("keelfs_health_voters_working", 2)), (Fires("QuorumAtRisk", 14),)),
+    "only-disk-hangs": Story((finds("no-majority"),), (Fires("NoLeader", 11.5),), nodes=1, scrape="single"),
+    "changelog-cut": Story(
+        (finds("changelog-cut"),),
+        (
+            Fires(
+                "NeedsAttention", 20, labels={"kind": "changelog-cut"}, summary="The status of cluster @ reports changelog-cut."
+            ),
+        ),
     ),
     "disk-fills": Story(
         (Set(FREE, lambda minute: 30 * GIB * (1 - minute * 60 / (3 * DAY_S)), 0, node="n2"),),
@@ -235,7 +236,7 @@ STORIES: Final = {
     "disk-fills-slowly": Story((Set(FREE, lambda minute: 30 * GIB * (1 - minute * 60 / (5 * DAY_S)), 0),)),
     "empty-disk-fills": Story((Set(FREE, lambda minute: 90 * GIB * (1 - minute * 60 / DAY_S), 0),)),
     "replaced": Story(
-        (Set("keelfs_node_read_only", 1), BACKUP_FAILS),
+        (finds("node-read-only", "n1"), BACKUP_FAILS),
         (Fires("ReadOnly", 15, summary="Cluster @ refuses changes, although its disks have space."),),
     ),
     # Volumes
@@ -244,18 +245,17 @@ STORIES: Final = {
         (Fires("VolumeQuarantined", 10, labels=VOLUME, summary="Volume test in cluster @ is damaged and read-only."),),
     ),
     "store-fails": Story(
-        (REQUESTS, counts(STORE_ERRORS, 500), EIO, BACKUP_FAILS),
+        (finds("store-failing", "test"), EIO, BACKUP_FAILS),
         (
             Fires(
                 "StoreErrors",
-                13.5,
+                13,
                 labels=VOLUME,
-                summary="50% of the requests to the object store of volume test in cluster @ fail.",
+                summary="The object store of volume test in cluster @ fails.",
             ),
         ),
     ),
-    "store-has-background-errors": Story((REQUESTS, counts(STORE_ERRORS, 10))),
-    "store-stumbles": Story((REQUESTS, counts(STORE_ERRORS, 1000, 11), counts(EIO.metric, 5, 11))),
+    "store-stumbles": Story((finds("store-failing", "test", 10, 11), counts(EIO.metric, 5, 11))),
     "damaged-files": Story(
         (EIO,),
         (Fires("IOErrors", 20.5, labels=VOLUME, summary="Programs keep getting I/O errors on volume test in cluster @."),),
@@ -265,26 +265,24 @@ STORIES: Final = {
         (Fires("FilesSetAside", 10.5, 70.5, VOLUME, "A mount has set files aside that volume test in cluster @ refused."),),
     ),
     "no-backups": Story(
-        (Set("keelfs_volume_unprotected", 1, of="servers"), BACKUP_FAILS, Set(UNREHEARSED, 8 * DAY_S)),
+        (finds("backup-missing"), BACKUP_FAILS, finds("rehearsal-failed")),
         (Fires("NoBackup", 20, summary="No backup is known to protect the volumes of cluster @."),),
     ),
-    "no-mirror": Story((Set("keelfs_volume_unprotected", 1, of="site"),)),
+    "mirror-shares-the-store": Story((finds("mirror-without-copy"),)),
     "backup-late": Story(
-        (Set("keelfs_volume_server_loss_seconds", MIRROR_LAG.value),),
+        noticed_late("backup-failing"),
         (Fires("BackupTooOld", 26.5, summary="The backups of cluster @ are behind or fail."),),
     ),
     "backup-fails": Story((BACKUP_FAILS,), (Fires("BackupTooOld", 25),)),
     "rehearsal-fails": Story(
-        (Set("keelfs_backup_rehearsal_failed", 1, 10, 60),),
+        (finds("rehearsal-failed", end=60),),
         (
             Fires(
                 "RestoreUnproven", 30, 60, summary="The last rehearsal of a restore of cluster @ has failed, or is a week old."
             ),
         ),
     ),
-    "never-rehearsed": Story((Set(UNREHEARSED, 8 * DAY_S),), (Fires("RestoreUnproven", 30),)),
-    "rehearsed-this-week": Story((Set(UNREHEARSED, 6 * DAY_S),)),
-    "backup-fails-once": Story((Set("keelfs_backup_failing", 1, 10, 20),)),
+    "backup-fails-once": Story((finds("backup-failing", end=20),)),
     "schedule-fails": Story(
         (Set("keelfs_snapshot_schedule_overdue_seconds", 60, 10, 60),),
         (Fires("SnapshotsOverdue", 40, 60, VOLUME, "A schedule of snapshots in volume test of cluster @ fails."),),
@@ -308,7 +306,7 @@ STORIES: Final = {
     ),
     "one-refusal": Story((Set(REFUSED, 1),)),
     "certificates": Story(
-        (Set(EXPIRY, 6 * DAY_S, 10, 60), Set(SESSION_EXPIRY, 6 * DAY_S, 10, 60)),
+        (finds("certificate-expiring", end=60),),
         (
             Fires(
                 "CertificateExpiring",
@@ -318,31 +316,28 @@ STORIES: Final = {
             ),
         ),
     ),
-    "certificate-of-a-mount": Story((Set(SESSION_EXPIRY, 89 * DAY_S),), (Fires("CertificateExpiring", 15),)),
-    "certificates-last": Story((Set(EXPIRY, 91 * DAY_S),)),
     "clock-jumps": Story(
-        (Set("keelfs_clock_jump_seconds", -90_000),),
+        (finds("clock-jumped"),),
         (Fires("ClockJumped", 11, summary="A node's clock in cluster @ has jumped."),),
     ),
-    "clock-is-adjusted": Story((Set("keelfs_clock_jump_seconds", 30),)),
     # Mirrors
     "mirror-behind": Story(
-        (MIRROR_LAG,), (Fires("MirrorBehind", 21.5, summary="Mirror @ does not keep up with its source."),), scrape="mirror"
+        noticed_late("mirror-behind"),
+        (Fires("MirrorBehind", 21.5, summary="Mirror @ does not keep up with its source."),),
+        scrape="mirror",
     ),
-    "mirror-lacks-data": Story((Set("keelfs_mirror_data_lag_seconds", 4000),), (Fires("MirrorBehind", 20),), scrape="mirror"),
-    "mirror-cannot-copy": Story((Set("keelfs_mirror_data_failing", 1),), (Fires("MirrorBehind", 20),), scrape="mirror"),
-    "mirror-a-little-behind": Story((Set(MIRROR_LAG.metric, 50), Set("keelfs_mirror_data_lag_seconds", 3000)), scrape="mirror"),
+    "mirror-lacks-data": Story((finds("mirror-lacks-data"),), (Fires("MirrorBehind", 20),), scrape="mirror"),
     "mirror-halts": Story(
-        (MIRROR_LAG, Set("keelfs_mirror_halted", 1)),
+        (MIRROR_LAG, finds("mirror-halted")),
         (Fires("MirrorHalted", 13, summary="Mirror @ has stopped following its source."),),
         scrape="mirror",
     ),
     "mirror-of-a-sick-source": Story((QUARANTINE, QUOTA), scrape="mirror"),
     "mirror-is-silent": Story(
-        (SITE_LOSS,), (Fires("SiteAtRisk", 30, summary="With its site, cluster @ would lose the changes of 2h 0m 0s."),)
+        (SITE_LOSS,), (Fires("SiteAtRisk", 30, summary="A mirror no longer protects cluster @ against the loss of its site."),)
     ),
     "mirror-lapsed": Story(
-        (Set("keelfs_mirrors_lapsed", 1), SITE_LOSS),
+        (finds("mirror-lapsed"), SITE_LOSS),
         (Fires("MirrorLapsed", 25, summary="Cluster @ no longer keeps deleted data for one of its mirrors."),),
     ),
 }
@@ -354,16 +349,15 @@ def parse(text: str) -> dict[Series, float]:
         (one.name, tuple(sorted(one.labels.items()))): one.value
         for family in text_string_to_metric_families(text)
         for one in family.samples
-        if one.name in _USED and one.labels.get("reason", "denied") == "denied" and one.labels.get("operation", "put") == "put"
+        if one.name in _USED - {FINDING}
+        and one.labels.get("reason", "denied") == "denied"
+        and one.labels.get("operation", "put") == "put"
     }
 
 
 def promtool_test(scrapes: Mapping[str, str]) -> dict[str, Any]:
     """The test file. `scrapes`: of a leader, a follower, a single server and a mirror's leader."""
     parsed = {kind: parse(text) for kind, text in scrapes.items()}
-    parsed["group"] = parsed["leader"] | {
-        (BEHIND.metric, ()): 0.0
-    }  # tests/unit/metaserver/groups/test_observation.py has the real one
     inputs = {name: list(_input(name, story, parsed, G2 if story.first_group else {})) for name, story in STORIES.items()}
     for name, story in STORIES.items():
         inputs[name] += _input(name, story.first_group, parsed, G1) if story.first_group else ()

@@ -6,6 +6,7 @@ import contextlib
 import errno
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import Any
 
 from keelfs.base.errors import ClientError
 from keelfs.protos import admin_pb2
@@ -14,6 +15,8 @@ from keelfs.raft.errors import Refused
 from keelfs.raft.membership import Member, Membership
 
 CLUSTER = "11111111-1111-1111-1111-111111111111"
+#: The entries that are so new that a node may still lack them.
+NEW_ENTRIES = 5
 
 
 def uuid_of(name: str) -> str:
@@ -47,6 +50,8 @@ class FakeCluster:
     disks: dict[str, str] = field(default_factory=dict)
     digests: dict[str, bytes] = field(default_factory=dict)
     images: dict[str, admin_pb2.ImageProgress] = field(default_factory=dict)
+    evidence: dict[str, dict[str, Any]] = field(default_factory=dict)
+    unseen: set[str] = field(default_factory=set)  # they work, but do not answer the caller
     ranges: int = 1  # the marker n ends at the key bytes([n])
     wrong_in: int | None = None  # the only marker at which `digests` apply
     calls: list[str] = field(default_factory=list)
@@ -72,7 +77,7 @@ class FakeNode:
         """Who leads in which term, as this node believes."""
         cluster = self._cluster
         cluster.calls.append(f"{self._name} {call}")
-        if self._name in cluster.silent:
+        if self._name in cluster.silent | cluster.unseen:
             raise ClientError(f"no server answers on {admin_of(self._name)}", exit_code=11)
         cluster.refuse(call)
         return cluster.stale.get(self._name, (cluster.leader, cluster.term))
@@ -80,7 +85,9 @@ class FakeNode:
     def status(self, *, brief: bool = False) -> admin_pb2.StatusReply:
         cluster, name = self._cluster, self._name
         leader, term = self._answer("status")
+        evidence: dict[str, Any] = {"index_due": cluster.last - NEW_ENTRIES, "leader_silent_s": 9 * (leader in cluster.silent)}
         return admin_pb2.StatusReply(
+            evidence=admin_pb2.Evidence(**evidence | cluster.evidence.get(name, {})),
             version="1",
             cluster_id=cluster.clusters.get(name, CLUSTER),
             node_id=cluster.disks.get(name, uuid_of(name)),

@@ -101,8 +101,8 @@ async def test_only_a_hint_about_a_problem_makes_the_overview_degraded(home):
         try:
             with dashboard(home / "dashboard.log", own.address) as running:
                 visitor = Visitor(running.origin).log_in(token_of(CERTS, "admin"))
-                assert "Healthy" in await overview_after(MountReport(host="old", version="0.1"), "runs version 0.1")
-                assert "Degraded" in await overview_after(MountReport(host="old", cache_disks_out=1), "has taken out 1")
+                assert "Nothing is urgent" in await overview_after(MountReport(host="old", version="0.1"), "runs version 0.1")
+                assert "1 warning" in await overview_after(MountReport(host="old", cache_disks_out=1), "has taken out 1")
         finally:
             await client.close()
 
@@ -123,7 +123,7 @@ def test_the_overview_says_that_kubernetes_cannot_be_read(cluster, tmp_path):
         api.refusal = 403
         text = Visitor(own.origin).log_in(token_of(CERTS, "admin")).get("/").text
     assert "The dashboard could not read Kubernetes." in text
-    assert "Healthy" not in text
+    assert "warnings may be missing" in text
 
 
 def test_nothing_is_shown_without_a_login(served):

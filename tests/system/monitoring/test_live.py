@@ -180,6 +180,8 @@ def test_the_rules_on_series_of_real_scrapes(home: Path) -> None:
 
     def scrape(address: str, needed: str) -> str:
         found: list[str] = []
+        if "is_leader 0" not in needed:
+            wait_for(lambda: "\nkeelfs_health_voters_working" in fetch(f"http://{address}/metrics"), "a verdict", every_s=0.2)
         wait_for(lambda: found.append(fetch(f"http://{address}/metrics")) or f"\n{needed}" in found[-1], needed, every_s=0.2)
         return found[-1]
 

@@ -72,13 +72,13 @@ def test_a_chart_shows_gaps_and_single_values():
     ("level", "problems", "unread", "expected"),
     [
         ("ok", [], {}, ("ok", "Own.", "Advice.", ())),
-        ("ok", ["A.", "B."], {}, ("degraded", "The servers work, but there are 2 problems.", "A.", ("B.",))),
-        ("ok", [], {"X": "no"}, ("unknown", "The servers work, but problems may be hidden.", UNREAD, ())),
+        ("ok", ["A.", "B."], {}, ("ok", "The servers work, but there are 2 warnings.", "A.", ("B.",))),
+        ("ok", [], {"X": "no"}, ("ok", "The servers work, but warnings may be missing.", UNREAD, ())),
         (
             "ok",
             ["A."],
             {"X": "no"},
-            ("degraded", "The servers work, but there is 1 problem, and X could not be read.", "A.", (UNREAD,)),
+            ("ok", "The servers work, but there is 1 warning, and X could not be read.", "A.", (UNREAD,)),
         ),
         ("down", ["A."], {"X": "no"}, ("down", "Own.", "Advice.", ("A.", UNREAD))),
     ],
@@ -93,7 +93,7 @@ def test_the_overview_counts_every_source(level, problems, unread, expected):
         ({}, "The cluster is healthy: all 3 nodes work, n1 leads, and 1 may fail.", "Nothing"),
         ({"silent": {"n3"}, "cut": {"n3"}}, "n3 does not answer at h:301, and one more failure would stop it.", "Start n3 "),
         ({"cut": {"n2"}}, "but n2 is not connected", "Check the network"),
-        ({"lags": {"n2": 20_000}}, "but n2 is 20000 entries behind the leader.", "Wait for n2"),
+        ({"lags": {"n2": 20_000}}, "but n2 is more than 10 s behind the leader,", "Wait for n2"),
         ({"leader": "", "silent": {"n2", "n3"}}, "is down, because there is no leader", "Start n2 and n3 "),
     ],
 )
@@ -105,8 +105,8 @@ def test_health_is_one_sentence_with_a_remedy(facts, sentence, remedy):
 
 
 def test_a_mirror_that_is_behind_is_not_healthy():
-    view = cluster_view.look([admin_of("n1")], FakeCluster.of("n1", "n2", "n3").connect)
-    health = advice.health(view, changelog_pb2.MirrorStatusReply(mirrors=True, silent_ms=300_000))
+    fake = replace(FakeCluster.of("n1", "n2", "n3"), evidence={"n1": {"mirror": {"mirrors": True, "silent_ms": 300_000}}})
+    health = advice.health(cluster_view.look([admin_of("n1")], fake.connect))
     sentence = "The cluster works, but this mirror is 5 minutes behind its source."
     assert health[:3] == ("degraded", sentence, "See the details with `keelfs mirror status`.")
 

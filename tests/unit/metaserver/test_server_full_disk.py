@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.core import entry as ops
+from keelfs.metaserver.admin import evidence
 from keelfs.metaserver.background import space
 from keelfs.metaserver.changelog.block import START
 from keelfs.metaserver.store.errors import StoreFull
@@ -102,6 +103,7 @@ async def test_the_changelog_gives_way_to_the_log_although_the_state_has_unused_
             await grow_changelog(site, 60)
             fill(disk, leave=MIB // 2)
             await until(lambda: free_bytes(disk) >= MIB)
+            assert (await evidence.collect(site.server.resources, None, ())).changelog_cut_at
 
 
 async def test_a_changelog_file_that_did_not_fit_cuts_no_history_at_the_next_start(tmp_path: Path) -> None:

@@ -37,6 +37,11 @@ def backed_up(interval_s: int = 3600, **status: object) -> f.HealthFacts:
     return health(backups=GroupBackups(told, (VolumeBackup(volume="v", interval_s=interval_s),), NOW))
 
 
+def mirror(**status: object) -> f.HealthFacts:
+    evidence = {"n1": {"mirror": {"mirrors": True, "store": "s3://own", "data_index": 1} | status}}
+    return f.HealthFacts(cluster_view.look([admin_of("n1")], replace(FakeCluster.of("n1"), evidence=evidence).connect))
+
+
 FUSE = f.Fuse(47, WANTED)
 ALIVE = f.Liveness("/a b", "keel://h/v", 0, 53, 77)
 STATE = f.MountState("1", "1")
@@ -58,7 +63,7 @@ HEALTHY = (
         f.RouteFacts("h", 1420, 1, True),
         f.NodeClock(0.1, 0),
     ),
-    *(f.NodeClock(70, 69), f.Versions("1", (("n1", "1"),), ("1",)), f.MirrorFacts("h:1", 50), f.Hints(())),
+    *(f.NodeClock(70, 69), f.Versions("1", (("n1", "1"),), ("1",)), mirror(lag_ms=50), f.Hints(())),
     *(f.StoreFacts("write", 0.05), f.StoreClock(0.9, 0.5), f.StorePolicies(()), f.UserMounts(True, "", False, False)),
 )
 
@@ -116,7 +121,7 @@ CASES = (
     (backed_up(store="", has_state=False), "backups", "problem", "keelfs backup setup"),
     (backed_up(rehearsal_error="a gap"), "backups", "problem", "has failed: a gap"),
     (backed_up(since_s=NOW - 8 * DAY), "backups", "problem", "no restore was rehearsed"),
-    (backed_up(has_state=False), "backups", "warning", "complete backup"),
+    (backed_up(has_state=False), "health", "problem", "unknown: the leader has not found"),
     (backed_up(interval_s=0), "backups", "warning", "--backup-interval"),
     (f.ReachabilityFacts((PORT._replace(error="refused"),)), "ports", "problem", "h:1 does not work from here: refused"),
     (f.ReachabilityFacts((PORT, f.PortFacts("peer", "h:3", False, error="refused"))), "ports", "skipped", "peer port h:3"),
@@ -126,9 +131,9 @@ CASES = (
     (f.NodeClock(-5, 0.1), "clock", "warning", "5 s behind"),
     (f.NodeClock(600, 0.1), "clock", "problem", "10 minutes ahead of"),
     (f.Versions("1", (("n1", "0"),), ("1", "2", "2")), "versions", "warning", "n1 runs 0, 2 mounts run 2"),
-    (f.MirrorFacts("h:1", 0, "no route"), "mirror", "problem", "no route"),
-    (f.MirrorFacts("h:1", 0, "", "no keys"), "mirror", "problem", "no keys"),
-    (f.MirrorFacts("h:1", 600_000), "mirror", "warning", "10 minutes behind"),
+    (mirror(trouble="no route"), "mirror", "problem", "no route"),
+    (mirror(data_trouble="no keys"), "mirror", "problem", "no keys"),
+    (mirror(lag_ms=600_000), "mirror", "problem", "10 minutes behind"),
     (f.Hints((("slow", "do this"),)), "hints", "warning", "do this"),
     (f.StoreFacts("write", 0.01, "another's"), "store", "problem", "keelfs volume claim"),
     (f.StoreFacts("read", 0.5), "store-latency", "warning", "500 ms"),

@@ -7,15 +7,19 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, look
+from keelfs.admin.doctor import checks, facts
+from keelfs.admin.node.cluster_view import ClusterView, look
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.node.protection import GroupBackups
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.cli.commands.status import describe_health
 from keelfs.core.cluster import succession
+from keelfs.dashboard import advice
+from keelfs.metrics.health import METRICS
 from keelfs.protos import admin_pb2
-from tests.kit.servers.fake_admin import CLUSTER, FakeCluster, admin_of
+from tests.kit.servers.fake_admin import CLUSTER, NEW_ENTRIES, FakeCluster, admin_of
 
 OTHER_DISK = "n2 at h:201 does not have this member's data"
 
@@ -40,7 +44,7 @@ def test_all_is_well() -> None:
         ("n2", "follower", True, True, 0),
         ("n3", "follower", True, True, 0),
     ]
-    assert judge(view) == (Level.OK, (), 1)
+    assert judge(view) == (Level.OK, (), (), 3, 1)
 
 
 def test_every_node_is_asked_whoever_was_named() -> None:
@@ -101,8 +105,8 @@ def test_a_leader_that_does_not_answer_is_none() -> None:
     assert all(node.lag is None for node in view.nodes)
 
 
-@pytest.mark.parametrize(("lag", "level"), [(LAG_MAX, Level.OK), (LAG_MAX + 1, Level.DEGRADED)])
-def test_a_voter_may_be_behind_by_so_much(lag: int, level: Level) -> None:
+@pytest.mark.parametrize(("lag", "level"), [(NEW_ENTRIES, Level.OK), (NEW_ENTRIES + 1, Level.DEGRADED)])
+def test_a_voter_may_lack_only_new_entries(lag: int, level: Level) -> None:
     cluster = three()
     cluster.lags = {"n3": lag}
     assert verdict(cluster).level is level
@@ -111,8 +115,8 @@ def test_a_voter_may_be_behind_by_so_much(lag: int, level: Level) -> None:
 def test_a_voter_that_has_the_log_is_behind_until_it_has_applied_it() -> None:
     """`status --check` let a rolling restart go on, minutes before the node could have served as the leader."""
     cluster = three()
-    cluster.unapplied = {"n3": LAG_MAX + 1}
-    level, problems, _ = verdict(cluster)
+    cluster.unapplied = {"n3": NEW_ENTRIES + 1}
+    level, problems, *_ = verdict(cluster)
     assert (level, [(one.kind, one.subject) for one in problems]) == (Level.DEGRADED, [(ProblemKind.NODE_BEHIND, "n3")])
 
 
@@ -121,13 +125,13 @@ def test_learners_count_for_nothing() -> None:
     cluster.silent = {"n2"}
     view = seen(cluster)
     assert [node.name for node in view.nodes] == ["n1", "n2"]
-    assert judge(view) == (Level.OK, (), 0)
+    assert (judge(view).level, judge(view).note_on("n2")) == (Level.OK, "does not answer")
 
 
 def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
     cluster = FakeCluster.of("n1", learners=("n2", "n3"))
-    cluster.lags = {"n2": LAG_MAX + 1}
-    level, problems, _ = verdict(cluster)
+    cluster.lags = {"n2": NEW_ENTRIES + 1}
+    level, problems, *_ = verdict(cluster)
     assert level is Level.DEGRADED
     assert [(one.kind, one.subject, str(one)) for one in problems] == [
         (
@@ -155,7 +159,7 @@ def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
 def test_a_backup_that_should_be_there_and_is_not_degrades(status: dict[str, Any], error: str, says: str) -> None:
     told = admin_pb2.BackupStatus(**{"store": "s3://b", "since_s": 10**6, "has_state": True} | status)
     backups = GroupBackups(told, (admin_pb2.VolumeBackup(volume="v", error=error),), 10**6)
-    level, problems, _ = judge(replace(seen(three()), backups=backups))
+    level, problems, *_ = judge(replace(seen(three()), backups=backups))
     assert level is (Level.DEGRADED if says else Level.OK)
     assert says in "".join(one.text for one in problems)
 
@@ -176,5 +180,67 @@ def test_nobody_answers() -> None:
     assert raised.value.exit_code == ExitCode.UNAVAILABLE
 
 
-def test_the_exit_codes() -> None:
-    assert [level.exit_code for level in Level] == [0, 3, 11]
+HANGS = {"sync_waits_s": 11}
+
+
+def at_leader(**evidence: Any) -> dict[str, Any]:
+    return {"evidence": {"n1": evidence}}
+
+
+def store(**fields: Any) -> dict[str, Any]:
+    return at_leader(stores=[{"volume": "v"} | fields])
+
+
+def mirror(**fields: Any) -> dict[str, Any]:
+    return at_leader(mirror={"mirrors": True, "store": "s3://own", "data_index": 7} | fields)
+
+
+@pytest.mark.parametrize(
+    ("state", "level", "code", "findings"),
+    [
+        ({"unseen": {"n2"}}, "unknown", 3, "node-unseen n2"),
+        ({"unseen": {"n2"}, "lags": {"n2": NEW_ENTRIES + 1}}, "degraded", 3, "node-silent n2"),
+        ({"unseen": {"n1"}}, "unknown", 11, "no-answer n1, node-unseen n1"),
+        ({"silent": {"n1"}}, "down", 11, "no-leader, node-silent n1"),
+        ({"evidence": {"n2": HANGS}}, "degraded", 3, "disk-failing n2"),
+        ({"evidence": {"n2": HANGS, "n3": HANGS}}, "down", 11, "no-majority, disk-failing n2, disk-failing n3"),
+        ({"evidence": {"n2": {"disk_full": True}}}, "degraded", 3, "disk-full n2"),
+        (at_leader(sync_s=0.4), "degraded", 3, "disk-slow n1"),
+        (at_leader(sync_s=0.02, sync_waits_s=1), "ok", 0, ""),
+        (at_leader(disk_error="I/O error"), "degraded", 3, "disk-failing n1"),
+        (at_leader(changelog_cut_at=9), "ok", 0, "changelog-cut n1"),
+        (at_leader(mounts=[{"cause": "mount-blocks", "session": 4}]), "ok", 0, "mount-blocks session 4"),
+        (store(error="it is full", failing_s=20, worked_before=True), "degraded", 3, "store-failing v"),
+        (store(error="503", failing_s=9, worked_before=True), "ok", 0, ""),
+        (store(error="no route", failing_s=20), "ok", 0, "store-unseen v"),
+        (store(mount_requests=1000, mount_errors=10), "ok", 0, ""),
+        (store(mount_requests=1000, mount_errors=500), "degraded", 3, "store-failing v"),
+        (mirror(lag_ms=50_000, data_lag_ms=3000_000), "ok", 0, ""),
+        (mirror(data_lag_ms=4000_000), "degraded", 3, "mirror-lacks-data"),
+        (mirror(data_index=0), "degraded", 3, "mirror-lacks-data"),
+        (mirror(lost_blocks=1), "degraded", 3, "mirror-lacks-data"),
+        (mirror(needs_copy=True), "degraded", 3, "mirror-halted"),
+        (mirror(store=""), "ok", 0, "mirror-without-copy"),
+    ],
+)
+def test_status_doctor_dashboard_and_metrics_show_one_verdict(
+    state: dict[str, Any], level: str, code: int, findings: str
+) -> None:
+    view = seen(replace(three(), **state), "n3")
+    judged = judge(view)
+    every = (*judged.problems, *judged.warnings)
+    assert (judged.level, judged.exit_code) == (level, code)
+    assert ", ".join(f"{finding.kind} {finding.subject}".strip() for finding in every) == findings
+    assert describe_health(view, judged)["health"] == advice.health(view).level == level
+    levels, kinds, _ = (metric.read(judged) for metric in METRICS)
+    assert levels[level]
+    assert {kind for kind, _ in kinds} == {finding.kind for finding in every}
+    doctor = checks.judge([facts.Observation(facts.HealthFacts, "", facts.HealthFacts(view))])
+    assert checks.exit_code(doctor) == code
+    assert [result.verdict.advice for result in doctor if result.verdict.status in ("problem", "warning")] == [
+        finding.advice for finding in every
+    ]
+
+
+def test_a_voter_whose_disk_hangs_is_no_reserve() -> None:
+    assert verdict(replace(three(), evidence={"n2": HANGS})).may_lose == 0

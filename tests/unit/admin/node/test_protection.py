@@ -10,8 +10,8 @@ import pytest
 from keelfs.admin.node import protection
 from keelfs.admin.node.cluster_view import ClusterView, look
 from keelfs.admin.node.health import judge
-from keelfs.admin.node.problems import Level
 from keelfs.dashboard import advice
+from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS
 from keelfs.protos.admin_pb2 import BackupStatus, StatusReply, VolumeBackup
 from keelfs.protos.changelog_pb2 import KnownMirror
 from tests.kit.servers.fake_admin import FakeCluster, admin_of
@@ -30,7 +30,7 @@ def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
     backups = protection.of_status(reply)
     assert backups is not None
     view = look([admin_of("n1")], FakeCluster.of("n1", "n2", "n3", leader="n1").connect)
-    return replace(view, backups=backups, mirrors=mirrors, warnings=protection.warnings(backups, mirrors))
+    return replace(view, backups=backups, mirrors=mirrors)
 
 
 @pytest.mark.parametrize(
@@ -56,8 +56,23 @@ def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
 def test_what_is_lost_with_the_site(mirrors: tuple[KnownMirror, ...], lost: str, note: str) -> None:
     view = seen(*mirrors)
     assert [(one.site_loss_text, one.note) for one in view.every_backup] == [(lost, note)]
-    assert judge(view).level is Level.OK
-    assert len(view.warnings) == sum(7200_000 in (one.silent_ms, one.lag_ms) for one in mirrors)
+    assert len(judge(view).problems) == sum(7200_000 in (one.silent_ms, one.lag_ms) for one in mirrors)
+
+
+@pytest.mark.parametrize(
+    ("fields", "level", "kind"),
+    [
+        ({"trouble": "no keys"}, "degraded", "site-at-risk"),
+        ({"lacks": {"v": LACKS_BLOCKS}}, "degraded", "site-at-risk"),
+        ({"lapsed": True}, "degraded", "mirror-lapsed"),
+        ({"has_reported": False}, "unknown", "unconfirmed"),
+        ({"own_store": False, "covers": []}, "ok", "mirror-without-copy"),
+        ({"own_store": False, "covers": [], "silent_ms": 61_000}, "ok", "mirror-late"),
+    ],
+)
+def test_the_source_judges_its_mirrors(fields: dict[str, Any], level: str, kind: str) -> None:
+    verdict = judge(seen(mirror(**fields)))
+    assert (verdict.level, [finding.kind for finding in (*verdict.problems, *verdict.warnings)]) == (level, [kind])
 
 
 def test_without_backups_only_a_mirror_keeps_anything() -> None:

@@ -16,7 +16,7 @@ from keelfs.csi.metrics import PLUGIN
 from keelfs.gateway.metrics import GATEWAY
 from keelfs.metaserver.activity import totals
 from keelfs.metaserver.activity.tally import Tally
-from keelfs.metrics import catalog, endpoint
+from keelfs.metrics import catalog, endpoint, health
 from keelfs.metrics.metric import Metric, MetricGroup
 from keelfs.objects.local_dir import LocalDir
 from keelfs.protocol.client_stream import Disconnected
@@ -41,6 +41,7 @@ WORK = {"operations": {"read": latency(3, 0.002)}, "meta": latency(1, 0.002), "s
     ("groups", "headings"),
     [
         (catalog.SERVER, (*OF_LEADERS, "The leader of one of several Raft groups", OF_MIRRORS)),
+        ([MetricGroup(lambda _: None, health.METRICS)], ("The verdict",)),
         (catalog.MOUNT, ("Every process", "A mount")),
         (GATEWAY, ("Every process", "A gateway")),
         (PLUGIN, ("Every process", "A CSI plugin")),

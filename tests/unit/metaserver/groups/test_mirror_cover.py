@@ -12,8 +12,9 @@ import pytest
 
 from keelfs.admin.mirror import mirrored_groups
 from keelfs.admin.node import cluster_view
-from keelfs.admin.node.cluster_view import MIRROR_LAG_MAX_MS, ClusterView
+from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.health import judge
+from keelfs.admin.node.mirror_health import SILENT_MAX_MS
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.volume import relocation
 from keelfs.admin_client import AdminClient
@@ -61,9 +62,9 @@ async def test_a_mirror_that_lacks_a_group_is_a_problem_of_the_source(tmp_path: 
         assert lacking(view) == []
         assert [best_cover(one.mirrors, "a") is not None for one in view.groups] == [True, False]
 
-        view.others[0].mirrors[0].silent_ms = MIRROR_LAG_MAX_MS + 1
+        view.others[0].mirrors[0].silent_ms = SILENT_MAX_MS + 1
         assert lacking(view) == [("far", "Raft group 2")]
-        view.mirrors[0].silent_ms = MIRROR_LAG_MAX_MS + 1  # it is off, and lacks no group
+        view.mirrors[0].silent_ms = SILENT_MAX_MS + 1  # it is off, and lacks no group
         assert lacking(view) == []
         assert lacking(replace(view, others=(replace(view.others[0], leader="", mirrors=()),))) == []
         assert await cluster.admin(lambda client: mirrored_groups.forget(client, "far-2")) == ["far-1", "far-2"]

@@ -140,7 +140,7 @@ def connected(cluster: Groups, addresses: Any) -> closing[AdminClient]:
 
 @pytest.mark.full
 async def test_a_group_that_cannot_copy_the_catalog(cluster: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster_view, "CATALOG_LAG_MAX_MS", 0)
+    monkeypatch.setattr("keelfs.admin.node.health.CATALOG_LAG_MAX_MS", 0)
     second = cluster.sites[2].server
     assert (await scrape(second))(BEHIND) == 0
     await cluster.stop(1)

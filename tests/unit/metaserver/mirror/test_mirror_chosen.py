@@ -22,6 +22,7 @@ from keelfs.core.model import CopiedRange
 from keelfs.metaserver.mirror.mirror_store import Copying
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.slices_in_use import pieces
+from keelfs.protos.changelog_pb2 import CopyReport
 from tests.kit.core.core_world import World
 
 NAMES = (b"a", b"b", b"c")
@@ -239,3 +240,14 @@ def test_a_batch_brings_the_slices_of_its_chosen_files() -> None:
     ]
     site.record(e.Run(tuple(files), (0, 0, 0)))
     assert site.copying.arrived(site.position).slices == [8, 9]
+
+
+async def test_a_copying_process_that_hangs_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.metaserver.mirror.mirror_store.STALLED_S", -1)
+    site = Site()
+    current = mirror.find(site.world.txn)
+    assert current is not None
+    for position, is_stalled in ((current, False), (current._replace(index=2), True), (current._replace(index=3), True)):
+        await site.copying.report(CopyReport(store="file:///own"))
+        assert not site.copying.trouble(position)
+        assert ("no progress" in site.copying.trouble(position)) == is_stalled
