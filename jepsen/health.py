@@ -214,10 +214,10 @@ def _try(cluster: Cluster, fault: Begin) -> Outcome:
     mending_s = time.monotonic() - mending_s
     with _watching(cluster) as verdicts:
         ok_s, afterwards = _first(verdicts, is_ok, _pause)
-    findings = [finding for part in parts for finding in naming(verdict, part)]
-    words = dict.fromkeys(f"{'warning ' * (finding.level is Level.OK)}{finding.kind} {finding.subject}" for finding in findings)
+    named = [(finding, part) for part in parts for finding in naming(verdict, part)]
+    words = dict.fromkeys(f"{'warning ' * (finding.level is Level.OK)}{finding.kind} {part}" for finding, part in named)
     if named_s is None or ok_s is None:
         verdict = verdict if named_s is None else afterwards
         words = dict.fromkeys(finding.text for finding in (*verdict.problems, *verdict.warnings))
-    text = ", ".join([verdict.level, *map(str.strip, words)])
+    text = ", ".join([verdict.level, *words])
     return Outcome(name, what, text, named_s, None if ok_s is None else mending_s + ok_s)

@@ -32,11 +32,12 @@ def health(view: ClusterView) -> HealthSummary:
     if not problems:
         return HealthSummary(Level.OK.value, f"The cluster is healthy: {_standing(view, verdict.may_lose)}.", "Nothing to do.")
     first, advice, further = problems[0].text, sentence(problems[0].advice), tuple(map(str, problems[1:]))
+    if view.others and not verdict.serves:
+        return HealthSummary(verdict.level.value, f"Only {summary(view)}. {first}.", advice, further)
     if verdict.level is Level.UNKNOWN:
         return HealthSummary(Level.UNKNOWN.value, f"The cluster's health is unknown. {sentence(first)}", advice, further)
     if verdict.level is Level.DOWN:
-        said = f"Only {summary(view)}. {first}." if view.others else f"The cluster is down, because {first}."
-        return HealthSummary(Level.DOWN.value, said, advice, further)
+        return HealthSummary(Level.DOWN.value, f"The cluster is down, because {first}.", advice, further)
     if view.others:
         return HealthSummary(Level.DEGRADED.value, f"The cluster works, but has a problem. {sentence(first)}", advice, further)
     at_risk = not verdict.may_lose and verdict.working < len(view.voters)

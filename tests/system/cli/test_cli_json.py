@@ -290,6 +290,6 @@ def test_status_with_a_stall(capsys: pytest.CaptureFixture[str]) -> None:
 def test_status_is_json_when_no_node_answers(options: tuple[str, ...], more: dict[str, Any]) -> None:
     done = keelfs("status", "127.0.0.1:9", "--json", *options, check=False)
     facts = json.loads(done.stdout)
-    assert (done.returncode, facts["health"], [one["kind"] for one in facts["problems"]]) == (11, "down", ["no-leader"])
+    assert (done.returncode, facts["health"], [one["kind"] for one in facts["problems"]]) == (11, "unknown", ["no-answer"])
     assert {key: facts[key] for key in facts.keys() & {"nodes", "server"}} == more
     assert "no server answers" in done.stderr

@@ -43,7 +43,7 @@ def test_all_views_agree(home: Path) -> None:
         for name, node in cluster.nodes.items():
             node.arguments += ["--metrics", metrics[name]]
         cluster.start()
-        with dashboard(home / "dashboard.log", cluster.address, *options_of(cluster.plan.certs, "n1")) as served:
+        with dashboard(home / "dashboard.log", cluster.address, *options_of(cluster.plan.certs, "admin")) as served:
             visitor = Visitor(served.origin).log_in(token_of(cluster.plan.certs, "admin"))
             agree("ok", 0, set())
             (cluster.data("n2") / "broken").symlink_to("/dev/full")

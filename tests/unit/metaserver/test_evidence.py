@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.admin.node import cluster_view, health
+from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import admin
 from keelfs.metaserver import vitals
@@ -49,7 +50,7 @@ async def test_a_disk_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 async def test_a_store_that_is_full_or_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (objects := tmp_path / "objects").mkdir()
-    async with serving(tmp_path / "data", volume=False) as site:
+    async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
         await site.make_volume(store=f"file://{objects}")
         with admin(site.admin) as client:
             await asyncio.to_thread(

@@ -116,7 +116,7 @@ async def test_a_dead_group_is_named_and_hides_no_other(cluster: Groups, dead: i
     await cluster.stop(dead)
     health = await told(cluster, "status", server, "--check", code=ExitCode.UNAVAILABLE)
     assert health["problems"][0]["text"] == f"Raft group {dead}: no node answers at {cluster.listen(dead, 1)}"
-    assert [one["health"] == "down" for one in health["groups"]] == [dead == 1, dead == 2]
+    assert [one["health"] == "unknown" for one in health["groups"]] == [dead == 1, dead == 2]
     assert left in (await run(cluster, "status", server)).stdout
     listed = await run(cluster, "volume", "list", server, "--json")
     assert (listed.returncode, [one["name"] for one in json.loads(listed.stdout)]) == (ExitCode.PARTIAL, [left])
