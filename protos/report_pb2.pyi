@@ -236,7 +236,7 @@ class MountReport(_message.Message):
     CACHE_BYTES_FIELD_NUMBER: _builtins.int
     CACHE_DISKS_OUT_FIELD_NUMBER: _builtins.int
     CACHE_DISKS_FULL_FIELD_NUMBER: _builtins.int
-    FAILING_MEMBER_FIELD_NUMBER: _builtins.int
+    FAILING_MEMBERS_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     host: _builtins.str
@@ -276,8 +276,8 @@ class MountReport(_message.Message):
     """that hang or fail"""
     cache_disks_full: _builtins.int
     """that others have filled, so that the cache keeps nothing new there"""
-    failing_member: _builtins.str
-    """the address of a member of its cache group that it avoids, or did just now"""
+    failing_members: _builtins.str
+    """the addresses of a few members of its cache group that it avoids, or did just now"""
     @_builtins.property
     def operations(self) -> _containers.MessageMap[_builtins.str, Global___Latency]:
         """requests of the kernel, by the names of latency.MOUNT_OPERATIONS"""
@@ -339,12 +339,12 @@ class MountReport(_message.Message):
         cache_bytes: _builtins.int = ...,
         cache_disks_out: _builtins.int = ...,
         cache_disks_full: _builtins.int = ...,
-        failing_member: _builtins.str = ...,
+        failing_members: _builtins.str = ...,
         users: _abc.Iterable[Global___UserLoad] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_bytes", b"cache_bytes", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "failing_member", b"failing_member", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "store_hedged", b"store_hedged", "store_retries", b"store_retries", "uptime_ms", b"uptime_ms", "users", b"users", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_bytes", b"cache_bytes", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "failing_members", b"failing_members", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "store_hedged", b"store_hedged", "store_retries", b"store_retries", "uptime_ms", b"uptime_ms", "users", b"users", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,6 +14,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, keep_running
 from keelfs.client.assembly import group_seed, open_cache, open_store
+from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.group.cache_group import CacheGroup
@@ -22,7 +23,10 @@ from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.placement import AUTO
 from keelfs.client.session.tls import ConnectionSecurity
+from keelfs.client.statistics import reports
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.report_pb2 import MountReport
 
 _log = get_logger(__name__)
 
@@ -75,7 +79,18 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
     await group.start()
     if group.membership.refusal:
         raise ClientError(f"cannot join the cache group {config.group.name}: {group.membership.refusal}")
+    if cache is not None:
+        keep_running(stack, _report_disks(meta, cache, config.cache))
     return group
+
+
+async def _report_disks(meta: MetaClient, cache: BlockCache, settings: CacheSettings) -> None:
+    """Tell the leader regularly how the disks are, as a mount does. The first directory takes the place of the mount point."""
+    report = MountReport(host=socket.gethostname(), mountpoint=os.fsencode(settings.directories[0]).decode(errors="replace"))
+    while True:
+        report.cache_bytes, report.cache_disks_out, report.cache_disks_full = cache.used, cache.disks_out, cache.disks_full
+        meta.receiver.piggyback(pb.ClientFrame(report=report.SerializeToString()))
+        await asyncio.sleep(reports.INTERVAL_S)
 
 
 async def _first_of(*events: asyncio.Event) -> None:

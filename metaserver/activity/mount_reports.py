@@ -67,7 +67,7 @@ class Moment(NamedTuple):
     cache_bytes: int = 0
     cache_disks_out: int = 0
     cache_disks_full: int = 0
-    failing_member: str = ""
+    failing_members: str = ""
 
 
 class TallySummary(NamedTuple):

@@ -123,9 +123,9 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
     ),
     HintRule(
         "cache-member-failing",
-        lambda it: bool(it.moment.failing_member),
+        lambda it: bool(it.moment.failing_members),
         1,
-        "avoids the member {it.moment.failing_member} of its cache group",
+        "avoids {it.moment.failing_members} in its cache group",
         "Read the reason in the mount's log, and check that member and the network to it.",
     ),
     HintRule(

@@ -104,8 +104,8 @@ class Transfers:
         for requests in self._requests:
             requests.workers.close()
 
-    def failing_member(self) -> str:
-        return self._group.peers.failing_member() if self._group else ""
+    def failing_members(self) -> str:
+        return self._group.peers.failing_members() if self._group else ""
 
     def stats(self) -> dict[str, int]:
         """Counters and gauges, for users and for metrics."""

@@ -30,6 +30,7 @@ PAUSE_S: Final = 1.0
 UNFIT_PAUSE_S: Final = 30.0
 _PAUSE_MAX_S: Final = 300.0
 _FORGIVEN_S: Final = 900.0
+_REPORTED_MAX: Final = 3
 _REPORTED_S: Final = 15.0  # longer than the time between two reports to the leader
 _PING_PAUSE_MAX_S: Final = 10.0
 _SHUNNED_S: Final = 30.0
@@ -119,11 +120,11 @@ class Peers:
         self._close_idle(member.key)
         self.avoided[member.key] = self._tasks.start(self._await_return(member, pause_s))
 
-    def failing_member(self) -> str:
-        """The address of a member that is avoided, or has just failed; empty if there is none."""
+    def failing_members(self) -> str:
+        """The addresses of a few members that are avoided, or have just failed."""
         recent = [key for key, (_, at_s) in self._failures.items() if self._loop.time() - at_s < _REPORTED_S]
         members = filter(None, map(self._membership.members.get, (*self.avoided, *recent)))
-        return next((f"{member.host}:{member.port}" for member in members), "")
+        return ", ".join(sorted({f"{member.host}:{member.port}" for member in members})[:_REPORTED_MAX])
 
     def connect_ahead(self) -> None:
         """From now on, connect to each new owner of a small group. A handshake would triple the time of the first read."""

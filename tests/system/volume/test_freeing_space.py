@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -150,6 +151,11 @@ def test_a_mirror_whose_own_store_is_full(home: Path) -> None:
             write_and_sync(top / "too large", os.urandom(8 * MIB))
             write_and_sync(top / "kept", os.urandom(3 * MIB))
             wait_for(lambda: "enlarge the store" in client.mirror_status().data_trouble, "the mirror to report its store")
+            for site in (mirror, cluster):
+                check = partial(site.keelfs, "status", "--check", site.address, check=False)
+                wait_for(
+                    lambda check=check: re.match("(?s)degraded.*enlarge the store", check().stdout), "the verdict", every_s=1
+                )
             (top / "copied").unlink()
             (top / "too large").unlink()
             wait_for(lambda: len(cluster.objects("*_*")) == 1, "the source to delete", 150)
