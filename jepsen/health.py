@@ -52,6 +52,7 @@ _CLIENT, _MEMBER = r"client\d", r"^\w+"
 EXPECTED: Final = {
     **_rows("kill_follower kill_leader kill_majority restart_leader freeze_leader freeze_follower", Expected("node-silent")),
     **_rows("lose_power_of_one lose_power_of_majority flip_log flip_state", Expected("node-silent")),
+    **_rows("move_and_kill_source move_and_kill_target", Expected("node-silent")),
     **_rows("kill_all lose_power_of_all lose_cluster", Expected("no-answer")),
     **_rows("cut_leader cut_leader_with_client cut_follower one_way", Expected("node-disconnected", r"^n\d")),
     "cut_link": Expected("node-disconnected", r"n\d$"),
@@ -75,9 +76,8 @@ EXPECTED: Final = {
     **_rows("kill_group freeze_group", Expected("no-answer", r"Raft group \d")),
     # TCP and checksums make up for these.
     **_rows("flapping lose_packets delay_packets duplicate_packets flip_cached_bits old_key", Expected()),
-    # Planned changes, and processes that are started again at once.
-    **_rows("restart_all replace_node add_node swap_node", Expected()),
-    **_rows("move_volume move_and_abort move_and_kill_source move_and_kill_target", Expected()),
+    # Planned changes.
+    **_rows("restart_all replace_node add_node swap_node move_volume move_and_abort", Expected()),
 }
 
 

@@ -221,7 +221,8 @@ def _reconnect(view: ClusterView) -> str:
 
 
 def _start(names: str) -> str:
-    return f"start {names} with `keelfs server --data DIR`, or check the machine and network. Replace a node whose disk is lost"
+    check = "check the machine, its disk and the network"
+    return f"start {names} with `keelfs server --data DIR`, or {check}. Replace a node whose disk is lost"
 
 
 # --- nodes ---
