@@ -57,7 +57,7 @@ METRICS: Final[tuple[Metric[HealthVerdict], ...]] = (
 
 def _look(config: ServerConfig, own_address: str) -> HealthVerdict:
     """Ask the nodes, and judge this node's Raft group. The first group's verdict also covers the cluster as a whole."""
-    tls = config.tls and ClientTlsFiles.given(str(config.tls.ca), str(config.tls.cert), str(config.tls.key))
+    tls = ClientTlsFiles.given(str(config.tls.ca), str(config.tls.cert), str(config.tls.key)) if config.tls else None
     look = cluster_view.look_at_groups if config.group == FIRST else cluster_view.look
 
     def connect(address: str) -> contextlib.closing[AdminClient]:

@@ -386,7 +386,7 @@ def _input(
     for minute in _MINUTES:
         for node, series, value in story.moment(scrapes, minute):
             found.setdefault((node, series), {})[minute] = value
-    for event in story.events:
+    for event in [event for event in story.events if event.metric != FINDING]:
         values = [dict(labels).values() for _, (name, labels) in found if name == event.metric]
         assert any(not event.of or event.of in one for one in values), f"{cluster}: no real series for {event}"
     for (node, (name, labels)), values in found.items():

@@ -29,7 +29,7 @@ def test_all_views_agree(home: Path) -> None:
         if level != "down":  # only a leader exports the verdict
             wait_for(exported, f"metrics with {kinds}", every_s=0.5)
         for path in PATHS if level != "down" else ("/", "/nodes", "/backups"):
-            wait_for(lambda path=path: f'class="health {level}"' in visitor.get(path).text, f"{level} at {path}", every_s=0.5)
+            wait_for(lambda path=path: f'class="health {level}"' in visitor.get(path).body, f"{level} at {path}", every_s=0.5)
         checked = cluster.keelfs("status", "--check", "--json", cluster.address, check=False)
         problems = json.loads(checked.stdout)["problems"]
         assert (checked.returncode, {problem["kind"] for problem in problems}) == (code, kinds)

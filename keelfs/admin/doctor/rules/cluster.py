@@ -26,7 +26,7 @@ def _findings(verdict: HealthVerdict, kinds: Container[ProblemKind]) -> Verdicts
     for finding in verdict.problems:
         if finding.kind in kinds:
             silent = finding.subject if finding.kind in (ProblemKind.NODE_SILENT, ProblemKind.NODE_UNSEEN) else None
-            text = f"unknown: {finding.text}" if finding.level is Level.UNKNOWN else finding.text
+            text = f"{finding.text}, so the health is unknown" if finding.level is Level.UNKNOWN else finding.text
             yield problem(text, finding.advice, down=is_outage(finding), silent=silent)
     yield from [warning(finding.text, finding.advice) for finding in verdict.warnings if finding.kind in kinds]
 

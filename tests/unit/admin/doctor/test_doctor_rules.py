@@ -121,7 +121,7 @@ CASES = (
     (backed_up(store="", has_state=False), "backups", "problem", "keelfs backup setup"),
     (backed_up(rehearsal_error="a gap"), "backups", "problem", "has failed: a gap"),
     (backed_up(since_s=NOW - 8 * DAY), "backups", "problem", "no restore was rehearsed"),
-    (backed_up(has_state=False), "health", "problem", "unknown: the leader has not found"),
+    (backed_up(has_state=False), "health", "problem", "backup yet, so the health is unknown"),
     (backed_up(interval_s=0), "backups", "warning", "--backup-interval"),
     (f.ReachabilityFacts((PORT._replace(error="refused"),)), "ports", "problem", "h:1 does not work from here: refused"),
     (f.ReachabilityFacts((PORT, f.PortFacts("peer", "h:3", False, error="refused"))), "ports", "skipped", "peer port h:3"),
