@@ -185,11 +185,6 @@ class ArchiveReplay:
             found.missing[group] = [name for name, place in catalog.places(self.store) if place.group == group]
         return found
 
-    @property
-    def position(self) -> Base:
-        """The group, the timeline and the index of the state."""
-        return self._base._replace(at=self.store.index_applied)
-
     def has_more(self) -> bool:
         """Whether the store has a later state by now."""
         archive, group = self._archive, self._target.group

@@ -17,6 +17,7 @@ import grpc
 import pytest
 
 from keelfs.admin.node import all_groups, cluster_view
+from keelfs.admin.node.health import judge
 from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -115,7 +116,7 @@ async def test_a_dead_group_is_named_and_hides_no_other(cluster: Groups, dead: i
     await cluster.stop(dead)
     health = await told(cluster, "status", server, "--check", code=ExitCode.UNAVAILABLE)
     assert health["problems"][0]["text"] == f"Raft group {dead}: no node answers at {cluster.listen(dead, 1)}"
-    assert [one["health"] == "down" for one in health["groups"]] == [dead == 1, dead == 2]
+    assert [one["health"] == "unknown" for one in health["groups"]] == [dead == 1, dead == 2]
     assert left in (await run(cluster, "status", server)).stdout
     listed = await run(cluster, "volume", "list", server, "--json")
     assert (listed.returncode, [one["name"] for one in json.loads(listed.stdout)]) == (ExitCode.PARTIAL, [left])
@@ -139,14 +140,14 @@ def connected(cluster: Groups, addresses: Any) -> closing[AdminClient]:
 
 @pytest.mark.full
 async def test_a_group_that_cannot_copy_the_catalog(cluster: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster_view, "CATALOG_LAG_MAX_MS", 0)
+    monkeypatch.setattr("keelfs.admin.node.health.CATALOG_LAG_MAX_MS", 0)
     second = cluster.sites[2].server
     assert (await scrape(second))(BEHIND) == 0
     await cluster.stop(1)
     await until(lambda: second.leader_state.catalog.behind_s > 0.01)
     assert (await scrape(second))(BEHIND) > 0
     view = await asyncio.to_thread(cluster_view.look_at_groups, [cluster.listen(1, 1)], lambda at: connected(cluster, at))
-    (problem,) = [one for one in cluster_view.judge(view).problems if one.kind is ProblemKind.CATALOG_BEHIND]
+    (problem,) = [one for one in judge(view).problems if one.kind is ProblemKind.CATALOG_BEHIND]
     assert problem.text.startswith("Raft group 2: ")
     await cluster.start(1)
     await until(lambda: not second.leader_state.catalog.behind_s)
