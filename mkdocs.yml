@@ -69,6 +69,7 @@ nav:
           - guides/add-users.md
           - guides/ansible.md
           - guides/learners.md
+          - guides/two-sites.md
           - guides/kubernetes.md
       - Slurm:
           - guides/slurm.md

@@ -497,6 +497,9 @@ class AdminClient(FileCalls):
         """Promote this mirror, so that it replaces its source."""
         return self._call("Mirror.Promote", changelog_pb2.PromoteRequest(force=force), timeout_s=_LONG_S)  # type: ignore[no-any-return]
 
+    def hand_over(self, request: changelog_pb2.HandOverRequest) -> None:
+        self._call("Mirror.HandOver", request)
+
     def turn_mirror(self, source: str) -> int:
         """Make a mirror follow its source at new addresses, or its successor; returns the index from which it follows."""
         return int(self._call("Mirror.Follow", changelog_pb2.FollowOwnerRequest(source=source), timeout_s=_LONG_S).index)

@@ -724,6 +724,9 @@ class MirrorStatusReply(_message.Message):
     THROUGH_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     CHOICE_FIELD_NUMBER: _builtins.int
+    HANDS_OVER_FIELD_NUMBER: _builtins.int
+    FORMER_STORE_FIELD_NUMBER: _builtins.int
+    UNFINISHED_FIELD_NUMBER: _builtins.int
     mirrors: _builtins.bool
     """false: the cluster is its own, and nothing of 2 to 9 is set"""
     source: _builtins.str
@@ -772,6 +775,12 @@ class MirrorStatusReply(_message.Message):
     """of a mirror: admin addresses of the mirror that its records come from; empty = from the source"""
     site: _builtins.str
     """of a mirror: as in KnownMirror"""
+    hands_over: _builtins.bool
+    """a switchover has paused this cluster until `replaced_by` owns the data"""
+    former_store: _builtins.str
+    """of an owner by a switchover: the own store of the cluster that it replaces"""
+    unfinished: _builtins.str
+    """what a switchover still lacks, and what to do; empty = nothing"""
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """VOLUME or VOLUME/PATH whose data it gets, which is what the above is about; none = all"""
@@ -815,14 +824,62 @@ class MirrorStatusReply(_message.Message):
         through: _builtins.str = ...,
         site: _builtins.str = ...,
         choice: _abc.Iterable[_builtins.str] | None = ...,
+        hands_over: _builtins.bool = ...,
+        former_store: _builtins.str = ...,
+        unfinished: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "halted", b"halted", "index", b"index", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "mirrors", b"mirrors", "needs_copy", b"needs_copy", "only", b"only", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "former_store", b"former_store", "halted", b"halted", "hands_over", b"hands_over", "index", b"index", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "mirrors", b"mirrors", "needs_copy", b"needs_copy", "only", b"only", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "unfinished", b"unfinished", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MirrorStatusReply: _TypeAlias = MirrorStatusReply  # noqa: Y015
+
+@_typing.final
+class HandOverRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
+    CHECK_ONLY_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.str
+    """the id of the mirror that is to own the data"""
+    store: _builtins.str
+    site: _builtins.str
+    """that this cluster will have as a mirror; the same for all Raft groups"""
+    check_only: _builtins.bool
+    def __init__(
+        self,
+        *,
+        cluster: _builtins.str = ...,
+        store: _builtins.str = ...,
+        site: _builtins.str = ...,
+        check_only: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_only", b"check_only", "cluster", b"cluster", "site", b"site", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandOverRequest: _TypeAlias = HandOverRequest  # noqa: Y015
+
+@_typing.final
+class HandOverReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandOverReply: _TypeAlias = HandOverReply  # noqa: Y015
 
 @_typing.final
 class PromoteRequest(_message.Message):

@@ -278,6 +278,11 @@ class MirrorStub:
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorReply.FromString,
                 _registered_method=True)
+        self.HandOver = channel.unary_unary(
+                '/keelfs.changelog.v1.Mirror/HandOver',
+                request_serializer=keelfs_dot_protos_dot_changelog__pb2.HandOverRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_changelog__pb2.HandOverReply.FromString,
+                _registered_method=True)
         self.Report = channel.unary_unary(
                 '/keelfs.changelog.v1.Mirror/Report',
                 request_serializer=keelfs_dot_protos_dot_changelog__pb2.ReportRequest.SerializeToString,
@@ -349,6 +354,13 @@ class MirrorServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def HandOver(self, request, context):
+        """Begins a switchover. The two leaders then swap their roles by themselves.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Report(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -409,6 +421,11 @@ def add_MirrorServicer_to_server(servicer, server):
                     servicer.Forget,
                     request_deserializer=keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorReply.SerializeToString,
+            ),
+            'HandOver': grpc.unary_unary_rpc_method_handler(
+                    servicer.HandOver,
+                    request_deserializer=keelfs_dot_protos_dot_changelog__pb2.HandOverRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_changelog__pb2.HandOverReply.SerializeToString,
             ),
             'Report': grpc.unary_unary_rpc_method_handler(
                     servicer.Report,
@@ -644,6 +661,33 @@ class Mirror:
             '/keelfs.changelog.v1.Mirror/Forget',
             keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorRequest.SerializeToString,
             keelfs_dot_protos_dot_changelog__pb2.ForgetMirrorReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HandOver(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.changelog.v1.Mirror/HandOver',
+            keelfs_dot_protos_dot_changelog__pb2.HandOverRequest.SerializeToString,
+            keelfs_dot_protos_dot_changelog__pb2.HandOverReply.FromString,
             options,
             channel_credentials,
             insecure,

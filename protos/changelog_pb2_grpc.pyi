@@ -105,6 +105,8 @@ class MirrorStub:
     Follow: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.FollowOwnerRequest, _changelog_pb2.FollowOwnerReply]
     List: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.ListMirrorsRequest, _changelog_pb2.ListMirrorsReply]
     Forget: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.ForgetMirrorRequest, _changelog_pb2.ForgetMirrorReply]
+    HandOver: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.HandOverRequest, _changelog_pb2.HandOverReply]
+    """Begins a switchover. The two leaders then swap their roles by themselves."""
     Report: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.ReportRequest, _changelog_pb2.ReportReply]
     Standing: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.StandingRequest, _changelog_pb2.StandingReply]
     Replace: _grpc.UnaryUnaryMultiCallable[_changelog_pb2.ReplaceRequest, _changelog_pb2.ReplaceReply]
@@ -125,6 +127,8 @@ class MirrorAsyncStub(MirrorStub):
     Follow: _aio.UnaryUnaryMultiCallable[_changelog_pb2.FollowOwnerRequest, _changelog_pb2.FollowOwnerReply]  # type: ignore[assignment]
     List: _aio.UnaryUnaryMultiCallable[_changelog_pb2.ListMirrorsRequest, _changelog_pb2.ListMirrorsReply]  # type: ignore[assignment]
     Forget: _aio.UnaryUnaryMultiCallable[_changelog_pb2.ForgetMirrorRequest, _changelog_pb2.ForgetMirrorReply]  # type: ignore[assignment]
+    HandOver: _aio.UnaryUnaryMultiCallable[_changelog_pb2.HandOverRequest, _changelog_pb2.HandOverReply]  # type: ignore[assignment]
+    """Begins a switchover. The two leaders then swap their roles by themselves."""
     Report: _aio.UnaryUnaryMultiCallable[_changelog_pb2.ReportRequest, _changelog_pb2.ReportReply]  # type: ignore[assignment]
     Standing: _aio.UnaryUnaryMultiCallable[_changelog_pb2.StandingRequest, _changelog_pb2.StandingReply]  # type: ignore[assignment]
     Replace: _aio.UnaryUnaryMultiCallable[_changelog_pb2.ReplaceRequest, _changelog_pb2.ReplaceReply]  # type: ignore[assignment]
@@ -190,6 +194,14 @@ class MirrorServicer(metaclass=_abc_1.ABCMeta):
         request: _changelog_pb2.ForgetMirrorRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_changelog_pb2.ForgetMirrorReply, _abc.Awaitable[_changelog_pb2.ForgetMirrorReply]]: ...
+
+    @_abc_1.abstractmethod
+    def HandOver(
+        self,
+        request: _changelog_pb2.HandOverRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_changelog_pb2.HandOverReply, _abc.Awaitable[_changelog_pb2.HandOverReply]]:
+        """Begins a switchover. The two leaders then swap their roles by themselves."""
 
     @_abc_1.abstractmethod
     def Report(

@@ -1190,6 +1190,7 @@ class EndMirror(_message.Message):
     WHOLE_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
     SPREAD_FIELD_NUMBER: _builtins.int
+    FORMER_STORE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """its own id"""
     source: _builtins.str
@@ -1203,6 +1204,8 @@ class EndMirror(_message.Message):
     """nothing is missing there"""
     spread: _builtins.int
     """numbers to skip beyond the minimum; random"""
+    former_store: _builtins.str
+    """in a switchover: `store` of the source's Fence"""
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """what of them, as in MirrorStore"""
@@ -1218,10 +1221,11 @@ class EndMirror(_message.Message):
         whole: _builtins.bool = ...,
         only: _abc.Iterable[_builtins.str] | None = ...,
         spread: _builtins.int = ...,
+        former_store: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "digest", b"digest", "index", b"index", "only", b"only", "source", b"source", "spread", b"spread", "store", b"store", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "digest", b"digest", "former_store", b"former_store", "index", b"index", "only", b"only", "source", b"source", "spread", b"spread", "store", b"store", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1385,6 +1389,9 @@ class Fence(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     CLIENTS_FIELD_NUMBER: _builtins.int
+    OWN_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """the new owner's"""
     cluster: _builtins.str
@@ -1395,6 +1402,10 @@ class Fence(_message.Message):
     """the last record of this cluster that it has; 0: everything before this entry"""
     clients: _builtins.str
     """where its nodes serve clients"""
+    own: _builtins.str
+    """In a switchover: this cluster's id, and the own store and the site that it will have as a mirror."""
+    store: _builtins.str
+    site: _builtins.str
     def __init__(
         self,
         *,
@@ -1404,10 +1415,13 @@ class Fence(_message.Message):
         index: _builtins.int = ...,
         digest: _builtins.bytes = ...,
         clients: _builtins.str = ...,
+        own: _builtins.str = ...,
+        store: _builtins.str = ...,
+        site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "cluster", b"cluster", "digest", b"digest", "epoch", b"epoch", "index", b"index", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "cluster", b"cluster", "digest", b"digest", "epoch", b"epoch", "index", b"index", "own", b"own", "site", b"site", "source", b"source", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

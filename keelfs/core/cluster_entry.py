@@ -104,7 +104,8 @@ class EndMirror(Op):
     """Stop mirroring: the cluster replaces its source. `cluster` is its own id, `source` the addresses of the source's
     nodes (empty: those in the state), `index` and `digest` are those of the last record that it has.
     `store`, if set, holds the data of the volumes `only` (empty = all) from now on. Unless it is `whole`, data that is missing
-    there is read from the previous store. `spread`: how many numbers are skipped beyond the minimum."""
+    there is read from the previous store. `spread`: how many numbers are skipped beyond the minimum. `former_store` is set
+    only in a switchover, to the `store` of the source's Fence."""
 
     cluster: str = ""
     source: str = ""
@@ -114,6 +115,7 @@ class EndMirror(Op):
     whole: bool = False
     only: tuple[str, ...] = ()
     spread: int = 0
+    former_store: str = ""
 
 
 @operation("mirror_store", "cluster.mirror.keep", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
@@ -162,7 +164,7 @@ class ForgetMirror(Op):
     cluster: str
 
 
-@operation("fence", "cluster.succession.replace", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+@operation("fence", "cluster.mirror.fence_source", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class Fence(Op):
     """Another cluster has replaced this one in `epoch`. It has the records up to `index`; 0 = all before this entry."""
@@ -173,6 +175,10 @@ class Fence(Op):
     index: int
     digest: bytes
     clients: str = ""  # where its nodes serve clients
+    # Only in a switchover: this cluster's id, and the own store and the site that it will have as a mirror.
+    own: str = ""
+    store: str = ""
+    site: str = ""
 
 
 @operation("leave_volume", "ops.leave_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,

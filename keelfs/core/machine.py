@@ -10,7 +10,8 @@ Rules
    effect, they are refused with ECANCELED, and the mount decides which of them to send again.
  - Once another cluster has replaced this one, operations that would change a file are refused with EROFS (succession.py). They
    leave nothing either.
- - While a move has frozen a volume, its operations are refused with FROZEN and leave nothing (cluster/moves.py).
+ - While a move has frozen a volume, its operations are refused with FROZEN and leave nothing (cluster/moves.py). So are all
+   operations while a switchover has paused the cluster.
  - An FsError becomes a Result. Any other exception is a bug or damage and leaves the entry half applied: the caller must roll
    back its writes before anything else happens. If the exception is one of DETERMINISTIC, `contain` then applies the entry
    again, refuses the items that fail, and puts their volume into quarantine (quarantine.py). Any other exception stops the
@@ -62,7 +63,7 @@ class Operation(NamedTuple):
 
 _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken effect")
 #: No caller gets this result: the service has it send the operation again, here or to the volume's new group.
-FROZEN: Final = Result(errno.EREMOTE, "the volume is moving to another Raft group; try again")
+FROZEN: Final = Result(errno.EREMOTE, "the volume is moving to another Raft group or site; try again")
 
 #: Up to this many acknowledged results are deleted key by key; for more, a scan finds those that exist.
 _FORGET_ONE_BY_ONE: Final = 256
@@ -108,6 +109,8 @@ def contain(txn: WriteTxn, entry: Entry, *, unowned: bool = False) -> list[Resul
 
 def _dispatch(txn: WriteTxn, entry: Entry, fence: _Fence) -> Iterable[Result | None]:
     """Apply an entry in one of four ways: as a mirror's records, to a frozen volume, to one in quarantine, or as usual."""
+    if fence is not None and fence.former_store and not mirror.ends_pause(entry):
+        return [FROZEN] * len(entry.items)
     if records := _records(entry):
         _tick(txn, entry)
         return mirror.follow(txn, records, _dispatch)

@@ -12,7 +12,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core.cluster import backups, mirror
+from keelfs.core.cluster import backups, mirror, succession
 from keelfs.core.cluster.backups import BackupSettings
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -56,6 +56,8 @@ class BackupAdmin(AdminPortService):
             before = backups.settings(self._txn)
             if request.unless_set and before is not None:
                 return _told(before)
+            turn = succession.switchover(self._txn) if mirror.backups_belong_in(self._txn) else None
+            last_writer = self._resources.cluster_id() if turn is None else turn.cluster
             wanted = await self._prepare(request, before) if request.store else BackupSettings()
             require_success(await leader_state.writes.call(wanted.op(), by=call.identity))
         _log.info("backups are set up" if wanted.store else "backups are off", store=wanted.store, archive=wanted.archive)
@@ -65,7 +67,7 @@ class BackupAdmin(AdminPortService):
             why = f"its backups go to {wanted.store}, as {wanted.archive}" if wanted.store else "its backups were turned off"
             with contextlib.suppress(*FAILURES):  # often that store is why the settings change
                 async with asyncio.timeout(WAIT_S / 2):
-                    reply.has_ended_former = await in_thread(_end, before, wanted, self._resources.cluster_id(), why)
+                    reply.has_ended_former = await in_thread(_end, before, wanted, last_writer, why)
         with contextlib.suppress(FsError):  # the status reports a first base that fails or takes long
             await leader_state.archiver.flush(WAIT_S)
         return reply

@@ -150,7 +150,7 @@ RULES: Final[dict[str, CallRule]] = {
     "Changelog.Follow": CallRule(_MIRROR),
     **_rows("Changelog", "Sync Watch", CallRule(_MOUNT)),
     "Changelog.Stat": CallRule(_MIRROR + _OPERATOR + _MOUNT),
-    **_rows("Mirror", "Promote SetStore", CallRule(logged=True)),
+    **_rows("Mirror", "Promote HandOver SetStore", CallRule(logged=True)),
     **_rows("Mirror", "Arrived Copied", CallRule()),
     "Mirror.Status": CallRule(_MIRROR + _OPERATOR, hide=_hide_in_mirror),
     "Mirror.List": CallRule(_OPERATOR),

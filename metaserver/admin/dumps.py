@@ -46,7 +46,17 @@ NODES_MAX: Final = 1024  # of a batch
 BATCH_FIELDS_MAX: Final = 1 << 19
 
 #: Settings that are a volume's own and not its dump's.
-_OWN: Final = ("uuid", "prefix", "origins", "far_store", "store_since", "stores_left", "slices_min", "store_lost")
+_OWN: Final = (
+    "uuid",
+    "prefix",
+    "origins",
+    "far_store",
+    "store_since",
+    "stores_left",
+    "slices_min",
+    "store_lost",
+    "site_stores",
+)
 
 
 class ReaderFailed(MetaserverError):

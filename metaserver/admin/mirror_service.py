@@ -12,14 +12,14 @@ from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.cluster import chosen, mirror, positions, succession
-from keelfs.metaserver.admin.base_service import AdminPortService, answering
+from keelfs.metaserver.admin.base_service import AdminPortService, answering, not_leader
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.mirror_state import MirrorState
-from keelfs.metaserver.mirror import local_uses, new_source, node_grants, promotion
+from keelfs.metaserver.mirror import local_uses, new_source, node_grants, promotion, switchover
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.mirror_store import require_data
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
@@ -34,8 +34,6 @@ _log = get_logger(__name__)
 
 #: How long a planned promotion waits for entries that the source has acknowledged and this cluster lacks.
 CATCH_UP_S: Final = 20.0
-#: A mirror further behind than this does not start a planned promotion.
-LATE_MAX_S: Final = 10
 _FENCE_S: Final = 5.0  # beyond the lease period, for which the source may wait for a dead leaseholder
 _LOOK_S: Final = 0.05
 _NEWS_S: Final = 3.0
@@ -50,8 +48,10 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Status(self, request: changelog_pb2.MirrorStatusRequest, context: object) -> changelog_pb2.MirrorStatusReply:
+        if succession.pause(self._txn) is not None:
+            await self._current()  # the mirror takes over on this answer, so a deposed leader must not give it
         leader_state, at = self._leader_state(), mirror.find(self._txn)
-        if not isinstance(leader_state, MirrorState) or at is None:
+        if not isinstance(leader_state, MirrorState) or at is None or succession.pause(self._txn) is not None:
             return self._status_of_owner(leader_state)
         follower = leader_state.follower
         reported = follower.source_report
@@ -81,22 +81,25 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     def _status_of_owner(self, leader_state: ElectedState) -> changelog_pb2.MirrorStatusReply:
         """The status of a cluster that is no mirror: which cluster it has replaced, and which one has replaced it."""
-        reply = changelog_pb2.MirrorStatusReply(epoch=succession.epoch(self._txn))
+        reply = changelog_pb2.MirrorStatusReply(epoch=succession.epoch(self._txn), unfinished=switchover.unfinished(self._txn))
         before, after = succession.predecessor(self._txn), succession.fence(self._txn)
         if before is not None and isinstance(leader_state, LeaderState) and leader_state.predecessor is not None:
             reply.replaces, reply.fenced = before.source, leader_state.predecessor.fenced
-            reply.trouble = leader_state.predecessor.trouble
+            reply.trouble, reply.former_store = leader_state.predecessor.trouble, before.former_store
+        if isinstance(leader_state, MirrorState):
+            reply.trouble = leader_state.follower.source_report.trouble
         if after is not None:
+            reply.hands_over = bool(after.former_store)
             reply.replaced_by, reply.replaced_by_cluster = after.source, after.cluster
             # A cluster that took its data back from this one has nothing that this one wrote.
-            took_back = before is not None and before.cluster == after.cluster and not after.index
+            took_back = before is not None and before.cluster == after.cluster and not (after.index or reply.hands_over)
             reply.replaced_at = before.at if before is not None and took_back else after.index or after.at - 1
         return reply
 
     @answering
     async def Promote(self, request: changelog_pb2.PromoteRequest, call: Call) -> changelog_pb2.PromoteReply:
         leader_state, at = self._leader_state(), mirror.find(self._txn)
-        if at is None or not isinstance(leader_state, MirrorState):
+        if at is None or not isinstance(leader_state, MirrorState) or succession.pause(self._txn) is not None:
             if leader_state.owns_data() and mirror.backups_belong_in(self._txn) and (turn := succession.predecessor(self._txn)):
                 return changelog_pb2.PromoteReply(index=turn.index, epoch=turn.epoch)  # the command has more to do
             return await self._take_back(leader_state, force=request.force)
@@ -173,7 +176,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         """Check that this mirror is not far behind: a live source would accept no writes until it has caught up. Raises
         AdminError after a short wait."""
         until_s = self._resources.clock() + _NEWS_S
-        while (late_s := self._late_s(follower)) > LATE_MAX_S:
+        while (late_s := self._late_s(follower)) > promotion.LATE_MAX_S:
             if self._resources.clock() < until_s:  # after a long pause, the first status from the source is briefly outdated
                 await asyncio.sleep(_LOOK_S)
                 continue
@@ -280,6 +283,18 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         await mirrors.forget(found[0])
         _log.warning("a mirror was forgotten: nothing is kept for it any more", mirror=found[0])
         return changelog_pb2.ForgetMirrorReply(cluster=found[0])
+
+    @answering
+    async def HandOver(self, request: changelog_pb2.HandOverRequest, call: Call) -> changelog_pb2.HandOverReply:
+        leader_state = self._owner_state()
+        fence = await switchover.checked_fence(self._resources, leader_state.followed_by, request)
+        if not request.check_only:
+            async with leader_state.leasing.suspended(*[volume.id for volume in reads.volumes(self._txn)]):
+                if leader_state.has_ended:  # that also ends the wait for the journals
+                    raise not_leader(self.leader_admin())
+                _log.info("this cluster hands its data over to a mirror", mirror=fence.cluster, at=fence.source)
+                await promotion.log_alone(self._resources, fence, 0, call.identity)  # the state's time must stay the mirror's
+        return changelog_pb2.HandOverReply()
 
     # --- for other clusters ---
 

@@ -35,7 +35,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers
-from keelfs.core.cluster import backups, succession
+from keelfs.core.cluster import backups, mirror, succession
 from keelfs.core.cluster.backups import BackupSettings
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
@@ -262,6 +262,9 @@ class Archiver:
         changelog = self._resources.changelog
         if changelog is None:
             raise MetaserverError("the leader keeps no changelog; start it without --changelog-size 0")
+        if mirror.backups_belong_in(self._txn) and succession.switchover(self._txn) is not None:
+            # The other site's archive must stay restorable there, and this state names the stores here.
+            raise MetaserverError("a switchover has not moved them to this site yet; `keelfs mirror switchover` does that")
         timeline = await self._open(settings, changelog)
         await self._name_writer(timeline)
         checked_s = self._clock()

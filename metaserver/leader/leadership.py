@@ -20,7 +20,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import reads
 from keelfs.core.cluster import mirror, positions, succession
-from keelfs.core.entry import EndMirror, Item, MirrorSource, Result, TurnMirror
+from keelfs.core.entry import EndMirror, Fence, Item, MirrorSource, Result, TurnMirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.mirror_state import MirrorState
@@ -41,6 +41,7 @@ from keelfs.raft.membership import SINGLE_NAME, Member
 _log = get_logger(__name__)
 
 _AGAIN_S: Final = 0.5
+_PAUSED: Final = Ending(End.UNAVAILABLE, "starting", "a switchover to another site is under way; resume the session")
 _REPLACED: Final = Ending(End.UNAVAILABLE, "starting", "this node has replaced its state to catch up; resume the session")
 
 
@@ -81,6 +82,8 @@ class Leadership:
         """The handler for client streams, or the reason why this node does not serve."""
         if self._closed is not None:
             return self._closed
+        if succession.pause(self._resources.store) is not None:
+            return _PAUSED
         return self.leader_state.stream_handler if self.leader_state is not None else self.elsewhere()
 
     def may_proxy(self) -> bool:
@@ -213,14 +216,14 @@ class Leadership:
         leading, proxy, store = self.leader_state, self.proxy_state, self._resources.store
         observers = leading.observers if leading is not None else None
         store.on_written = leading.pages.written if leading is not None else None
-        if observers is not None and leading is not None and leading.is_mirror:
-            observers.add(self)
         if proxy is not None:
             observers = observers or Observers()
             for observer in proxy.observers:
                 observers.add(observer)
             observers.on_replaced = lambda: self._end_proxy(_REPLACED)
             store.on_written = self._on_written
+        if observers is not None:
+            observers.add(self)
         self._applier.observers = observers
 
     def _on_written(self, trace: Sequence[bytes]) -> None:
@@ -236,12 +239,19 @@ class Leadership:
 
     @property
     def handlers(self) -> Handlers:
-        return dict.fromkeys((EndMirror, TurnMirror, MirrorSource), self._on_mirror_changed)
+        return dict.fromkeys((EndMirror, TurnMirror, MirrorSource), self._on_mirror_changed) | {Fence: self._on_fenced}
+
+    def _on_fenced(self, _: Item, __: Result) -> None:
+        """Stop serving as an owner when a switchover has paused this cluster."""
+        if succession.pause(self._resources.store) is not None:
+            asyncio.get_running_loop().call_soon(self._end_proxy, _PAUSED)  # the applier is still using its observers
+            if self.leader_state is not None:
+                self._renewal.start(self._renew_when_answered(self.leader_state))
 
     def _on_mirror_changed(self, _: Item, __: Result) -> None:
         """Begin a new leadership when a mirror becomes independent or changes its source."""
-        assert self.leader_state is not None
-        self._renewal.start(self._renew_when_answered(self.leader_state))
+        if isinstance(self.leader_state, MirrorState):
+            self._renewal.start(self._renew_when_answered(self.leader_state))
 
     async def _renew_when_answered(self, leader_state: LeaderState | MirrorState) -> None:
         await leader_state.writes.wait_for_answers()  # or a promotion that has succeeded would be reported as failed

@@ -75,7 +75,7 @@ class ChainedFeed:
                         self._ended = self._begun
                         self._begun = (item.turn_mirror.index, item.turn_mirror.digest) == (self._index, self._digest)
                     case "end_mirror":
-                        self._ended = True
+                        self._ended = self._begun  # after a failback, the reader's records come later
 
     def require_more(self, at: Mirror | None, trouble: str) -> None:
         """Check whether waiting for more records makes sense, after everything here was read. Raises AdminError if not. `at`:

@@ -23,13 +23,13 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from keelfs.base.log import get_logger
-from keelfs.core.cluster import mirror
+from keelfs.core.cluster import mirror, succession
 from keelfs.core.entry import Fence, Item, MirrorRecord, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.changelog.block import Damaged, inflate
 from keelfs.metaserver.limits.work import WORK_MAX, Work
-from keelfs.metaserver.mirror import new_source
+from keelfs.metaserver.mirror import new_source, switchover
 from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
@@ -109,6 +109,9 @@ class Follower:
     async def run(self) -> None:
         turn = 0
         while (at := mirror.find(self._txn)) is not None:
+            if (pause := succession.pause(self._txn)) is not None:
+                await asyncio.sleep(await self._follow_successor(pause))
+                continue
             addresses = [*(at.through.split(",") if at.through else ()), *at.source.split(",")]
             address = self._leader or addresses[turn % len(addresses)]
             turn += 1
@@ -138,21 +141,30 @@ class Follower:
             self._leader = ""
             await asyncio.sleep(wait_s)
 
-    async def _follow_successor(self, fence: Fence) -> float:
-        """Follow the cluster that replaced the source. Success ends this leadership; otherwise returns the seconds until the
-        next attempt."""
+    async def _follow_successor(self, fence: Fence | succession.Handover) -> float:
+        """Follow the cluster that replaced the source, or become that cluster in a switchover. Success ends this leadership;
+        otherwise returns the seconds until the next attempt."""
         try:
-            if fence.cluster == self._resources.cluster_id():
-                self._trouble("the source accepts no writes, because this mirror is being promoted; finish the promotion")
-            else:
+            if fence.cluster != self._resources.cluster_id():
                 await new_source.turn(self._resources, self.proposing, fence.source)
+            elif isinstance(fence, Fence) and fence.store:
+                await self._take_over(fence)
+            else:
+                self._trouble("the source accepts no writes, because this mirror is being promoted; finish the promotion")
         except FsError as error:
             needs_copy = error.errno == errno.ESTALE
-            self._trouble(f"{fence.source} has been promoted and cannot be followed: {error}", needs_copy=needs_copy)
-            return _HOPELESS_AGAIN_S
+            self._trouble(f"{fence.source} is to replace the source, and cannot be followed: {error}", needs_copy=needs_copy)
+            return _HOPELESS_AGAIN_S if needs_copy else _AGAIN_S
         except (CallFailed, ReplicationError, Damaged) as error:
             self._trouble(f"{fence.source} has replaced the source, and cannot be followed yet: {error}")
         return _AGAIN_S
+
+    async def _take_over(self, fence: Fence) -> None:
+        try:
+            await switchover.take_over(self._resources, self.proposing, fence)
+        except (FsError, CallFailed, ReplicationError) as error:
+            needs_copy = isinstance(error, FsError) and error.errno == errno.ESTALE
+            self._trouble(f"this mirror cannot take over from its source: {error}", needs_copy=needs_copy)
 
     def _trouble(self, reason: str, *, needs_copy: bool = False) -> None:
         if reason != self.source_report.trouble:

@@ -14,7 +14,7 @@ from contextlib import aclosing
 from typing import Any, Final
 
 from keelfs.base.log import get_logger
-from keelfs.core.cluster import mirror, positions
+from keelfs.core.cluster import mirror, positions, succession
 from keelfs.core.entry import EndMirror, Item, MirrorRecord, MirrorSource, Op, TurnMirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.changelog.block import inflate
@@ -53,22 +53,22 @@ async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str)
         if at is None:
             raise FsError(errno.EINVAL, "this cluster is not a mirror")
         async with aclosing(OtherCluster(source, resources.config.tls)) as other:
+            await other.call("Status", changelog_pb2.MirrorStatusRequest())  # finds the leader: another node may be behind
             owner = await other.call("Standing", changelog_pb2.StandingRequest(cluster=at.cluster))
-        if not owner.epoch:
-            raise FsError(errno.EINVAL, f"the cluster at {source} has not replaced {at.source}, which this one mirrors")
+        if owner.epoch <= succession.epoch(resources.store):
+            raise FsError(errno.EINVAL, f"the cluster at {source} has not replaced cluster {at.cluster}, whose state is here")
         if at.index > owner.index:
             text = f"this mirror has records up to source index {at.index}, but the new owner started from {owner.index}"
             raise FsError(errno.ESTALE, f"{text}: {ANEW}")
         async with connected(other.leader, resources.config.tls) as channel:
             stub = changelog_pb2_grpc.ChangelogStub(channel)
-            start = owner.at - 1 if at.index == owner.index else await _find(stub, at.index, owner.at)
+            has_all = at.index == owner.index or succession.pause(resources.store) is not None
+            start = owner.at - 1 if has_all else await _find(stub, at.index, owner.at)
             async for record in _records(stub, start):
                 ops = [item.op for item in log_format.decode_entry(record.index, record.payload).items]
                 if record.index < owner.at:
                     here = mirror.find(resources.store)
-                    missing = [
-                        mirror.mine(here, op) for op in ops if type(op) is MirrorRecord and here and op.entry.index > here.index
-                    ]
+                    missing = [mirror.mine(here, op) for op in ops if type(op) is MirrorRecord and here and _lacks(here, op)]
                     await _propose(resources, missing)
                     continue
                 if record.index > owner.at or len(ops) != 1 or type(ops[0]) is not EndMirror:
@@ -78,6 +78,11 @@ async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str)
                 _log.warning("this mirror follows the new owner", owner=owner.cluster, at=owner.source, index=record.index)
                 return int(record.index)
     raise FsError(errno.EAGAIN, "the new owner stopped sending changes; try again")
+
+
+def _lacks(at: mirror.Mirror, record: MirrorRecord) -> bool:
+    """Whether a record is newer than the mirror's state. Those of an earlier source can have any index."""
+    return record.entry.index > at.index and record.entry.now_ns >= at.now_ns
 
 
 async def _propose(resources: ServerResources, ops: list[Any], advice: str = ANEW) -> None:

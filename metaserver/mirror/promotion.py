@@ -34,6 +34,8 @@ _log = get_logger(__name__)
 
 ASK_S: Final = 3.0
 TELL_S: Final = 2.0
+#: A mirror further behind than this does not start a planned promotion.
+LATE_MAX_S: Final = 10
 #: A mirror that is behind first fetches the missing records from here.
 _TURN_S: Final = 600.0
 #: The pause after the other cluster has refused to be fenced.
@@ -61,15 +63,21 @@ async def successor(resources: ServerResources) -> Any:
     return None
 
 
-async def fence(resources: ServerResources, owner: Any) -> Result:
-    """Make this cluster refuse writes permanently, because `owner` (a StandingReply) owns its data. Raises FsError,
-    ReplicationError."""
-    op = ops.Fence(owner.epoch, owner.cluster, owner.source, owner.index, owner.digest, owner.clients)
-    items = (ops.Item(0, 0, 0, op),)
-    now_ns = resources.time.steady_ns()
+async def log_alone(resources: ServerResources, op: ops.Op, now_ns: int, by: str = "") -> Result:
+    """Log and apply an entry with only this operation. Raises FsError, ReplicationError."""
+    items = (ops.Item(0, 0, 0, op, 0, by),)
     payload = log_format.encode_payload(now_ns, [(items[0], None, None)])
     result: Result = (await resources.replicator.propose(payload, Proposal(now_ns, items)))[0]
     require_success(result)
+    return result
+
+
+async def fence(resources: ServerResources, owner: Any) -> Result:
+    """Make this cluster refuse writes permanently, because `owner` (a StandingReply) owns its data. Raises FsError,
+    ReplicationError."""
+    succession.require_newer(resources.store, owner.epoch)  # mirrors would stop even at a fence that was refused
+    op = ops.Fence(owner.epoch, owner.cluster, owner.source, owner.index, owner.digest, owner.clients)
+    result = await log_alone(resources, op, resources.time.steady_ns())
     if result.count:
         _log.warning("another cluster has replaced this one, which accepts no writes", owner=owner.cluster, at=owner.source)
     return result

@@ -256,9 +256,19 @@ def mirror(stage: Stage) -> list[Path]:
     return [top]
 
 
-def start_mirror(stage: Stage, name: str) -> Cluster:
-    """Returns when it has everything."""
-    mirror = stage.held.enter_context(stage.cluster.mirror(f"{name}.server"))
+def switchover_and_back(stage: Stage) -> list[Path]:
+    """The other site stays a mirror. Not in EVENTS, because each switchover waits ten seconds for the mounts."""
+    name = f"site{next(_NUMBERS)}"
+    other = start_mirror(stage, name, "--store", f"file://{stage.cluster.home}/{name}.store")
+    for site in (other, stage.cluster):
+        stage.run("mirror", "switchover", site.address, "--yes")
+        stage.run("fsck", site.url)
+    return [stage.cluster.mount(name, url=other.url)]
+
+
+def start_mirror(stage: Stage, name: str, *options: object) -> Cluster:
+    """Returns when it has all metadata."""
+    mirror = stage.held.enter_context(stage.cluster.mirror(f"{name}.server", *options))
     mirror.server.start()
     index = stage.cluster.status()["index_applied"]
 

@@ -47,6 +47,7 @@ from tests.pairs.events import (
     rehearsal,
     restored_cluster,
     start_mirror,
+    switchover_and_back,
     sync_and_back,
 )
 from tests.pairs.features import (
@@ -314,6 +315,13 @@ def test_snapshots_outlast_failovers(home: Path) -> None:
         in_use = [(place, snapshots(place))]
         for _ in range(2):
             happen(replicated, failover, in_use)
+
+
+@pytest.mark.full
+def test_a_switchover_and_a_failback_while_everything_is_in_use(home: Path) -> None:
+    with Stage(home, takeover=True) as stage:
+        stage.start()
+        happen(stage, lambda stage: switchover_and_back(stage) + garbage_collection(stage) + rehearsal(stage), use_all(stage))
 
 
 @pytest.mark.full

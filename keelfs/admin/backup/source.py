@@ -73,13 +73,24 @@ def of_cluster(settings: admin_pb2.BackupSettings) -> Iterator[OpenedArchive]:
 
 @contextlib.contextmanager
 def in_store(url: str, cluster: str, key_file: Path | None) -> Iterator[OpenedArchive]:
-    """The only archive in a store, or that with the ID `cluster`. Raises ClientError, also for errors of the store later."""
+    """The only current archive in a store, or that with the ID `cluster`. Raises ClientError, also for later store errors."""
     with _opened(url) as store:
         found = archives_in(store)
+        cluster = cluster or _continued(store, found, key_file)
         if cluster not in found and (cluster or len(found) != 1):
             raise _undecided(url, store, found, cluster, key_file)
         name = cluster or next(iter(found))
         yield OpenedArchive(Archive(store, name, backup_setup.read_key(found[name], key_file)), url)
+
+
+def _continued(store: ObjectStore, keys: dict[str, str], key_file: Path | None) -> str:
+    """Among several archives with one recovery key, as after a failback, the only one that has not ended; otherwise empty."""
+    if len(keys) > 1 and len(key_names := set(keys.values())) == 1:
+        with contextlib.suppress(KeyUnusable):
+            key = backup_setup.read_key(key_names.pop(), key_file)
+            if len(current := [name for name in keys if not Archive(store, name, key).ending()]) == 1:
+                return current[0]
+    return ""
 
 
 def require_choice(url: str, key_file: Path | None) -> NoReturn:

@@ -16,7 +16,7 @@ from keelfs.admin.backup.source import Backup, OpenedArchive
 from keelfs.admin.backup.source import backups as backups_of
 from keelfs.admin.dump import volume_load
 from keelfs.admin.dump.volume_load import Loaded
-from keelfs.admin.stores import store_owner
+from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin.volume.formatting import find_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -110,7 +110,11 @@ def _store_with_data(source: OpenedArchive, backup: Backup, txn: ReadTxn, volume
     settings = VolumeSettings.parse(volume.settings_json)
     then = moved_store(source, txn, volume) or settings.store_url
     with suppress(ObjectStoreError), closing(open_store(then, create=False)) as store:
-        if any(store.list(f"{settings.objects(volume.name).prefix}/{sharing.FOLDER}/")):
+        prefix = settings.objects(volume.name).prefix
+        # After a switchover, that store is a mirror's. Only after a promotion does it keep data for these backups.
+        if present and mirror_store.is_of_mirror(store) and not sharing.is_borrowed(store, prefix, source.archive.id):
+            return present
+        if any(store.list(f"{prefix}/{sharing.FOLDER}/")):
             return then
     latest = [one.about.store for one in backups_of(source.archive, settings.uuid) if isinstance(one.entry, Latest)]
     return present or next(filter(None, latest), then)

@@ -1,1 +1,1 @@
-"""Creates mirrors, and finds what a failover has lost."""
+"""Creates mirrors, switches over to them, and finds what a failover has lost."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import time
+from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node import groups
 from keelfs.admin.stores import census, mirror_store
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
 
     Standings = Mapping[int, changelog_pb2.MirrorStatusReply | ClientError]
 
+_FIRST_COPY_S: Final = 30.0
+_POLL_S: Final = 0.2
+
 
 def standings(client: AdminClient) -> Standings:
     """The status of each group, or why it has none. Raises ClientError if the first group does not answer."""
@@ -31,6 +35,16 @@ def standings(client: AdminClient) -> Standings:
         except ClientError as error:
             found[group] = error
     return found
+
+
+def await_first_copy(client: AdminClient) -> None:
+    """Wait a while if a mirror that follows its source has not filled its store yet. That of a demoted source lacks little."""
+    until_s = time.monotonic() + _FIRST_COPY_S
+    while time.monotonic() < until_s and any(
+        not isinstance(status, ClientError) and status.store and not (status.data_index or status.trouble)
+        for status in standings(client).values()
+    ):
+        time.sleep(_POLL_S)
 
 
 def missing(found: Standings) -> Iterator[str]:

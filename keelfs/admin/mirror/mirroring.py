@@ -23,7 +23,7 @@ from typing import NamedTuple
 from keelfs.admin.node import group_directory, groups, local_plan, node_directory, node_grant, processes
 from keelfs.admin.node.image_download import download
 from keelfs.admin.node.node_settings import NodeSettings
-from keelfs.admin.stores import mirror_store
+from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin_client import AdminClient
 from keelfs.base import link_guard
 from keelfs.base.console import command, say
@@ -85,7 +85,7 @@ def create(
             _require_followable(client)
     volumes = tuple(sorted(source.volume(name).id for name in chosen))
     if own is not None:
-        mirror_store.take_ownership(own.url, f"{made.name} at {made.listen}", source.volumes(), adopt=own.adopt)
+        mirror_store.take_ownership(own.url, _title(made), source.volumes(), adopt=own.adopt)
     plan = _Plan(node_directory.begin_restore(data), own, volumes)
     with node_directory.explained(data):
         copy_guard.protect(data)  # somebody may copy the directory before its first start
@@ -96,6 +96,29 @@ def create(
         with groups.named(group, [group]):
             _create(client, place, group_directory.settings(made, group), connect, progress, plan)
     return _create(source, data, made, connect, progress, plan)
+
+
+def _title(made: NodeSettings) -> str:
+    """How a mirror is named in its own store."""
+    return f"{made.name} at {made.listen}"
+
+
+def kept_store(owner: AdminClient, made: NodeSettings, url: str) -> OwnStore | None:
+    """Make the store of a replaced source its own store as a mirror of `owner`. If that fails, warn and return None."""
+    volumes = owner.volumes()
+    if not url or any(url in store_owner.store_urls(volume) for volume in volumes):
+        why = f"the new owner uses {url}" if url else "it had no store"
+    else:
+        try:
+            mirror_store.take_ownership(url, _title(made), volumes, adopt=True)
+        except ClientError as error:
+            why = str(error)
+        else:
+            say(f"the mirror keeps its copy of the data in {url}")
+            return OwnStore(url)
+    set_store = command("mirror", "store", "STORE", made.listen)
+    say(f"warning: this site gets no copy of the data: {why}. Give it a store with: {set_store}")
+    return None
 
 
 def _require_one_group(chosen: Collection[str]) -> None:

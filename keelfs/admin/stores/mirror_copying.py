@@ -16,6 +16,8 @@ Rules
    have seen it until then. After an error, it stays.
  - When the store is full, its garbage goes sooner, and so does what the source has queued for deletion: the source keeps that
    until this mirror has caught up. Then a new scan begins, because the slices that did not fit may have been removed too.
+ - A former owner keeps the stores that its volumes had, and may share them with other clusters. Nothing is removed below a
+   prefix that has an ownership record.
  - Each Raft group copies the data of its own volumes, to the same store. Only the first removes garbage, and asks all groups
    what they need: volumes move, and a later volume in another group may use the same prefix.
 
@@ -45,7 +47,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.core.cluster import chosen, positions
+from keelfs.core.cluster import chosen, mirror, positions
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.chosen import Coverage
 from keelfs.objects import garbage, ownership, policies, sharing
@@ -260,7 +262,9 @@ class MirrorCopier:
 
     def _check_policies(self) -> str:
         """The first policy of the mirror's bucket that would destroy objects; empty if none is known."""
-        found = policies.check(self._store, prefixes=_sources(self._copied())) if self._store else []
+        found = (
+            one for url, sources in self._own_stores(self._copied()).items() for one in policies.check(url, prefixes=sources)
+        )
         return next((one.text for one in found if one.is_fatal), "")
 
     def _share(self, place: StorePair, prefix: str) -> None:
@@ -283,13 +287,21 @@ class MirrorCopier:
     def _learn_places(self) -> None:
         places: dict[int, StorePair | None] = {0: None}  # files that were not chosen
         self._places = places | {volume.id: self._place_of(volume) for volume in self._client.own_volumes()}
-        if self._store:
-            self._insist(lambda: mirror_store.note_prefixes(self._open(self._store), self._group, _sources(self._copied())))
+        self._insist(self._note_prefixes)
+
+    def _note_prefixes(self) -> None:
+        for url, sources in self._own_stores(self._copied()).items():
+            mirror_store.note_prefixes(self._open(url), self._group, sources)
+
+    def _own_stores(self, places: list[StorePair]) -> dict[str, dict[str, str]]:
+        """The mirror's own stores, each with the `_sources` of its volumes. Empty if this is not a mirror."""
+        urls = {self._store, *(place.target for place in places)} if self._store else ()
+        return {url: _sources(place for place in places if place.target == url) for url in urls}
 
     def _place_of(self, volume: admin_pb2.Volume) -> StorePair | None:
         settings = VolumeSettings.parse(volume.settings_json)
         if self._store:
-            source, target = settings.store_url, self._store
+            source, target = settings.store_url, mirror.store_at(self._store, volume.settings_json)
             self._previous[source] = settings.previous_store
         else:
             source = settings.previous_store if self._before is None else self._before.get(volume.name, "")
@@ -502,8 +514,9 @@ class MirrorCopier:
     def remove_garbage(self, *, is_full: bool = False) -> int:
         """Remove the objects that no Raft group needs, now or at an earlier call, and return their number. Their names are kept
         in a temporary file meanwhile. Raises ClientError, ObjectStoreError, OSError."""
-        own = self._open(self._store)
-        noted = mirror_store.prefixes(own)  # first, so that the volumes below include all that have these prefixes
+        known = filter(None, map(self._place_of, census.take(self._client.each_group()).volumes))
+        # First, so that the volumes below include all that have these prefixes.
+        noted = {url: mirror_store.prefixes(self._open(url)) for url in self._own_stores(list(known))}
         first, volumes = _needed_by_all(self._client)
         latest = _Use(first, self._clock())
         earlier = self._earlier = self._earlier or latest
@@ -511,24 +524,35 @@ class MirrorCopier:
             return 0
         before_s = time.time() - (0 if is_full else age_s + YOUNG_S)
         places = list(filter(None, map(self._place_of, volumes)))
-        destroyed = {prefix: noted[prefix] for prefix in noted.keys() - _sources(places).keys()}
+        in_use, removed = _sources(places), 0
+        for url, prefixes in noted.items():
+            destroyed = {prefix: source for prefix, source in prefixes.items() if prefix not in in_use}
+            sources = {place.objects.prefix: place.source for place in places if place.target == url} | destroyed
+            removed += self._clean(self._open(url), sources, earlier.needed, before_s, self._group if is_full else None)
+        self._earlier = latest
+        if removed:
+            _log.info("garbage was removed from the mirror's store", objects=removed)
+        return removed
+
+    def _clean(
+        self, own: ObjectStore, sources: Mapping[str, str], earlier: garbage.Needed, before_s: float, full_at: int | None
+    ) -> int:
+        """Remove the garbage below the prefixes of `sources` from one store, and return the number of objects."""
         removed = 0
         with tempfile.TemporaryFile("w+") as file:
             leaked = LeakedFile(file)
-            for prefix, source in ({place.objects.prefix: place.source for place in places} | destroyed).items():
+            for prefix, source in sources.items():
+                if ownership.read(own, prefix) is not None:
+                    continue
                 try:
                     _copy_notes(self._open(source), own, prefix)  # they may say that another volume needs the objects
                 except ObjectStoreError as error:  # the store of a destroyed volume may be gone for good
                     _log.warning("garbage stays in the mirror's store: the source's fails", prefix=prefix, why=str(error))
                 else:
-                    garbage.added_up(garbage.survey(own, prefix, earlier.needed, before_s, garbage.Keys()), leaked)
-            full_at = self._group if is_full else None
+                    garbage.added_up(garbage.survey(own, prefix, earlier, before_s, garbage.Keys()), leaked)
             again = cache(lambda: _needed_by_all(self._client, full_at=full_at)[0])  # after all listings
             for prefix, due in groupby(leaked, lambda info: info.key.partition("/")[0]):
                 removed += max((gone.objects for gone in garbage.remove(own, prefix, due, again)), default=0)
-        self._earlier = latest
-        if removed:
-            _log.info("garbage was removed from the mirror's store", objects=removed)
         return removed
 
 

@@ -53,7 +53,12 @@ def take_ownership(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *
         for archive in sorted(store_owner.vacate(store, volumes)) if adopt else ():
             delete = command("backup", "delete", "STORE", "--cluster", archive)
             say(f"{url} keeps the data that the backups of its former owner need, until you delete them with: {delete}")
-        store.put(NOTE, (json.dumps({"mirror": mirror}).encode(),))
+        mark(store, mirror)
+
+
+def mark(store: ObjectStore, mirror: str) -> None:
+    """Write the note that makes the store this mirror's own. Raises ObjectStoreError."""
+    store.put(NOTE, (json.dumps({"mirror": mirror}).encode(),))
 
 
 def _require_other(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> None:
@@ -89,9 +94,13 @@ def choose(client: AdminClient, only: Iterable[str]) -> tuple[str, ...]:
 def require_none(store: ObjectStore) -> None:
     """Check that the store is not a mirror's own: the mirror would remove all objects that its source does not refer to. After
     a promotion, volumes may use it. Raises ClientError, ObjectStoreError."""
-    whose = _owner(store)
-    if whose is not None and not any(ownership.read(store, prefix) for prefix in prefixes(store)):
-        raise ClientError(f"{store.url} is the store of a mirror ({whose}). Choose another bucket, prefix or directory")
+    if is_of_mirror(store):
+        raise ClientError(f"{store.url} is the store of a mirror ({_owner(store)}). Choose another bucket, prefix or directory")
+
+
+def is_of_mirror(store: ObjectStore) -> bool:
+    """Whether the store is that of a mirror that has not been promoted. Raises ObjectStoreError."""
+    return _owner(store) is not None and not any(ownership.read(store, prefix) for prefix in prefixes(store))
 
 
 def prefixes(store: ObjectStore) -> dict[str, str]:

@@ -159,7 +159,7 @@ def _finish(
 
         say(f"volume {name} now writes to {url}" + (f"; copying its data from {old}" if found is Sameness.OTHER else ""))
         _in_group(client, name, complete)
-        _in_group(client, name, partial(_wait_for_mounts, name=name))
+        _in_group(client, name, partial(wait_for_mounts, name=name))
         time.sleep(settle_s)
         since = VolumeSettings.parse(client.volume(name).settings_json).store_since
         client.set_volume(name, json.dumps({"slices_min": since}))
@@ -296,7 +296,7 @@ def _copy(client: AdminClient, name: str, old: str) -> None:
         )
 
 
-def _wait_for_mounts(client: AdminClient, name: str) -> None:
+def wait_for_mounts(client: AdminClient, name: str) -> None:
     """Wait until every mount has reconnected, and has uploaded what was waiting for a store. They were disconnected when the
     store changed, and read the settings again."""
     until_s = time.monotonic() + _FOLLOW_S

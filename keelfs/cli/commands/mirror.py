@@ -1,4 +1,4 @@
-"""`keelfs mirror`: creates mirrors of a cluster, shows and promotes them, and copies data to their own stores."""
+"""`keelfs mirror`: creates and shows mirrors of a cluster, makes them the owner, and copies data to their own stores."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, fie
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
-from keelfs.base.quantity import parse_large_size
+from keelfs.base.quantity import parse_duration, parse_large_size
 from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
 from keelfs.cli.commands import watch
@@ -117,6 +117,8 @@ def describe(reply: changelog_pb2.MirrorStatusReply) -> dict[str, Any]:
 
 def _owner_fields(reply: changelog_pb2.MirrorStatusReply) -> list[tuple[str, object]]:
     """The status of a cluster that is not a mirror."""
+    if reply.hands_over:
+        return [("state", f"paused: {reply.trouble}")]
     if reply.replaced_by:
         return [
             ("state", "replaced; accepts no writes"),
@@ -126,6 +128,7 @@ def _owner_fields(reply: changelog_pb2.MirrorStatusReply) -> list[tuple[str, obj
     fields: list[tuple[str, object]] = [("mirrors", "nothing; this cluster owns its data")]
     if reply.replaces:
         told = "accepts no writes" if reply.fenced else f"has not been notified yet: {reply.trouble}"
+        told = "has handed its data over" if reply.former_store else told
         fields += [("epoch", reply.epoch), ("replaces", f"{reply.replaces}, which {told}")]
     return fields
 
@@ -161,7 +164,7 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
         for group, one in replies.items():
             if one is found[group]:
                 _show_status(one, [("Raft group", group)] if len(found) > 1 else [])
-    if gaps := list(mirrored_groups.gaps(found)):
+    if gaps := [*mirrored_groups.gaps(found), *sorted({reply.unfinished for reply in replies.values()} - {""})]:
         raise ClientError("\n".join(gaps), exit_code=ExitCode.PARTIAL)
 
 
@@ -308,6 +311,35 @@ def forget(
         say(f"deleted data is no longer kept for mirror {', '.join(mirrored_groups.forget(client, mirror))}")
 
 
+def switchover(
+    server: ServerArgument = "",
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    wait: Annotated[str, typer.Option(help="How long each step waits for the clusters.")] = "1m",
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Make a mirror the owner, and its source a mirror. Nothing is lost, and each site keeps its own copy of the data."""
+    from keelfs.admin.mirror.switchover import Switchover, other_site
+
+    configure_logs("warning", settings().log_format)
+    with asked(server, admin_at) as new, closing(new.elsewhere((source := other_site(new)).split(","))) as old:
+        steps = Switchover(old, new, parse_duration(wait))
+        if steps.check() and not yes:
+            confirm(f"The source {source} becomes a mirror, and its mounts need access to the stores of both sites. Switch?")
+        try:
+            copied = steps.run()
+        except ClientError as error:
+            raise ClientError(
+                f"{error}\nThe switchover is unfinished; repeat the command", exit_code=ExitCode.PARTIAL
+            ) from error
+        epoch = new.mirror_status().epoch
+    if as_json:
+        emit_json({"epoch": epoch, "mirror": source, "mirror_store": steps.old_store, "blocks_copied": copied.blocks})
+    else:
+        say(f"the cluster owns its data now (epoch {epoch}); {source} is its mirror, with the store {steps.old_store}")
+        say("mounts there keep working, but see the changes of other mounts with a delay")
+
+
 def promote(
     server: ServerArgument = "",
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
@@ -321,6 +353,8 @@ def promote(
     from keelfs.admin.mirror import mirrored_groups
 
     with asked(server, admin_at) as client:
+        if not force:
+            mirrored_groups.await_first_copy(client)
         found = mirrored_groups.standings(client)
         answers = {group: one for group, one in found.items() if not isinstance(one, ClientError)}
         reply = max(answers.values(), key=lambda one: (one.mirrors, bool(one.trouble), one.source_index - one.index))
@@ -449,16 +483,18 @@ def demote(
     *,
     access: Group[NodeAccess],
 ) -> None:
-    """Turn a replaced source into a mirror of the new owner. Its server must run; the command stops it."""
+    """Turn a replaced source into a mirror of the new owner, and keep its store. Its server must run; the command stops it."""
     from keelfs.admin.mirror import lost_changes, mirroring
+    from keelfs.admin.mirror.switchover import site_store
 
     made = settings_of(data, at, access)
     with asked_as(made, "", made.told_admin) as client:
         standing = lost_changes.require_replaced(client)
-        owner = standing.replaced_by
+        owner, store = standing.replaced_by, site_store(client)
         file = data.with_name(f"{data.absolute().name}.lost-{standing.replaced_at}.jsonl")
         _tell_lost(client, file)
     say(f"they are listed in {file}")
     with asked_as(made, "", owner) as client:
-        renewed = mirroring.renew(client, data, made, partial(asked_as, made, ""), byte_progress)
+        own = mirroring.kept_store(client, made, store)
+        renewed = mirroring.renew(client, data, made, partial(asked_as, made, ""), byte_progress, own)
     _say_renewed(data, made, renewed)

@@ -18,6 +18,9 @@ Rules
  - Without the key, the state is not a mirror. `EndMirror` removes the key, and from then on the cluster accepts its own writes.
  - A mirror stops before the record that fences its source (succession.py). `TurnMirror` lets it continue after the promotion of
    the cluster that was promoted, if it has exactly what that cluster had then: both states are equal after it.
+ - In a switchover, the fence gives the source this key too, with its own id and index 0. It then turns like any other mirror.
+ - A site's volumes may be in several stores, but the key names only one. The setting `site_stores` of each other volume maps
+   that store to its own at the site, so its objects stay where they are.
 """
 
 from __future__ import annotations
@@ -173,7 +176,17 @@ def settings_for_mount(txn: ReadTxn, volume: Volume) -> str:
     at = find(txn)
     if at is None or at.store is None or not at.store.has(volume.name):
         return volume.settings_json
-    return _changed(volume.settings_json, near_store=at.store.url)
+    return _changed(volume.settings_json, near_store=store_at(at.store.url, volume.settings_json))
+
+
+def store_at(site_store: str, settings_json: str) -> str:
+    """The store that has a volume's objects at the site whose own store is `site_store`."""
+    return str(json.loads(settings_json or "{}").get("site_stores", {}).get(site_store, site_store))
+
+
+def reads_from(site_store: str, settings_json: str) -> bool:
+    """Whether a volume may still have data that is only at the site whose own store is `site_store`."""
+    return bool(json.loads(settings_json or "{}").get("far_store") == store_at(site_store, settings_json))
 
 
 def _changed(settings_json: str, **changes: object) -> str:
@@ -285,16 +298,32 @@ def relocate(txn: WriteTxn, _: Context, op: MirrorSource) -> Result:
     return Result(count=1)
 
 
+def fence_source(txn: WriteTxn, ctx: Context, op: Fence) -> Result:
+    """Fence this cluster, as succession.replace does. In a switchover, also make it a mirror that waits for its successor."""
+    result = succession.replace(txn, ctx, op)
+    if op.store and result.count:
+        txn.put(keys.MIRROR, encode(Mirror(0, bytes(DIGEST_BYTES), ctx.entry_ns, op.own, op.source, site=op.site)))
+    return result
+
+
+def ends_pause(entry: Entry) -> bool:
+    """Whether a cluster that a switchover has paused applies this entry."""
+    return len(entry.items) == 1 and type(entry.items[0].op) in (TurnMirror, EndMirror)
+
+
 def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
     """Replace the source. count 1: this was a mirror; `first`: the new epoch. Raises FsError (ESTALE) if the mirror has
     other records than the caller has seen.
 
     New numbers start beyond all that the source can have assigned since, because clients of the source may still run and write
     objects, which must not collide with this cluster's. A replaced cluster takes ownership back in the same way, even if its
-    successor never completed the promotion. Its new numbers are beyond the successor's too."""
+    successor never completed the promotion. Its new numbers are beyond the successor's too. A switchover skips no numbers,
+    because the source has assigned none since."""
     at, fence = find(txn), succession.fence(txn)
+    if fence is not None and (at is None or fence.former_store):
+        return _take_back(txn, ctx, fence, op)
     if at is None:
-        return _take_back(txn, ctx, fence, op) if fence is not None else Result()
+        return Result()
     if op.index and (op.index, op.digest) != (at.index, at.digest):
         raise FsError(errno.ESTALE, f"the mirror is at source index {at.index}, not {op.index}; try again")
     epoch, index = succession.epoch(txn) + 1, succession.log_index(txn, ctx)
@@ -303,20 +332,33 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
         epoch, at.cluster, op.source or at.source, at.index, at.digest.hex(), index, own=op.cluster, ahead=ahead
     )
     if op.store:
-        turn = replace(turn, store=op.store, backups=_place_of_backups(txn, unless_in=op.store))
+        store = _store_for_backups(txn, op)
+        turn = replace(turn, store=store, backups=_place_of_backups(txn, unless_in=store), former_store=op.former_store)
     txn.delete(keys.MIRROR)
     txn.put(keys.EPOCH, succession.encode(turn))
     if txn.get(keys.mirrored_by(op.cluster)) is not None:
         txn.delete(keys.mirrored_by(op.cluster))
-    forks.raise_counters(txn, forks.APART + op.spread)
+    if op.former_store:  # deleted data is kept for the former owner even before its first report
+        position = positions.MirrorPosition(at.cluster, turn.source, index, ctx.entry_ns, ctx.entry_ns)
+        txn.put(keys.mirrored_by(at.cluster), positions.encode(position))
+    else:
+        forks.raise_counters(txn, forks.APART + op.spread)
     forks.abort_moves(txn, ctx)
     if op.store:  # from the operation, not from the mirror's key, which differs between mirrors
         _move_in(txn, op)
     return Result(first=epoch, count=1)
 
 
+def _store_for_backups(txn: ReadTxn, op: EndMirror) -> str:
+    """The mirror's own store; in a failback, the store that had this cluster's backups before."""
+    last = succession.switchover(txn)
+    if op.former_store and last is not None and last.cluster == op.cluster and last.backups:
+        return last.backups.partition(" ")[2]
+    return op.store
+
+
 def backups_belong_in(txn: ReadTxn) -> str:
-    """The own store of a promoted mirror, as long as its backups go where its source had them; otherwise empty. That place may
+    """The store for a promoted mirror's backups, as long as they go where its source had them; otherwise empty. That place may
     be lost with the source's site, and only a command can move them."""
     try:
         turn = succession.predecessor(txn)
@@ -336,6 +378,8 @@ def _take_back(txn: WriteTxn, ctx: Context, fence: succession.Handover, op: EndM
     index, ahead = succession.log_index(txn, ctx), succession.versions_ahead(txn) + 3 * succession.VERSIONS_APART
     turn = succession.Handover(fence.epoch + 1, fence.cluster, fence.source, 0, "", index, own=op.cluster, ahead=ahead)
     txn.delete(keys.FENCE)
+    if fence.former_store:
+        txn.delete(keys.MIRROR)
     txn.put(keys.EPOCH, succession.encode(turn))
     forks.raise_counters(txn, 3 * forks.APART + op.spread)
     return Result(first=fence.epoch + 1, count=1)
@@ -349,6 +393,15 @@ def turn(txn: WriteTxn, op: TurnMirror, apply: Callable[[WriteTxn, Entry], list[
     if at is None or promotion is None or not isinstance(promotion.op, EndMirror):
         raise FsError(errno.EINVAL, "this cluster is not a mirror, or the other one was not promoted")
     had = promotion.op
+    if (pause := succession.pause(txn)) is not None:
+        if not had.former_store:  # promoted by hand, perhaps without the last records: this is an ordinary replaced source
+            txn.delete(keys.MIRROR)
+            txn.put(keys.FENCE, succession.encode(replace(pause, index=had.index, digest=had.digest.hex(), former_store="")))
+            return Result()
+        own_store = MirrorStoreRecord(pause.former_store, had.index, at.now_ns, whole=True)
+        at = at._replace(index=had.index, digest=had.digest, store=own_store)
+        txn.delete(keys.FENCE)
+        txn.put(keys.MIRROR, encode(at))
     if (had.index, had.digest) != (at.index, at.digest):
         raise FsError(
             errno.ESTALE,
@@ -379,13 +432,16 @@ def _move_in(txn: WriteTxn, op: EndMirror) -> None:
     for key, value in list(txn.scan(keys.VOLUME)):
         volume = codec.decode_volume(keys.short_at(key, 1), value)
         old = json.loads(volume.settings_json or "{}")
-        before = old.get("store", "")
+        before, store = old.get("store", ""), store_at(op.store, volume.settings_json)
         part = chosen.of_volume(op.only, volume.name)
-        if before != op.store and part is not Coverage.NONE and (before or not volume.away):
+        if before != store and part is not Coverage.NONE and (before or not volume.away):
             # A volume that is between two Raft groups is served later with this record. Neither group has copied its last data.
             is_whole = op.whole and part is Coverage.ALL and not volume.away
             moving = {"far_store": before, "store_since": numbers.counter(txn, keys.NEXT_SLICE)}
-            settings = _changed(
-                volume.settings_json, store=op.store, **(slice_classes.leaving_store(old) if is_whole else moving)
-            )
+            changes: dict[str, object] = {**(slice_classes.leaving_store(old) if is_whole else moving)}
+            if is_whole and old.get("far_store"):
+                changes["far_store"] = ""
+            if op.former_store and before != store_at(op.former_store, volume.settings_json):
+                changes["site_stores"] = old.get("site_stores", {}) | {op.former_store: before}
+            settings = _changed(volume.settings_json, store=store, **changes)
             txn.put(key, codec.encode_volume(volume._replace(settings_json=settings)))

@@ -7,6 +7,8 @@ Rules
  - Each promotion increases the epoch by one. A fence has a higher epoch than the cluster that it fences.
  - A fenced cluster changes no files, whichever client asks and whichever node leads: `apply` refuses it (machine.py). Work that
    only finishes earlier operations (sessions, orphans, removed trees) continues.
+ - The fence of a switchover *pauses* the cluster: nothing at all changes, not even the time. So its state stays the one that
+   its successor starts from, and it can become a mirror without a new copy (mirror.py).
  - The first cluster that fences is the successor. Any other is refused, because two clusters cannot own the same data.
  - The entry of a fence holds nothing else, so every acknowledged change is either before it or after it. Mirrors stop before
    it.
@@ -53,8 +55,9 @@ class Handover:
     clients: str = ""  # addresses where the other cluster serves clients, separated by commas; only for a successor
     own: str = ""  # who was promoted, in its own words: a copy of it that is restored elsewhere is another cluster
     ahead: int = 0  # only for an epoch: see `versions_ahead`
-    store: str = ""  # only for an epoch: the own store of the mirror that was promoted
+    store: str = ""  # only for an epoch: where the backups of a promoted mirror with its own store belong
     backups: str = ""  # with `store`: the archive and the store of the backups at that time
+    former_store: str = ""  # only in a switchover: the store that the former owner keeps as a mirror
 
 
 def encode(turn: Handover) -> bytes:
@@ -85,6 +88,18 @@ def fence(txn: ReadTxn) -> Handover | None:
     """The cluster that has replaced this one. None: this cluster owns its data."""
     value = txn.get(keys.FENCE)
     return None if value is None else decode(value)
+
+
+def pause(txn: ReadTxn) -> Handover | None:
+    """The fence with which a switchover has paused this cluster, or None."""
+    turn = fence(txn)
+    return turn if turn is not None and turn.former_store else None
+
+
+def switchover(txn: ReadTxn) -> Handover | None:
+    """The last promotion, if it was a switchover."""
+    turn = predecessor(txn)
+    return turn if turn is not None and turn.former_store else None
 
 
 def epoch(txn: ReadTxn) -> int:
@@ -118,6 +133,12 @@ def text(turn: Handover) -> str:
     return f"{REPLACED}: cluster {turn.cluster} at {where} owns the data (epoch {turn.epoch})"
 
 
+def require_newer(txn: ReadTxn, claimed: int) -> None:
+    """Raise FsError (EINVAL) unless the epoch that another cluster claims is above this one's."""
+    if claimed <= epoch(txn):
+        raise FsError(errno.EINVAL, f"epoch {claimed} is over: this cluster owns its data since epoch {epoch(txn)}")
+
+
 def replace(txn: WriteTxn, ctx: Context, op: entry.Fence) -> Result:
     """Fence this cluster. `first`: the entry of the fence; count 1: the fence is new. Raises FsError: EEXIST if another cluster
     was first, EINVAL if the epoch is not above this cluster's."""
@@ -129,8 +150,8 @@ def replace(txn: WriteTxn, ctx: Context, op: entry.Fence) -> Result:
         if before.cluster == op.cluster:
             return Result(first=before.at)
         raise FsError(errno.EEXIST, f"cluster {before.cluster} at {before.source} was promoted before (epoch {before.epoch})")
-    if op.epoch <= epoch(txn):
-        raise FsError(errno.EINVAL, f"epoch {op.epoch} is over: this cluster owns its data since epoch {epoch(txn)}")
+    require_newer(txn, op.epoch)
     at = log_index(txn, ctx)
-    txn.put(keys.FENCE, encode(Handover(op.epoch, op.cluster, op.source, op.index, op.digest.hex(), at, op.clients)))
+    turn = Handover(op.epoch, op.cluster, op.source, op.index, op.digest.hex(), at, op.clients, former_store=op.store)
+    txn.put(keys.FENCE, encode(turn))
     return Result(first=at, count=1)

@@ -60,8 +60,8 @@ class ListedBackups:
 
     def close(self) -> None:
         with self._lock:
-            for one in self._latest.values():
-                one.replay.store.close()
+            while self._latest:
+                self._latest.popitem()[1].replay.store.close()
             self._stack.close()
 
     def check(self) -> None:

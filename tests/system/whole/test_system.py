@@ -12,16 +12,14 @@ from tests.kit.budget import Budget
 from tests.system.whole import defects, plan
 from tests.system.whole.run import Failure, Run, for_seconds
 from tests.system.whole.step import Step
-from tests.system.whole.verbs import backups, checks, classes, commands, files, policies, rotation, upkeep
+from tests.system.whole.verbs import backups, checks, classes, commands, files, policies, rotation, sites, upkeep
 from tests.system.whole.verbs.checks import AT_THE_END
 from tests.system.whole.world import MOUNTS
 
 
 def test_each_verb_once(home: Path) -> None:
-    run, verbs = (
-        Run(home, seed=1, watches_backups=False),
-        [verb for verb in plan.verbs_of(1) if verb.act not in AT_THE_END + backups.SLOW + policies.SLOW + rotation.SLOW],
-    )
+    left_out = AT_THE_END + backups.SLOW + policies.SLOW + rotation.SLOW + sites.SLOW
+    run, verbs = Run(home, seed=1, watches_backups=False), [verb for verb in plan.verbs_of(1) if verb.act not in left_out]
     run.play(plan.each_once(verbs, 1, run.used))
     assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"
     assert run.count("expired by")
@@ -45,6 +43,13 @@ def test_each_slow_verb_of_policies_once(home: Path) -> None:
     run.play(in_order(policies.save_checkpoints, *policies.SLOW, backups.restore_earlier_state, policies.expire))
     assert [act.__name__ for act in policies.SLOW if not run.used[act.__name__]] == []
     assert run.count("compared in")
+
+
+@pytest.mark.full
+def test_either_site_alone_has_everything_after_switchovers(home: Path) -> None:
+    acts = upkeep.move_volume, *sites.SLOW, upkeep.collect_garbage, backups.back_up, backups.restore_backup, policies.expire
+    (run := Run(home, seed=3)).play(in_order(*acts))
+    assert run.used[sites.switch_over_and_back.__name__]
 
 
 @pytest.mark.full

@@ -1,4 +1,4 @@
-"""The real system: three nodes with two Raft groups, two volumes, a mirror, and the mounts."""
+"""The real system: three nodes with two Raft groups, two volumes, a mirror with its own store, and the mounts."""
 
 from __future__ import annotations
 
@@ -89,6 +89,12 @@ class World:
             contextlib.closing(ListedBackups(self.home / "objects", self._bucket, self.home / "replays", self.model))
         )
 
+    def forget_backups(self) -> None:
+        """The cluster leaves its archive, so `listed` has to open the next one."""
+        self.model.backups.clear()
+        if (listed := self.__dict__.pop("listed", None)) is not None:
+            listed.close()
+
     def start(self) -> None:
         if self.key_file:
             keelfs("volume", "key", "create", self.key_file)
@@ -117,7 +123,8 @@ class World:
         mirror, plan = self.mirror, self.mirror.plan
         [node] = plan.nodes
         options = ("--data", plan.data(node), "--name", node.name, "--listen", node.listen, "--certs", plan.certs)
-        self.cluster.keelfs("mirror", "create", "--source", self.cluster.address, *options)
+        shutil.rmtree(mirror.home / "objects", ignore_errors=True)
+        self.cluster.keelfs("mirror", "create", "--source", self.cluster.address, "--store", mirror.store, *options)
         mirror.server.start()
 
     def __enter__(self) -> Self:

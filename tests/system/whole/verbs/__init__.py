@@ -10,6 +10,6 @@
   mounts, and so stops all threads while a mount is paused.
 """
 
-from tests.system.whole.verbs import backups, checks, classes, commands, faults, files, policies, rotation, upkeep
+from tests.system.whole.verbs import backups, checks, classes, commands, faults, files, policies, rotation, sites, upkeep
 
-__all__ = ["backups", "checks", "classes", "commands", "faults", "files", "policies", "rotation", "upkeep"]
+__all__ = ["backups", "checks", "classes", "commands", "faults", "files", "policies", "rotation", "sites", "upkeep"]

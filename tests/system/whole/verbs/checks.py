@@ -42,7 +42,7 @@ def compare_warm_mounts(step: Step) -> None:
     for file in step.model.open_files:
         compare_open_file(step.world, file)
     for mount in MOUNTS:
-        _compare_everything(step, step.world.home / mount)
+        compare_everything(step, step.world.home / mount)
         step.world.submounts[mount].check()
     assert not (complaints := step.world.complaints()), complaints[:5]
 
@@ -51,7 +51,7 @@ def compare_warm_mounts(step: Step) -> None:
 def compare_fresh_mount(step: Step) -> None:
     step.tell("from an empty cache")
     with step.world.fresh_mount() as top:
-        _compare_everything(step, top)
+        compare_everything(step, top)
 
 
 @verb(Kind.ALONE, weight=0.7)
@@ -63,7 +63,7 @@ def compare_mirror(step: Step) -> None:
 
     def is_equal() -> bool:
         try:
-            _compare_everything(step, step.world.home / FAR)
+            compare_everything(step, step.world.home / FAR)
         except (AssertionError, OSError) as error:
             errors.append(error)
             return False
@@ -94,7 +94,7 @@ def final_check(step: Step) -> None:
     assert not (complaints := step.world.complaints()), complaints[:5]
 
 
-def _compare_everything(step: Step, top: Path) -> None:
+def compare_everything(step: Step, top: Path) -> None:
     for place in VOLUMES.values():
         step.compare(place, top)
     for directory in (*VOLUMES.values(), *AREAS):

@@ -48,6 +48,7 @@ class Mirror:
         self.reports: list[Any] = []
         self.store = self.own.url
         self.only: list[str] = []
+        self.site_stores: dict[str, str] = {}
 
     def write(self, number: int, size: int, *, damaged: bool = False) -> None:
         for index in range(-(-size // BLOCK)):
@@ -61,7 +62,7 @@ class Mirror:
         self.index += 1
 
     def own_volumes(self) -> list[Any]:
-        settings = {"store": self.source.url, "block_bytes": BLOCK, "uuid": "u"}
+        settings = {"store": self.source.url, "block_bytes": BLOCK, "uuid": "u", "site_stores": self.site_stores}
         place = {"id": self.id, "name": self.name, "group": self.group, "moves": self.moves}
         return [admin_pb2.Volume(settings_json=json.dumps(settings), **place)] if self.name else []  # type: ignore[arg-type]
 
@@ -354,6 +355,28 @@ def test_nothing_is_removed_when_the_source_cannot_be_asked(mirror: Mirror, tmp_
     (tmp_path / "source").rename(tmp_path / "gone")
     assert worker.remove_garbage() == 0
     assert len(list(mirror.own.list("v/"))) == 1
+
+
+@pytest.mark.usefixtures("at_once")
+def test_a_former_owner_removes_nothing_that_another_cluster_owns_in_its_store(mirror: Mirror) -> None:
+    mirror.write(1, 10)
+    check_hourly(mirror)
+    ownership.write(mirror.own, "v", ownership.Owner("lender", "u"))
+    mirror.name, mirror.used = "", {}  # the volume that had borrowed these objects is destroyed
+    check_hourly(mirror)
+    assert mirror.kept() == [1]
+
+
+@pytest.mark.usefixtures("at_once")
+def test_a_volume_with_another_store_at_this_site_is_copied_and_cleaned_there(mirror: Mirror, tmp_path: Path) -> None:
+    mirror.store = LocalDir(tmp_path / "main").url
+    mirror.site_stores = {mirror.store: mirror.own.url}
+    mirror.write(1, 10)
+    mirror.write(2, 10)
+    check_hourly(mirror)
+    del mirror.used[1]
+    check_hourly(mirror)
+    assert mirror.kept() == [2]
 
 
 @pytest.mark.usefixtures("at_once")

@@ -121,7 +121,7 @@ def test_a_move_waits_for_uploads_that_have_waited_for_the_store() -> None:
     backlog = activity_pb2.Mount(dirty_bytes=1, longest_store_wait_ms=3_600_000)
     client = mock.MagicMock()
     client.mounts.side_effect = [activity_pb2.MountsReply(mounts=[one]) for one in (backlog, activity_pb2.Mount(dirty_bytes=1))]
-    moving._wait_for_mounts(client, "vol")  # noqa: SLF001
+    moving.wait_for_mounts(client, "vol")
     assert client.mounts.call_count == 2
 
 

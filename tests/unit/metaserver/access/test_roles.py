@@ -96,6 +96,7 @@ EXPECTED = {
     "Changelog.Stat": ("operator mirror reader mount", {}),
     "Mirror.Status": ("operator mirror reader", {}),
     "Mirror.Promote": ("", {"force": True}),
+    "Mirror.HandOver": ("", {}),
     "Mirror.SetStore": ("", {}),
     "Mirror.Arrived": ("", {}),
     "Mirror.Copied": ("", {}),

@@ -1,0 +1,226 @@
+"""The command's part of a switchover, in which a source and one of its mirrors swap their roles.
+
+    1. Check all Raft groups and all stores, before anything changes.
+    2. Let the source hand over each group (metaserver/mirror/switchover.py). The volumes then write to the new owner's store,
+       and read from the former one what it lacks.
+    3. Move the ownership records and the backups.
+    4. Copy what is only in the former owner's stores, as at the end of a move to another store (stores/moving.py).
+    5. Wait until the former owner has everything too.
+
+No progress is recorded: each step finds out from the clusters what is left to do.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import Final
+
+from keelfs.admin.mirror import mirrored_groups
+from keelfs.admin.node import groups
+from keelfs.admin.stores import backup_setup, census, mirror_store, moving, store_owner
+from keelfs.admin.stores.mirror_copying import Copied, MirrorCopier
+from keelfs.admin_client import AdminClient
+from keelfs.base.console import say
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.rate import Pace
+from keelfs.core.cluster import mirror
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.objects import ownership
+from keelfs.objects.object_store import ObjectStore, store_errors
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2, changelog_pb2
+
+_POLL_S: Final = 0.2
+
+
+def other_site(client: AdminClient) -> str:
+    """The admin addresses of the cluster that hands its data over to this one, or has done so. Raises ClientError."""
+    status = client.mirror_status()
+    if status.hands_over:
+        raise ClientError(status.unfinished)
+    if not status.mirrors and (status.replaced_by or not status.former_store):
+        raise ClientError("this cluster is not a mirror; name the mirror that is to own the data", exit_code=ExitCode.USAGE)
+    return status.source or status.replaces
+
+
+def site_store(client: AdminClient) -> str:
+    """The store that an owner keeps when it becomes a mirror: that of its first volume. Empty if it has no volumes."""
+    return next((_settings(volume).store_url for volume in sorted(_live(client), key=lambda volume: volume.id)), "")
+
+
+class Switchover:
+    """Makes `new` the owner, and `old` its mirror. Each wait for them lasts up to `wait_s`. All methods raise ClientError."""
+
+    def __init__(self, old: AdminClient, new: AdminClient, wait_s: float) -> None:
+        self._old, self._new, self._wait_s = old, new, wait_s
+        self.old_store: Final = new.mirror_status().former_store or site_store(old)
+
+    def check(self) -> bool:
+        """Check the Raft groups that the source has not handed over yet, and return whether there are any."""
+        pending = [group for group, client in self._old.each_group().items() if _is_source(client)]
+        if FIRST in pending:
+            self._check_site()
+        for group in pending:
+            self._insist(group, partial(self._hand_over, check_only=True))
+        return bool(pending)
+
+    def run(self) -> Copied:
+        """Take the remaining steps, and return what this call has copied."""
+        self.swap_roles()
+        self.swap_stores()
+        self.move_backups()
+        copied = self.copy_rest()
+        self.await_protection()
+        return copied
+
+    def _check_site(self) -> None:
+        if not self.old_store:
+            raise ClientError("the source has no volume, and so no store; create a volume first")
+        if gap := next(mirrored_groups.gaps(mirrored_groups.standings(self._new)), ""):
+            raise ClientError(gap)
+        self._new.changelog_stat()  # fails if the mirror keeps no changelog, which its source needs to follow it
+        new_store, volumes = self._new.mirror_status().store, _live(self._old)
+        urls = {_settings(volume).store_url for volume in volumes}
+        for url in urls | {mirror.store_at(new_store, volume.settings_json) for volume in volumes if new_store}:
+            with _opened(url) as store:
+                store.probe()
+        for volume in volumes:
+            try:
+                is_at_risk = self._old.kept_for_backups(volume.name) > 0
+            except ClientError:  # failing backups may be the reason for the switchover
+                break
+            if is_at_risk:
+                say(f"warning: the backups of volume {volume.name} from before a restore or a recovery will lose their data")
+
+    def swap_roles(self) -> None:
+        for record in self._old.groups(at_leader=True) if _is_source(self._old) else ():
+            if record.nodes:  # the new owner has nodes with other names
+                self._old.set_group(record.number, draining=record.draining)
+                say(f"Raft group {record.number} now runs on all nodes, instead of only {', '.join(record.nodes)}")
+        for group in self._new.each_group():  # the first comes first, because the others copy its catalog
+            self._insist(group, self._hand_over)
+            self._insist(group, _require_swapped)
+
+    def _hand_over(self, old: AdminClient, new: AdminClient, *, check_only: bool = False) -> None:
+        if _is_source(old):
+            heir, site = new.members().cluster_id, self._old.members().cluster_id
+            old.hand_over(changelog_pb2.HandOverRequest(cluster=heir, store=self.old_store, site=site, check_only=check_only))
+
+    def swap_stores(self) -> None:
+        """Record in the stores of both sites who uses them now."""
+        former_owner = f"cluster {self._old.members().cluster_id}"
+        for volume in self._unfinished():
+            with _opened(_settings(volume).store_url) as store:
+                store_owner.take_ownership(self._new.of_volume(volume.name), volume, store)
+                store.delete([mirror_store.NOTE])
+            with _opened(_settings(volume).previous_store) as store:
+                mirror_store.mark(store, former_owner)
+                owned = [prefix for prefix in store_owner.owned_prefixes(volume) if store_owner.is_owner(store, volume, prefix)]
+                store.delete(map(ownership.record_key, owned))
+
+    def move_backups(self) -> None:
+        if (settings := self._new.backup_settings()).belong_in:
+            backup_setup.change(self._new, settings.belong_in, settings.secret, say)
+            say(f"the backups go to {settings.belong_in} now, with the same recovery key")
+        elif failures := store_owner.update_records(self._new):  # an earlier attempt may have ended before this
+            raise ClientError(failures[0])
+
+    def copy_rest(self) -> Copied:
+        """Let the mounts commit what they have uploaded to the former owner's stores, copy it, and stop reading from those."""
+        if not (volumes := self._unfinished()):
+            return Copied()
+        mounted = {session.volume for client in self._new.each_group().values() for session in client.status().sessions}
+        for name in mounted:
+            moving.wait_for_mounts(self._new, name)
+        time.sleep(moving.SETTLE_S if mounted else 0)
+        for volume in volumes:
+            self._new.set_volume(volume.name, json.dumps({"slices_min": _settings(volume).store_since}))
+        copied, gaps = mirrored_groups.copy(self._new, partial(_copy, volumes))
+        if copied.lost or copied.archived:
+            advice = "`keelfs fsck` lists the files; recall, restore or remove them"
+            gaps.append(f"{len(copied.lost) + copied.archived} blocks cannot be read at the former owner's site. {advice}")
+        if gaps:
+            raise ClientError(gaps[0])
+        for volume in volumes:
+            self._new.set_volume(volume.name, json.dumps({"far_store": ""}))
+        return copied
+
+    def await_protection(self) -> None:
+        """Wait until the new owner's backups and the former owner's store have everything up to now."""
+        for group, client in self._new.each_group().items():
+            self._insist(group, partial(_require_protected, index=client.changelog_stat().last))
+            if self._new.backup_settings().store:
+                client.flush_backups()
+
+    def _unfinished(self) -> list[admin_pb2.Volume]:
+        """The volumes that still read from the former owner's stores."""
+        self._insist(FIRST, _require_at_rest)
+        return [volume for volume in _live(self._new) if mirror.reads_from(self.old_store, volume.settings_json)]
+
+    def _insist(self, group: int, step: Callable[[AdminClient, AdminClient], None]) -> None:
+        """Run a step with a Raft group of both clusters, and repeat it while its error may pass, as in an election."""
+        until_s = time.monotonic() + self._wait_s
+        while True:
+            try:
+                with groups.named(group, self._new.each_group()):
+                    return step(self._old.of_group(group), self._new.of_group(group))
+            except ClientError as error:
+                if error.exit_code != ExitCode.UNAVAILABLE or time.monotonic() > until_s:
+                    raise
+            time.sleep(_POLL_S)
+
+
+def _is_source(client: AdminClient) -> bool:
+    status = client.mirror_status()
+    return not (status.mirrors or status.hands_over)
+
+
+def _not_yet(why: str) -> ClientError:
+    return ClientError(why, exit_code=ExitCode.UNAVAILABLE, errno=errno.EAGAIN)
+
+
+def _require_swapped(old: AdminClient, new: AdminClient) -> None:
+    if (status := new.mirror_status()).mirrors or not status.former_store:
+        raise _not_yet(f"the mirror has not taken over: {status.trouble or 'it is still catching up'}")
+    if (status := old.mirror_status()).source_cluster != new.members().cluster_id:
+        raise _not_yet(f"the former owner does not follow the new one: {status.trouble or status.unfinished}")
+
+
+def _require_at_rest(_: AdminClient, new: AdminClient) -> None:
+    if astray := census.take(new.each_group()).astray:
+        raise _not_yet(f"volume {min(astray)} is moving between Raft groups")
+
+
+def _require_protected(old: AdminClient, new: AdminClient, *, index: int) -> None:
+    status = old.mirror_status()
+    if why := new.mirror_status().unfinished:
+        raise _not_yet(why)
+    if (why := status.trouble or status.data_trouble) or status.lost_blocks or status.data_index < index:
+        raise _not_yet(f"the former owner does not have all data yet: {why or 'see `keelfs mirror status` there'}")
+
+
+def _copy(volumes: list[admin_pb2.Volume], client: AdminClient) -> Copied:
+    sources = {volume.name: _settings(volume).previous_store for volume in volumes}
+    with store_errors("copying ended early"), closing(MirrorCopier(client, pace=Pace(0), before=sources)) as copier:
+        return copier.once()
+
+
+def _live(client: AdminClient) -> list[admin_pb2.Volume]:
+    return [volume for volume in client.volumes() if not (volume.destroyed or volume.loading or volume.outdated)]
+
+
+def _settings(volume: admin_pb2.Volume) -> VolumeSettings:
+    return VolumeSettings.parse(volume.settings_json)
+
+
+@contextmanager
+def _opened(url: str) -> Iterator[ObjectStore]:
+    with store_errors(f"the store {url} does not work on this machine"), closing(open_store(url, create=False)) as store:
+        yield store

@@ -1,0 +1,136 @@
+"""The servers' part of a switchover, in which a source and one of its mirrors swap their roles. It takes three log entries:
+
+    1. The source logs a Fence, which pauses it. Its mounts wait, as during an election.
+    2. The mirror reaches that record, and logs an EndMirror. It owns the data now.
+    3. The former source logs that promotion in a TurnMirror. It is a mirror now, and its mounts resume their sessions.
+
+Only the first needs a command. Whichever nodes lead take the other two steps (follower.py), so a command that is killed leaves
+no cluster paused. keelfs/admin/mirror/switchover.py then completes the stores and the backups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+from contextlib import aclosing
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.core import quarantine, reads
+from keelfs.core.cluster import mirror, positions, succession
+from keelfs.core.entry import EndMirror, Fence
+from keelfs.core.errors import FsError
+from keelfs.core.settings import parse_object
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.mirror.known_mirrors import Mirrors
+from keelfs.metaserver.mirror.node_grants import may_be_promoted
+from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from keelfs.metaserver.mirror.promotion import LATE_MAX_S, log_alone
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.settings import check_store, store_lost, store_to_sign_for
+from keelfs.protos import changelog_pb2
+
+_log = get_logger(__name__)
+
+_REPEAT: Final = "run `keelfs mirror switchover` again, with the address of the new owner"
+
+
+async def checked_fence(resources: ServerResources, mirrors: Mirrors, request: changelog_pb2.HandOverRequest) -> Fence:
+    """Check both clusters, and return the fence that begins the switchover. Raises FsError; EAGAIN if waiting may help."""
+    txn, own = resources.store, resources.cluster_id()
+    heir = next((position for position in positions.all_positions(txn) if position.cluster == request.cluster), None)
+    if heir is None:
+        raise FsError(errno.EAGAIN, "the mirror has not reported to its source; see `keelfs mirror status`")
+    positions.check(heir.cluster, heir.source, holdings=positions.Holdings(request.site))
+    if not may_be_promoted(resources.policy, heir):
+        raise FsError(errno.EPERM, f"the mirror's {heir.node} needs a read-write grant of the role mirror")
+    try:
+        status = await _status_at(resources, heir.source)
+    except CallFailed as error:
+        why = f"the source could not follow the mirror at {heir.source}: {error}; its nodes must reach the mirror's ports"
+        raise FsError(errno.EAGAIN, why) from error
+    _require_complete(status, own)
+    _require_sound(resources, status.store)
+    for known in mirrors.progress():
+        if known.silent_s is None:  # it may have missed the last switchover, and a mirror can catch up with only one
+            advice = f"start it, or run `keelfs mirror forget {known.cluster[:8]}`"
+            raise FsError(errno.EAGAIN, f"the mirror at {known.source} has not reported to the source's leader; {advice}")
+    epoch, store = succession.epoch(txn) + 1, check_store(request.store)
+    return Fence(epoch, heir.cluster, heir.source, 0, b"", own=own, store=store, site=request.site)
+
+
+def _require_complete(status: changelog_pb2.MirrorStatusReply, source: str) -> None:
+    """Check that a mirror of the cluster `source` lacks nothing but the last seconds. Raises FsError."""
+    if status.source_cluster != source or status.trouble:
+        why = f"the mirror does not follow its source: {status.trouble or 'see `keelfs mirror status`'}"
+        raise FsError(errno.EIO if status.needs_copy else errno.EAGAIN, why)
+    if status.volumes or status.choice or not status.store:
+        advice = "it needs all volumes, and `keelfs mirror store` without --only"
+        raise FsError(errno.EINVAL, f"the mirror does not keep its own copy of all data; {advice}")
+    if status.lost_blocks:
+        advice = "`keelfs fsck` at the source lists the files. Restore or remove them, and run `keelfs mirror copy`"
+        raise FsError(errno.EIO, f"the mirror could not copy {status.lost_blocks} blocks; {advice}")
+    if status.data_trouble or not status.data_index:
+        raise FsError(errno.EAGAIN, f"the mirror's store lacks data: {status.data_trouble or 'the first copy is under way'}")
+    if (late_s := (status.lag_ms + status.data_lag_ms) // 1000) > LATE_MAX_S:
+        raise FsError(errno.EAGAIN, f"the mirror is {late_s} s behind; let it catch up")
+
+
+def _require_sound(resources: ServerResources, new_store: str) -> None:
+    """Check that this source has nothing that a switchover would lose, or could not complete. Raises FsError."""
+    txn = resources.store
+    if (fence := succession.fence(txn)) is not None:
+        raise FsError(errno.EROFS, succession.text(fence))
+    if why := unfinished(txn):
+        raise FsError(errno.EBUSY, why)
+    if resources.policy.suspended_grants or resources.policy.suspended_tokens:
+        raise FsError(errno.EBUSY, "the source could not save a revocation; free some space there, and revoke again")
+    for number, damage in quarantine.all_quarantines(txn):
+        raise FsError(errno.EIO, quarantine.text(number, damage))
+    for volume in reads.volumes(txn):
+        if volume.loading:
+            raise FsError(errno.EBUSY, f"volume {volume.name} is being loaded; finish that, or destroy it")
+        if volume.is_live and parse_object(volume.settings_json).get("far_store"):
+            raise FsError(errno.EBUSY, f"volume {volume.name} uses two stores; finish that with `keelfs volume set --store`")
+        if volume.is_live and store_lost(volume.settings_json):
+            raise FsError(errno.EBUSY, f"the store of volume {volume.name} has another owner; see `keelfs volume claim`")
+        if volume.is_live:  # raises if the volume has presigned URLs, and the new store cannot
+            store_to_sign_for(volume.settings_json, json.dumps({"store": mirror.store_at(new_store, volume.settings_json)}))
+
+
+async def take_over(resources: ServerResources, proposing: asyncio.Lock, fence: Fence) -> None:
+    """Promote this mirror, which has all records before the fence. Raises FsError, CallFailed, ReplicationError."""
+    async with proposing:
+        if (at := mirror.find(resources.store)) is None:
+            return
+        source = await _status_at(resources, at.source)
+        if not source.hands_over or (source.epoch + 1, source.replaced_by_cluster) != (fence.epoch, fence.cluster):
+            raise FsError(errno.ESTALE, "the source has taken its data back; run `keelfs mirror create --replace`")
+        if at.store is None or at.store.only:
+            raise FsError(errno.EINVAL, "this mirror no longer copies all data; run `keelfs mirror store` without --only")
+        # The store never counts as whole: mounts of the source may still commit data that they have uploaded only there.
+        end = EndMirror(fence.cluster, at.source, at.index, at.digest, at.store.url, former_store=fence.store)
+        _log.info("this mirror takes over from its source", source=at.source, index=at.index)
+        await log_alone(resources, end, resources.time.steady_ns())
+
+
+def unfinished(txn: ReadTxn) -> str:
+    """What a switchover still lacks at a paused cluster or at an owner, and what to do; empty if nothing."""
+    if (pause := succession.pause(txn)) is not None:
+        advice = "If that cluster is lost, run `keelfs mirror promote --force` here"
+        return f"a switchover has paused this cluster until the one at {pause.source} has taken over. {advice}"
+    if (turn := succession.switchover(txn)) is None:
+        return ""
+    if mirror.backups_belong_in(txn):
+        return f"the last switchover is unfinished, and no backups are made; {_REPEAT}"
+    for volume in reads.volumes(txn):
+        if volume.is_live and mirror.reads_from(turn.former_store, volume.settings_json):
+            return f"the last switchover is unfinished, and volume {volume.name} still needs the other site's store; {_REPEAT}"
+    return ""
+
+
+async def _status_at(resources: ServerResources, addresses: str) -> changelog_pb2.MirrorStatusReply:
+    async with aclosing(OtherCluster(addresses, resources.config.tls)) as other:
+        status: changelog_pb2.MirrorStatusReply = await other.call("Status", changelog_pb2.MirrorStatusRequest())
+    return status

@@ -1,0 +1,35 @@
+"""Two real clusters, each with its own store, of which one mirrors the other."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from keelfs.base.errors import ClientError
+from tests.kit.real.cluster import Cluster
+from tests.kit.waiting import DEADLINE_S, wait_for
+
+
+def await_copy(owner: Cluster, mirror: Cluster) -> None:
+    """Wait until the mirror has all metadata and data that the owner has now."""
+    wanted: dict[int, int] = {}
+
+    def has_all() -> bool:
+        with contextlib.suppress(ClientError), owner.admin() as source, mirror.admin() as copy:
+            for group, client in source.each_group().items():
+                client.own_volumes()  # a read, so the node has applied all that is acknowledged
+                wanted.setdefault(group, client.changelog_stat().last)
+            return all(copy.of_group(group).mirror_status().data_index >= index for group, index in wanted.items())
+        return False
+
+    wait_for(has_all, "the mirror to have everything", 3 * DEADLINE_S, every_s=0.3)
+
+
+@contextlib.contextmanager
+def without(site: Cluster) -> Iterator[None]:
+    """Take away a site's servers and its `file://` store, and bring them back."""
+    site.stop()
+    hidden = (site.home / "objects").rename(site.home / "hidden")
+    yield
+    hidden.rename(site.home / "objects")
+    site.start_nodes()

@@ -1,0 +1,187 @@
+"""To the other site and back, with real servers, stores and mounts."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keelfs.admin.mirror.switchover import Switchover
+from keelfs.admin.stores import moving
+from keelfs.admin_client import AdminClient
+from tests.kit.real.cluster import Cluster, frozen, keelfs
+from tests.kit.real.sites import await_copy, without
+from tests.kit.trees import sums
+from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
+
+BLOCK = 64 << 10
+DATA = os.urandom(3 * BLOCK)
+
+
+@contextlib.contextmanager
+def two_sites(home: Path) -> Iterator[tuple[Cluster, Cluster]]:
+    with contextlib.ExitStack() as stack, Cluster(home, options=("--session-ttl", "2m")) as east:
+        east.start("--block-size", "64KiB")
+        (east.mount("mnt") / "first").write_bytes(DATA)
+        west = stack.enter_context(east.mirror("west", "--store", f"file://{home}/west/objects"))
+        west.options = east.options
+        west.nodes["n1"] = west.process(west.place("n1"))
+        west.server.start()
+        yield east, west
+
+
+def blocks(site: Cluster) -> set[tuple[Path, int]]:
+    """The blocks in a site's store, each with the time of its upload."""
+    return {(path, path.stat().st_mtime_ns) for path in site.objects() if "chunks" in path.parts}
+
+
+def require_at_each_site(owner: Cluster, mirror: Cluster, wanted: object) -> None:
+    await_copy(owner, mirror)
+    for site, lost in ((owner, mirror), (mirror, owner)):
+        with without(lost):
+            assert sums(site.mount("alone", "--consistency", "local", "--cache-size", "0")) == wanted
+            site.unmount("alone")
+
+
+def switch_to(site: Cluster) -> dict[str, Any]:
+    return dict(json.loads(keelfs("mirror", "switchover", site.address, "--yes", "--json").stdout))
+
+
+def test_a_failback_copies_only_what_is_missing_and_the_backups_follow(home: Path) -> None:
+    with two_sites(home) as (east, west):
+        east.unmount("mnt")
+        [earlier] = json.loads(keelfs("backup", "run", east.url, "--json").stdout)
+        before = blocks(east)
+        assert "not a mirror" in keelfs("mirror", "switchover", east.address, "--yes", check=False).stderr
+        assert switch_to(west)["mirror_store"] == east.store
+        assert "store of a mirror" in keelfs("format", west.url_of("new"), "--store", east.store, check=False).stderr
+        for name in ("restored", "again"):  # the first leaves a note in both stores
+            keelfs("backup", "restore", east.store, west.url_of(name), "--volume", "test", "--backup", earlier["name"])
+            assert west.store in keelfs("volume", "show", west.url_of(name)).stdout
+            await_copy(west, east)
+        (west.mount("mnt") / "second").write_bytes(DATA)
+        wanted = sums(west.mountpoint)
+        west.unmount("mnt")
+        at_west = blocks(west)
+        assert switch_to(east)["epoch"] == switch_to(east)["epoch"] == 2
+        assert before <= blocks(east)
+        assert len(blocks(east) - before) == len(DATA) // BLOCK
+        assert blocks(west) == at_west
+        assert [site.log("n1").count("Admin.SaveImage") for site in (east, west)] == [1, 2], "for the creation and the restores"
+        keelfs("backup", "verify", east.store)
+        keelfs("status", "--check", east.address)
+        require_at_each_site(east, west, wanted)
+
+
+@pytest.mark.full
+def test_programs_at_both_sites_lose_nothing_and_get_no_error(home: Path) -> None:
+    with two_sites(home) as (east, west), ThreadPoolExecutor(1) as threads:
+        await_copy(east, west)
+        tops = [east.mountpoint / "east", east.mount("far", url=west.url) / "west"]
+        count = 0
+        for top in tops:
+            top.mkdir()
+        for site in (west, east):
+            switching = threads.submit(switch_to, site)
+            with open(tops[0] / "log", "ab", 0) as one, open(tops[1] / "log", "ab", 0) as other:
+                while not switching.done():
+                    for top, log in zip(tops, (one, other), strict=True):
+                        (top / str(count)).write_bytes(DATA[:9000])
+                        log.write(DATA)
+                    count += 1
+                    let_pass(0.3, "the load is paced")
+            switching.result()
+        east.unmount("far")
+        for top in (east.mountpoint / "east", east.mountpoint / "west"):
+            assert [(top / str(number)).read_bytes() for number in range(count)] == [DATA[:9000]] * count
+            assert (top / "log").read_bytes() == DATA * count
+        wanted = sums(east.mountpoint)
+        east.unmount("mnt")
+        require_at_each_site(east, west, wanted)
+
+
+@pytest.mark.full
+def test_a_mount_that_sleeps_through_the_swap_keeps_its_journal_and_its_uploads(home: Path) -> None:
+    with two_sites(home) as (east, west), east.admin() as old, west.admin() as new:
+        (steps := Switchover(old, new, DEADLINE_S)).check()
+        (top := east.mountpoint / "leased").mkdir()
+        wait_for(lambda: (top / os.urandom(4).hex()).touch() or east.holder(top), "a lease")
+        with open(top / "open", "wb", 0) as file:
+            file.write(DATA)
+            wait_for(lambda: len(east.objects(f"*_{BLOCK}")) >= 5, "uploads that are not committed")
+            (top / "small").write_bytes(DATA[:9000])
+            with frozen(east.mounts["mnt"].pid):
+                steps.swap_roles()
+            assert steps.run().blocks
+        east.unmount("mnt")
+        with without(east):
+            top = west.mount("mnt") / "leased"
+            assert [(top / name).read_bytes() for name in ("open", "small")] == [DATA, DATA[:9000]]
+            (top / "no claim is left").touch()
+
+
+class Killed(BaseException):
+    """The command has died."""
+
+
+@pytest.mark.full
+def test_the_command_and_a_server_die_after_each_change(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    call, survived = AdminClient._call, set()  # noqa: SLF001
+
+    def die_once(self: AdminClient, method: str, request: Any, **options: Any) -> Any:
+        reply = call(self, method, request, **options)
+        if method in ("Mirror.HandOver", "SetBackups", "SetVolume") and str(request) not in survived:
+            survived.add(str(request))
+            raise Killed
+        return reply
+
+    def attempt(source: Cluster, target: Cluster) -> bool:
+        with contextlib.suppress(Killed), source.admin() as old, target.admin() as new:
+            Switchover(old, new, DEADLINE_S).run()
+            return True
+        return False
+
+    with two_sites(home) as (east, west):
+        (home / "vault").mkdir()
+        keelfs("backup", "setup", east.address, "--store", vault := f"file://{home}/vault")
+        monkeypatch.setattr(AdminClient, "_call", die_once)
+        monkeypatch.setattr(moving, "SETTLE_S", 0)
+        for source, target in ((east, west), (west, east)):
+            survived.clear()
+            while not attempt(source, target):
+                victim = (east, west)[len(survived) % 2]  # so each step loses the source once, and the target once
+                victim.server.kill()
+                victim.server.start()
+                (east.mountpoint / os.urandom(4).hex()).write_bytes(DATA)
+                with source.admin() as old:
+                    assert old.mirror_status().mirrors
+                said = keelfs("mirror", "status", target.address, check=False).stderr
+                assert ("switchover is unfinished" in said) == (len(survived) < 4)
+            assert len(survived) == 4
+            with target.admin() as new:
+                assert new.backup_settings().store == (vault if target is east else west.store)
+        wanted = sums(east.mountpoint)
+        east.unmount("mnt")
+        require_at_each_site(east, west, wanted)
+
+
+@pytest.mark.full
+def test_a_demoted_source_keeps_its_store(home: Path) -> None:
+    with two_sites(home) as (east, west):
+        east.unmount("mnt")
+        for old, new in ((east, west), (west, east)):
+            await_copy(old, new)
+            keelfs("mirror", "promote", new.address, "--yes")
+            (new.mount("mnt") / new.home.name).write_bytes(DATA)
+            wanted = sums(new.mountpoint)
+            new.unmount("mnt")
+            keelfs("mirror", "demote", "--data", old.data(), "--name", "n1", "--listen", old.address)
+            old.server.wait()
+            old.server.start()
+        require_at_each_site(east, west, wanted)

@@ -1,0 +1,88 @@
+"""Switchovers between the cluster and its mirror."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from keelfs.base.errors import ClientError
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.sites import await_copy, without
+from tests.kit.waiting import wait_for
+from tests.system.whole.model import AREAS, VOLUMES
+from tests.system.whole.plan import Kind, verb
+from tests.system.whole.step import ROOT, SIZES, Skip, Step
+from tests.system.whole.verbs import checks, files
+from tests.system.whole.world import MOUNTS, RECOVERY_S
+
+
+@verb(Kind.ALONE, weight=0.4)
+def switch_over_and_back(step: Step) -> None:
+    """The mounts stay, with their open files and journals. After each switchover, either site alone must have everything."""
+    world = step.world
+    world.forget_backups()
+    for old, new in ((world.cluster, world.mirror), (world.mirror, world.cluster)):
+        area, limit = step.pick(AREAS), step.chance.randint(100, 999) << 30
+        step.command("quota", "set", _at(old, step, world.url(area)), "--bytes", f"{limit}B", is_told=False)
+        _work(step)
+        _switch(step, old, new)
+        _work(step)
+        world.close_files(step.model.open_files)  # the sessions may expire while their site is away
+        world.sync(MOUNTS)
+        await_copy(new, old)
+        quotas = []
+        for site, lost in ((old, new), (new, old)):
+            step.tell(f"the {'owner' if site is new else 'mirror'} alone")
+            with without(lost):
+                checks.compare_everything(step, world.cluster.mount("alone", "--consistency", "local", url=site.url))
+                world.cluster.unmount("alone")
+                quotas.append(
+                    json.loads(step.command("quota", "get", _at(site, step, world.url(area)), "--json", is_told=False))
+                )
+            await_copy(new, old)
+        assert quotas[0]["bytes_used"] == quotas[1]["bytes_used"], quotas
+        assert [quota["bytes_max"] for quota in quotas] == [limit, limit], quotas
+    step.model.ages.happened("a switchover", *VOLUMES)
+    world.leaders()
+    world.await_archive()
+
+
+def _at(site: Cluster, step: Step, url: str) -> str:
+    return url.replace(step.world.cluster.address, site.address)
+
+
+def _work(step: Step) -> None:
+    for area in AREAS:
+        step.call(files.replace, area / f"new{step.number}", step.data(step.chance.randint(*SIZES[1:4:2])), user=ROOT)
+    with contextlib.suppress(Skip):
+        files.set_acl(step)
+
+
+def _switch(step: Step, old: Cluster, new: Cluster) -> None:
+    """Run the command until it succeeds. A leader of either site may die as soon as the first Raft group is handed over."""
+    victim = step.pick([None, old, new])
+    step.tell(
+        "switches over" + {old: ", and kills the source's leader", new: ", and kills the mirror's leader"}.get(victim, "")
+    )
+
+    def has_begun() -> bool:
+        with contextlib.suppress(ClientError), old.admin() as client:
+            return (status := client.mirror_status()).hands_over or status.mirrors
+        return False
+
+    step.is_disturbed = victim is not None
+    with ThreadPoolExecutor(1) as thread:
+        leader = victim.leader() if victim is not None else ""
+        command = thread.submit(step.command, "mirror", "switchover", new.address, "--yes", "--wait", "3m", is_told=False)
+        if victim is not None:
+            wait_for(has_begun, "the switchover to begin", RECOVERY_S, every_s=0.1)
+            victim.kill(leader)
+            victim.start_nodes([leader])
+        command.result()
+    step.is_disturbed = False
+
+
+#: The verbs that take too long for `make test`.
+SLOW: Final = (switch_over_and_back,)

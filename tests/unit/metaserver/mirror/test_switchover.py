@@ -1,0 +1,162 @@
+"""The servers' part of a switchover: two clusters swap their roles in place, and at most one accepts writes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+
+import grpc
+import pytest
+
+from keelfs.core import entry as ops
+from keelfs.core import keys, machine, numbers, reads
+from keelfs.core.cluster import mirror, succession
+from keelfs.core.errors import FsError
+from keelfs.metaserver.mirror import new_source, promotion, switchover
+from keelfs.protocol.client_stream import Disconnected
+from keelfs.protos import changelog_pb2, meta_pb2
+from tests.kit.servers.mirrored import copied, equal, mirror_stub, promote, sites, state_of
+from tests.kit.servers.stream_peer import ino_of, serving
+from tests.kit.waiting import until
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+EAST, WEST = "file:///tmp/nowhere", "file:///tmp/west"
+
+
+async def fill(copy, store=WEST, only=(), **report):
+    """Give a mirror its store, and report as its copying process would."""
+    await until(lambda: copy.server.leader_state.is_mirror and not copy.server.leader_state.follower.source_report.trouble)
+    copying, at = copy.server.leader_state.copying, mirror.find(copy.server.store)
+    if at.store is None:
+        await copying.set_store(store, only)
+    await copying.report(changelog_pb2.CopyReport(**{"store": store, "data_index": at.index, "data_ns": at.now_ns} | report))
+
+
+async def hand_over(source, copy, store=EAST, mirrors=1):
+    await until(lambda: sum(known.has_reported for known in source.server.leader_state.followed_by.described()) == mirrors)
+    async with mirror_stub(source) as stub:
+        await stub.HandOver(changelog_pb2.HandOverRequest(cluster=copy.server.cluster_id, store=store))
+
+
+async def status(site):
+    async with mirror_stub(site) as stub:
+        return await stub.Status(changelog_pb2.MirrorStatusRequest())
+
+
+def stores(site):
+    return {volume.name: json.loads(volume.settings_json)["store"] for volume in reads.volumes(site.server.store)}
+
+
+def hold(monkeypatch, module, name):
+    """Make a step wait for the returned event."""
+    released, step = asyncio.Event(), getattr(module, name)
+
+    async def held(*arguments):
+        await released.wait()
+        return await step(*arguments)
+
+    monkeypatch.setattr(module, name, held)
+    return released
+
+
+async def test_roles_stores_and_further_mirrors_go_over_and_back(tmp_path):
+    async with sites(tmp_path, "west", "third") as (east, west, third):
+        await east.make_volume("other", store="file:///tmp/other")
+        at_home, next_slice = stores(east), numbers.counter(east.server.store, keys.NEXT_SLICE)
+        for old, new, kept, own in [(east, west, EAST, WEST), (west, east, WEST, EAST)]:
+            await fill(new, own)
+            await hand_over(old, new, kept, mirrors=2)
+            await equal(new, old)
+            await equal(new, third)
+            assert mirror.find(old.server.store).store.url == kept
+            assert stores(new) == (at_home if new is east else dict.fromkeys(at_home, WEST))
+            assert "still needs the other site's store" in (await status(new)).unfinished
+            for volume in list(reads.volumes(new.server.store)):
+                await new.server.leader_state.writes.call(ops.SetVolume(volume.id, '{"far_store": ""}'))
+            assert not (await status(new)).unfinished
+        assert numbers.counter(east.server.store, keys.NEXT_SLICE) == next_slice, "many switchovers would use up the numbers"
+        late = changelog_pb2.StandingReply(epoch=1, cluster=west.server.cluster_id, source=west.admin)
+        with pytest.raises(FsError, match="epoch 1 is over"):
+            await promotion.fence(east.server.resources, late)
+        copied(west, tmp_path / "chained", address="127.0.0.1:1")
+        async with serving(tmp_path / "chained", volume=False) as chained:
+            await east.make_volume("last")
+            await equal(east, chained)
+
+
+async def test_new_leaders_complete_a_switchover_and_sessions_continue(tmp_path, monkeypatch):
+    may_take_over, may_turn = hold(monkeypatch, switchover, "take_over"), hold(monkeypatch, new_source, "turn")
+    async with sites(tmp_path, "west") as (east, west):
+        peer = await east.peer()
+        first, session = (
+            await peer.create(b"f", exclusive=True),
+            {"session": peer.attached.session, "secret": peer.attached.secret},
+        )
+        await fill(west)
+        await hand_over(east, west)
+        paused = state_of(east)
+        with pytest.raises(FsError, match=machine.FROZEN.detail):  # as if it had been in the log's pipeline
+            await promotion.log_alone(east.server.resources, ops.ForgetMirror(west.server.cluster_id), 1 << 62)
+        for step in (may_take_over, may_turn):
+            east.fail_over()
+            west.fail_over()
+            with pytest.raises(Disconnected, match="switchover"):
+                await east.peer(**session)
+            assert state_of(east) == paused
+            assert "has paused this cluster" in (await status(east)).unfinished
+            step.set()
+            await until(lambda: west.server.leader_state and west.server.leader_state.owns_data())
+            assert west.server.leader_state.followed_by.needed_ns() is not None, "deletions must wait for the former owner"
+        await equal(west, east)
+        await fill(east, EAST)
+        resumed = await east.peer(**session)
+        create = meta_pb2.Create(parent=peer.root, name=b"f", mode=0o644, exclusive=True)
+        assert ino_of(await resumed.change(seq=peer.seq, create=create)) == ino_of(first)
+
+
+async def test_a_mirror_does_not_take_over_from_a_source_that_has_taken_its_data_back(tmp_path, monkeypatch):
+    may_take_over = hold(monkeypatch, switchover, "take_over")
+    async with sites(tmp_path, "west") as (east, west):
+        await fill(west)
+        await hand_over(east, west)
+        with pytest.raises(grpc.aio.AioRpcError, match="--force"):
+            await promote(east)
+        await promote(east, force=True)
+        may_take_over.set()
+        await until(lambda: west.server.leader_state.follower.source_report.needs_copy)
+        assert not (await (await east.peer()).create(b"f")).errno
+
+
+async def test_a_forced_promotion_leaves_a_paused_source_replaced(tmp_path, monkeypatch):
+    hold(monkeypatch, switchover, "take_over")
+    async with sites(tmp_path, "west") as (east, west):
+        await fill(west)
+        await hand_over(east, west)
+        promoted = await promote(west, force=True)
+        await until(lambda: not east.server.leader_state.is_mirror)
+        assert (await status(east)).replaced_at == promoted.index
+        assert (await (await east.peer()).create(b"f")).errno == errno.EROFS
+
+
+@pytest.mark.parametrize(
+    ("store", "change", "why"),
+    [
+        ({"only": ("vol",)}, None, "without --only"),
+        ({"data_index": 0}, None, "first copy"),
+        ({"lost_blocks": 2}, None, "could not copy 2 blocks"),
+        ({"trouble": "it is full"}, None, "it is full"),
+        ({}, ops.SetVolume(1, '{"far_store": "file:///tmp/former"}'), "uses two stores"),
+        ({}, ops.SetVolume(1, '{"data_access": "presigned"}'), "presigned URLs need"),
+        ({}, ops.NoteMirror("silent", "127.0.0.1:1", 1, 1), "mirror forget silent"),
+    ],
+)
+async def test_a_switchover_that_would_leave_something_behind_changes_nothing(tmp_path, store, change, why):
+    async with sites(tmp_path, "west") as (east, west):
+        if change is not None:
+            await east.server.leader_state.writes.call(change)
+        await fill(west, **store)
+        with pytest.raises(grpc.aio.AioRpcError, match=why):
+            await hand_over(east, west)
+        assert succession.fence(east.server.store) is None
