@@ -43,7 +43,7 @@ def switch_over_and_back(step: Step) -> None:
                 )
             await_copy(new, old)
         assert quotas[0]["bytes_used"] == quotas[1]["bytes_used"], quotas
-        assert [quota["bytes_max"] for quota in quotas] == [limit, limit], quotas
+        assert [quota["limits"]["bytes"] for quota in quotas] == [limit, limit], quotas
     step.model.ages.happened("a switchover", *VOLUMES)
     world.leaders()
     world.await_archive()
