@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 FOLDER: Final = "shared"
 OWNER: Final = "owner"  # the only object there that is not such a note (ownership.py)
 EVERY_SLICE: Final = (1 << 48) - 1
+_ARCHIVE_ID_LENGTH: Final = 16
 _NOTE: Final = re.compile(r".*/shared/([0-9a-f]+)_([0-9]{1,20})")
 
 
@@ -51,6 +52,11 @@ def is_borrowed(store: ObjectStore, prefix: str, borrower: str) -> bool:
 def is_note(key: str) -> bool:
     """Whether an object is one of these notes or the owner record."""
     return key.split("/")[1:2] == [FOLDER]
+
+
+def is_of_backups(key: str) -> bool:
+    """Whether a note is that of an archive, whose ID is shorter than a volume's uuid."""
+    return (note := _NOTE.fullmatch(key)) is not None and len(note[1]) == _ARCHIVE_ID_LENGTH
 
 
 def last_shared(store: ObjectStore, prefix: str) -> int:

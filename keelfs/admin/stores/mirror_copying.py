@@ -598,5 +598,5 @@ def _copy_notes(source: ObjectStore, target: ObjectStore, prefix: str) -> None:
     there = {info.key for info in target.list(f"{prefix}/{sharing.FOLDER}/")}
     there.add(ownership.record_key(prefix))  # the owner of the originals does not own the copies
     for note in list(source.list(f"{prefix}/{sharing.FOLDER}/")):
-        if note.key not in there:
+        if note.key not in there and not sharing.is_of_backups(note.key):  # those read only the store that has their note
             target.put(note.key, (source.get(note.key),))

@@ -216,10 +216,14 @@ class Cluster:
     def found(self) -> None:
         """Certificates and data of a cluster, whose nodes run on return."""
         make_certificates(self.plan.certs, self.plan.nodes)
+        self.remember_certificates()
+        found_cluster(self.plan, self.nodes, self.connect, self.learners)
+
+    def remember_certificates(self) -> None:
+        """Let this user's commands reach the nodes as their administrator."""
         files = self.plan.client_tls
         note = own_certificates.Note(str(files.ca), str(files.cert), str(files.key))
         own_certificates.remember([address for node in self.plan.nodes for address in (node.listen, node.admin)], note)
-        found_cluster(self.plan, self.nodes, self.connect, self.learners)
 
     def start_nodes(self, names: Iterable[str] = ()) -> None:
         """All, or these, at once."""

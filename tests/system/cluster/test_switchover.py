@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import os
 from collections.abc import Iterator
@@ -17,7 +18,6 @@ from keelfs.admin.stores import moving
 from keelfs.admin_client import AdminClient
 from tests.kit.real.cluster import Cluster, frozen, keelfs
 from tests.kit.real.sites import await_copy, without
-from tests.kit.trees import sums
 from tests.kit.waiting import DEADLINE_S, let_pass, wait_for
 
 BLOCK = 64 << 10
@@ -39,6 +39,10 @@ def two_sites(home: Path) -> Iterator[tuple[Cluster, Cluster]]:
 def blocks(site: Cluster) -> set[tuple[Path, int]]:
     """The blocks in a site's store, each with the time of its upload."""
     return {(path, path.stat().st_mtime_ns) for path in site.objects() if "chunks" in path.parts}
+
+
+def sums(top: Path) -> dict[Path, bytes]:
+    return {path.relative_to(top): hashlib.sha256(path.read_bytes()).digest() for path in top.rglob("*") if path.is_file()}
 
 
 def require_at_each_site(owner: Cluster, mirror: Cluster, wanted: object) -> None:
@@ -185,3 +189,5 @@ def test_a_demoted_source_keeps_its_store(home: Path) -> None:
             old.server.wait()
             old.server.start()
         require_at_each_site(east, west, wanted)
+        notes = [list(site.home.glob("objects/test/shared/*_*")) for site in (east, west)]
+        assert list(map(len, notes)) == [1, 1], "a copy of the note of former backups would keep their data for ever"

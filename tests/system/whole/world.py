@@ -126,6 +126,7 @@ class World:
         shutil.rmtree(mirror.home / "objects", ignore_errors=True)
         self.cluster.keelfs("mirror", "create", "--source", self.cluster.address, "--store", mirror.store, *options)
         mirror.server.start()
+        mirror.remember_certificates()
 
     def __enter__(self) -> Self:
         return self

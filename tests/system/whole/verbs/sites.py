@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
@@ -23,11 +24,14 @@ def switch_over_and_back(step: Step) -> None:
     """The mounts stay, with their open files and journals. After each switchover, either site alone must have everything."""
     world = step.world
     world.forget_backups()
+    follower = min(world.cluster.nodes.keys() - world.leaders().values())
+    proxied = world.cluster.mount("proxied", "--prefer-node", world.cluster.place(follower).listen)
     for old, new in ((world.cluster, world.mirror), (world.mirror, world.cluster)):
         area, limit = step.pick(AREAS), step.chance.randint(100, 999) << 30
         step.command("quota", "set", _at(old, step, world.url(area)), "--bytes", f"{limit}B", is_told=False)
         _work(step)
         _switch(step, old, new)
+        os.utime(proxied)  # a mirror has no proxies, so this mount has to find the leader
         _work(step)
         world.close_files(step.model.open_files)  # the sessions may expire while their site is away
         world.sync(MOUNTS)
@@ -44,6 +48,7 @@ def switch_over_and_back(step: Step) -> None:
             await_copy(new, old)
         assert quotas[0]["bytes_used"] == quotas[1]["bytes_used"], quotas
         assert [quota["limits"]["bytes"] for quota in quotas] == [limit, limit], quotas
+    world.cluster.unmount("proxied")
     step.model.ages.happened("a switchover", *VOLUMES)
     world.leaders()
     world.await_archive()
