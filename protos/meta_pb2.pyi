@@ -195,6 +195,7 @@ class Attach(_message.Message):
     TRANSIENT_FIELD_NUMBER: _builtins.int
     DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     ANY_NODE_FIELD_NUMBER: _builtins.int
+    DETOUR_FIELD_NUMBER: _builtins.int
     ANY_PROXY_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
@@ -230,6 +231,8 @@ class Attach(_message.Message):
     """a new session that disturbs no mount: it recalls no lease, and replaces no session of its identity"""
     any_node: _builtins.bool
     """with `acknowledges`: a node that does not lead may serve this stream. The client obeys End.stays"""
+    detour: _builtins.bool
+    """the client cannot reach the leader: like `any_node`, if this node finds the leader alive"""
     any_proxy: _builtins.bool
     """the same, but only a node that serves mounts already: the client does not know the cluster yet"""
     process: _builtins.int
@@ -269,6 +272,7 @@ class Attach(_message.Message):
         transient: _builtins.bool = ...,
         diagnostic: _builtins.bool = ...,
         any_node: _builtins.bool = ...,
+        detour: _builtins.bool = ...,
         any_proxy: _builtins.bool = ...,
         process: _builtins.int = ...,
         search: _builtins.int = ...,
@@ -277,7 +281,7 @@ class Attach(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delegation", b"delegation", "on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "cluster", b"cluster", "consistency", b"consistency", "delegation", b"delegation", "detour", b"detour", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -374,6 +378,7 @@ class Attached(_message.Message):
     CLUSTER_FIELD_NUMBER: _builtins.int
     GRANT_JSON_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
+    PORT_SHIFT_FIELD_NUMBER: _builtins.int
     PROXIED_FIELD_NUMBER: _builtins.int
     STAMPS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
@@ -409,6 +414,8 @@ class Attached(_message.Message):
     """what this stream may do (keelfs/core/access/grant.py)"""
     leader: _builtins.str
     """the leader's entry in `addresses`, if the other nodes take `any_node`; otherwise empty"""
+    port_shift: _builtins.int
+    """the first Raft group's ports are this much below those in `addresses`"""
     proxied: _builtins.bool
     """this stream passes through a proxy"""
     stamps: _builtins.bytes
@@ -440,12 +447,13 @@ class Attached(_message.Message):
         cluster: _builtins.str = ...,
         grant_json: _builtins.str = ...,
         leader: _builtins.str = ...,
+        port_shift: _builtins.int = ...,
         proxied: _builtins.bool = ...,
         stamps: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1978,7 +1986,7 @@ class Unlink(_message.Message):
     parent: _builtins.int
     name: _builtins.bytes
     in_trash: _builtins.bool
-    """made under a lease in the trash: EIO if the directory has been restored"""
+    """made under a lease in the trash: EBUSY if the directory has been restored"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2013,9 +2021,11 @@ class RmDir(_message.Message):
     name: _builtins.bytes
     mark: _builtins.bytes
     mark_value: _builtins.bytes
-    """if set: ENODATA unless the directory has this "user." attribute with this value"""
+    """if set: ENODATA unless the directory has this "user." attribute with this value,"""
     in_trash: _builtins.bool
-    """as in Unlink"""
+    """and EPERM if it has protection that a new directory would lack
+    as in Unlink
+    """
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2053,7 +2063,7 @@ class Rename(_message.Message):
     parent2: _builtins.int
     name2: _builtins.bytes
     flags: _builtins.int
-    """of renameat2(2): RENAME_NOREPLACE 1, RENAME_EXCHANGE 2, RENAME_WHITEOUT 4"""
+    """of renameat2(2): RENAME_NOREPLACE 1, RENAME_EXCHANGE 2, RENAME_WHITEOUT 4; or RENAME_RESTORE of core/model.py"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2936,10 +2946,13 @@ class Clone(_message.Message):
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
     """where it is to be; EEXIST when there is something"""
+    losses: _builtins.str
+    """set by the leader: what the copy lacks (core/inode/protection.py) -> detail"""
     @_builtins.property
     def cred(self) -> Global___Cred:
         """with `enforce`: no kernel has looked at what is below the directory"""
@@ -2951,10 +2964,11 @@ class Clone(_message.Message):
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
+        losses: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino", "losses", b"losses", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3181,6 +3195,7 @@ class ListSnapshots(_message.Message):
     DISPLACED_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     FREES_AFTER_FIELD_NUMBER: _builtins.int
+    RECURSIVE_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     after: _builtins.int
     displaced: _builtins.bytes
@@ -3189,6 +3204,8 @@ class ListSnapshots(_message.Message):
     """only those of this name, and without counting `frees`"""
     frees_after: _builtins.bytes
     """only the first snapshot, whose `frees` counts on from this `frees_next`"""
+    recursive: _builtins.bool
+    """with `displaced`: also those whose directory is still there. Only for root"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -3200,10 +3217,11 @@ class ListSnapshots(_message.Message):
         displaced: _builtins.bytes = ...,
         name: _builtins.bytes = ...,
         frees_after: _builtins.bytes = ...,
+        recursive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred", "displaced", b"displaced", "frees_after", b"frees_after", "ino", b"ino", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred", "displaced", b"displaced", "frees_after", b"frees_after", "ino", b"ino", "name", b"name", "recursive", b"recursive"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,6 +9,7 @@ they do not apply to tenants (invariant A7):
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import json
 import os
@@ -25,6 +26,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import SUBDIR_MAX
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Mode, Role
+from keelfs.core.inode import protection
 from keelfs.core.model import DEPTH_MAX
 from keelfs.core.operations import CHANGES, REQUESTS
 from keelfs.protos import command_pb2
@@ -39,7 +41,7 @@ _FIELDS: Final = {
     "listxattr": "ino",
     "getxattr": "ino name",
     "list_removed": "after",
-    "list_snapshots": "ino after displaced name frees_after",
+    "list_snapshots": "ino after displaced name frees_after recursive",
     "list_changed": "ino after until",
     "clone_progress": "",
     "clone": "ino parent name",
@@ -55,7 +57,7 @@ _FIELDS: Final = {
     "delete_snapshot": "number",
 }
 #: The other extended attributes need capabilities that root lacks in a container.
-_XATTRS: Final = (b"user.", b"system.")
+_XATTRS: Final = (b"user.", b"system.", protection.ATTRIBUTE)
 _SETTABLE: Final = FATTR_MODE | FATTR_UID | FATTR_GID | FATTR_MTIME
 _BITMAPS_MAX: Final = 16_384
 _BITMAP_BITS: Final = 512
@@ -112,8 +114,8 @@ class UserSession:
         told = {"users": users, "groups": groups, "squash": True}
         return command_pb2.CommandReply(root=self._meta.root, terms_json=json.dumps(told))
 
-    async def relay(self, asked: pb.Request) -> pb.Response:
-        """Check a request, and return the servers' answer. Raises FsError."""
+    async def relay(self, asked: pb.Request, turns: asyncio.Lock) -> pb.Response:
+        """Check a request, and return the servers' answer. `turns`: one lock for all sessions. Raises FsError."""
         kind, request = self._rebuilt(asked)
         for use in REQUESTS[kind].uses:
             await self._require_known(getattr(getattr(request, kind), use.field))
@@ -124,6 +126,9 @@ class UserSession:
         response = await (self._meta.change(request) if kind in CHANGES else self._meta.read(request))
         if kind == "listxattr":
             response.data = b"".join(name + b"\0" for name in response.data.split(b"\0") if name.startswith(_XATTRS))
+        if response.entries or response.removed_entries or response.snapshots:
+            async with turns:  # the programs' requests must not wait behind the listings of many commands at once
+                await asyncio.sleep(0)
         self._learn(response)
         return response
 

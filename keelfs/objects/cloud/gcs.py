@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from crc32c import crc32c
 
-from keelfs.base import extras
+from keelfs.base import extras, no_proxy
 from keelfs.base.log import quiet_library
 from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, location, no_credentials, require_tls
 from keelfs.objects.cloud.bucket import BucketUrl
@@ -32,6 +32,7 @@ class GcsAccount:
     def __init__(self, bucket: BucketUrl, variables: Mapping[str, str], profile: str) -> None:
         self._bucket = bucket
         self._key = variables.get("GOOGLE_SERVICE_ACCOUNT_KEY")
+        self.has_keys = bool(self._key)
         self._found: Any = None
         self._project = bucket.owner
         self._endpoint = canonical(bucket.endpoint or "https://storage.googleapis.com")
@@ -44,6 +45,7 @@ class GcsAccount:
             with self._google():
                 from google.auth.transport.requests import Request as Transport
 
+                no_proxy.apply_to_libraries()
                 self._found = self._found or self._search()
                 self._found.refresh(partial(Transport(), timeout=STALL_S))
         return {"token": self._found.token}

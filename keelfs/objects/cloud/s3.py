@@ -11,6 +11,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
+from keelfs.base import no_proxy
 from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, location, no_credentials
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.http import aws_config
@@ -34,6 +35,7 @@ class S3Account:
         key, secret = variables.get("AWS_ACCESS_KEY_ID"), variables.get("AWS_SECRET_ACCESS_KEY")
         if key and secret and not profile:
             self._given = _secret(key, secret, variables.get("AWS_SESSION_TOKEN") or variables.get("AWS_SECURITY_TOKEN"))
+        self.has_keys = self._given is not None
         self.files = os.path.expanduser(os.environ.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")), aws_config()
         if bucket.endpoint and bucket.path_style:
             self.base, self._region = f"{canonical(bucket.endpoint)}/{bucket.bucket}", bucket.region or _DEFAULT_REGION
@@ -80,6 +82,7 @@ class S3Account:
     def _session(self) -> Session:
         from boto3 import Session  # here: it takes a third of a second
 
+        no_proxy.apply_to_libraries()
         return Session(profile_name=self._profile or None)
 
     def _resolved(self, region: str | None) -> tuple[str, str]:

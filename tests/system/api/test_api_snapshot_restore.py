@@ -41,7 +41,7 @@ def test_a_restore_in_place_changes_only_what_differs_and_can_be_undone(volume: 
     volume.write_text("data/kind", "a file")
     volume.create_snapshot("data", "v2")
     before, kept = state(volume, "data"), [volume.stat(path).st_ino for path in ("data", "data/same")]
-    assert volume.restore_snapshot("data", "v2") == (0, 0, "")
+    assert volume.restore_snapshot("data", "v2") == (0, 0, "", ())
 
     volume.write_text("data/changed", "today")
     volume.remove("data/kind")
@@ -59,6 +59,7 @@ def test_a_restore_in_place_changes_only_what_differs_and_can_be_undone(volume: 
     assert (done[:2], state(volume, "data"), state(volume, "outside")) == ((4, 3), before, outside)
     assert [volume.stat(path).st_ino for path in ("data", "data/same")] == kept
     assert volume.snapshots("data")[-1].period == "before-restore"  # so it expires
+    assert "may admit more users" in done.warnings[0]
     volume.restore_snapshot("data", done.undo)
     assert state(volume, "data") == today
 
@@ -77,7 +78,7 @@ def test_files_and_removed_directories_come_back(
 
     capsys.readouterr()
     restore(data, "v1", ["sub/deep/file", "sub/deep", "same"], as_json=True)
-    assert json.loads(capsys.readouterr().out) == {"restored": 2, "removed": 0, "undo": ""}
+    assert json.loads(capsys.readouterr().out) == {"restored": 2, "removed": 0, "undo": "", "warnings": []}
     assert sorted(volume.listdir("data")) == ["same", "sub"]
     assert state(volume, "data/sub") == state(volume, "beside/sub")
     volume.rmtree("data")
