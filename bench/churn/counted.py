@@ -9,6 +9,7 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -50,12 +51,14 @@ def _cap(kind: type[object], most: int) -> None:
 def _shrink_mount() -> None:
     from keelfs.client import assembly
     from keelfs.client.cache import attr_cache, dir_cache
+    from keelfs.client.session import id_ranges, meta_client
     from keelfs.client.statistics import meter
     from keelfs.fuseclient.kernel import dentries, nodes
 
     _cap(attr_cache.AttrCache, _ENTRIES_MAX)
     _cap(dir_cache.DirCache, _ENTRIES_MAX)
     patch(dir_cache, _CHECK_EVERY=_ENTRIES_MAX // 4, _FORMER_MAX=_ENTRIES_MAX)
+    patch(meta_client, IdRanges=partial(id_ranges.IdRanges, count=_ENTRIES_MAX, low_water=_ENTRIES_MAX // 4))
     patch(meter, SAMPLES_MAX=_ENTRIES_MAX)
     patch(dentries, _SWEEP_MIN=_ENTRIES_MAX)
     patch(nodes, NODES_MAX=_ENTRIES_MAX)
