@@ -717,7 +717,7 @@ class AdminClient(FileCalls, AccessCalls):
     def _nobody(self, node: str) -> ClientError:
         advice = (
             "If it has stopped, start it again with 'keelfs server --data DIR', where DIR is its existing data directory. "
-            "Otherwise name the right address with --admin."
+            "Otherwise name the right address with --admin, also if the nodes of another user's mount have moved."
             if self.group == 1
             else f"Start that node. If it runs, its log says why Raft group {self.group} does not."
         )

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -70,9 +71,13 @@ class NodeNote:
         self._writer = ThreadPoolExecutor(1, "note")  # one, so that the newest list is written last
 
     def read(self) -> Whereabouts:
-        """Read the note; empty if the file is missing or invalid, or about another URL. Blocks."""
+        """Read the note; empty if the file is missing, invalid or not to be trusted, or about another URL. Blocks."""
         try:
-            with self.path.open("rb") as file:
+            # After `sudo -E`, root's note is in the home of a plain user, who must not choose the servers of root's commands.
+            with open(self.path, "rb", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
+                status = os.fstat(file.fileno())
+                if status.st_uid not in (0, os.geteuid()) or status.st_mode & 0o022:
+                    raise ValueError("another user can change it; give it to the mount's user, with mode 600")
                 found = json.loads(file.read(_BYTES_MAX))
             if not isinstance(found["nodes"], list):
                 raise TypeError("'nodes' is not a list")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 
 import grpc
 import pytest
@@ -185,3 +186,22 @@ async def test_commands_on_a_path_ask_the_nodes_that_its_mount_knows(
     await until(note.path.exists)
     for mount in table:
         assert " ".join(map(str, target.volume_of(mount.path).addresses)) == expected
+
+
+@pytest.mark.parametrize("flaw", ["owner", "mode", "link", "pipe"])
+async def test_a_note_that_another_user_may_have_written_is_ignored(tmp_path, monkeypatch, flaw):
+    """After `sudo -E`, root's note is in the home directory of a plain user."""
+    note = NodeNote(tmp_path / "note", VolumeUrl.parse("keel://a:1/v"))
+    note.keep(Whereabouts("cluster", ("b:1",), ("b:1",)))
+    await until(lambda: note.read().nodes)
+    if flaw == "owner":
+        os.chown(note.path, os.geteuid() or 1002, -1)
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+    elif flaw == "mode":
+        note.path.chmod(0o666)
+    elif flaw == "link":
+        note.path.symlink_to(note.path.rename(tmp_path / "other"))
+    else:
+        note.path.unlink()
+        os.mkfifo(note.path, 0o600)
+    assert note.read() == Whereabouts()
