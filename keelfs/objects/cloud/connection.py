@@ -139,7 +139,7 @@ class BucketConnection:
             self._has_answered = True
             self._note_time(answer)
             if answer.status < 300 or answer.status == 404:
-                self.was_accepted = True
+                self.note_accepted(account)
                 break
             if self._ahead_s == ahead_s and not self._corrected(answer, account, secret):
                 break
@@ -150,6 +150,12 @@ class BucketConnection:
             error = KeysRefused(f"{str(error).rstrip('.')}. {_advice(self._place, self.bucket)}")
         error.transient |= self.was_accepted and isinstance(error, ObjectDenied) and self._may_pass(error)
         raise error
+
+    def note_accepted(self, account: CloudAccount) -> None:
+        """Record that the store has accepted an account. Former keys must not return after that: they may have more rights."""
+        self.was_accepted = True
+        if account is self._account:
+            self._former = None
 
     def close(self) -> None:
         self._http.close()
@@ -211,11 +217,12 @@ class BucketConnection:
                 self.bucket, self._account = self.bucket._replace(region=region), None
             elif is_denied and self._login()[1] == secret:
                 self._search_again()
-                if self._former and (isinstance(error, KeysRefused) or not answer.body) and self._login()[1] == secret:
+                is_refused = isinstance(error, KeysRefused) or not answer.body
+                if is_refused and self._login()[1] == secret and (former := self._former):
                     _log.warning(
                         "the store refuses the new keys, so the old ones are tried; check the new ones", place=self._place
                     )
-                    (self._place, self._account), self._former = self._former, None
+                    (self._place, self._account), self._former = former, None
             now, present = self._login()
         return present != secret or (bool(region) and now is not account)
 
@@ -249,9 +256,8 @@ class BucketConnection:
                     self._stamps = stamps
                     return
                 self._secret_of(account)
-                if working is not None:
-                    self._former = self._place, working
-                self._stamps, self._place, self._account = stamps, place, account
+                former = self._former if working is None else (self._place, working)
+                self._stamps, self._place, self._account, self._former = stamps, place, account, former
 
 
 def _region_in(answer: HttpResponse) -> str:

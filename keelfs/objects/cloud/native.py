@@ -123,7 +123,8 @@ class Native:
             if self._misses[kind] % _TRIAL:
                 return None
         try:
-            result = call(self._client(settings, headers))
+            account, secret = self._connection.login()
+            result = call(self._client(account, secret, settings, headers))
         except (ObjectMissing, ObjectArchived, KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:  # a panic of Rust is not an Exception
@@ -133,10 +134,11 @@ class Native:
                 _log.info("requests through obstore fail; using the slower client until they work", kind=kind, why=why)
             return None
         self._misses[kind] = 0
+        self._connection.note_accepted(account)
         return result
 
-    def _client(self, settings: Mapping[str, object], headers: Mapping[str, str]) -> Any:
-        (account, secret), name = self._connection.login(), repr((settings, headers))
+    def _client(self, account: CloudAccount, secret: Secret, settings: Mapping[str, object], headers: Mapping[str, str]) -> Any:
+        name = repr((settings, headers))
         with self._lock:
             if self._login != (login := (account.base, self._connection.bucket.region, secret)):
                 self._login, self._clients = login, {}

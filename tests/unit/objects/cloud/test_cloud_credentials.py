@@ -130,6 +130,21 @@ def test_no_request_fails_while_a_file_of_keys_is_written(
     once(partial(store.put, "x", [b"x"]))
 
 
+def test_old_keys_are_forgotten_once_the_store_has_accepted_the_new_ones(
+    fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "_LOOK_S", 0.0)
+    monkeypatch.setenv(KEYS_VARIABLE, str(path := tmp_path / "env"))
+    path.write_text("AWS_SECRET_ACCESS_KEY=s\nAWS_ACCESS_KEY_ID=wide")
+    store = connect(f"s3://bucket?endpoint={fake.endpoint}")
+    store.put("x", [b"x"])
+    path.write_text("AWS_SECRET_ACCESS_KEY=s\nAWS_ACCESS_KEY_ID=narrow")
+    store.get("x")
+    fake.fault = partial(only, "wide")
+    with pytest.raises(KeysRefused):
+        once(partial(store.get, "x"))
+
+
 @pytest.mark.full
 def test_an_azure_secret_comes_from_the_file_of_keys(fake: FakeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def principal(*names: str) -> mock.Mock:
