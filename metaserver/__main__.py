@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from keelfs.base import no_proxy
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.base.log import configure_logs
 from keelfs.metaserver.config import ServerConfig, ServerError
@@ -75,6 +76,7 @@ def tls_files(ca: str | None, cert: str | None, key: str | None) -> TlsFiles | N
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the server from the command line."""
+    no_proxy.is_own_program = True
     configure_logs("info", "console")
     try:
         config, ready_fd = parse(argv)

@@ -5,13 +5,17 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import sys
-import urllib.request
 from urllib.parse import urlsplit
+
+#: Set by KeelFS's own programs. A program that only imports the Python API keeps its libraries as they are.
+is_own_program = False
 
 
 def is_in_range(host: str) -> bool:
     """Whether NO_PROXY has an address or a range that contains a host, which may have a port. As in curl, names are not
     resolved."""
+    import urllib.request  # here: it is slow to import, and every command imports this module
+
     if host.startswith("[") or host.count(":") == 1:
         host = urlsplit(f"//{host}").hostname or ""
     for entry in urllib.request.getproxies().get("no", "").replace(",", " ").split():
@@ -23,6 +27,8 @@ def is_in_range(host: str) -> bool:
 
 def bypasses_proxy(host: str) -> bool:
     """Whether NO_PROXY exempts a host in any way."""
+    import urllib.request
+
     return bool(urllib.request.proxy_bypass(host)) or is_in_range(host)
 
 
@@ -30,5 +36,5 @@ def apply_to_libraries() -> None:
     """Make those HTTP libraries that are imported by now use `bypasses_proxy`. The clouds' SDKs create their own sessions to
     fetch credentials, for example from 169.254.169.254, and have no setting that reaches all of them."""
     for name in ("botocore.utils", "requests.utils"):
-        if (module := sys.modules.get(name)) is not None:
+        if is_own_program and (module := sys.modules.get(name)) is not None:
             vars(module)["proxy_bypass"] = bypasses_proxy

@@ -23,6 +23,7 @@ import typer
 from typer.core import TyperCommand
 
 from keelfs import __version__
+from keelfs.base import no_proxy
 from keelfs.base.console import fail, fail_by_bug
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -172,6 +173,7 @@ def _run(words: list[str]) -> None:
 
 def main() -> None:
     """Run the command line; exits the process."""
+    no_proxy.is_own_program = True
     try:
         try:
             with reporting_outages(sys.argv[1:]):

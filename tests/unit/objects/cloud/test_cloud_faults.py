@@ -15,6 +15,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import botocore.utils
 import pytest
@@ -369,7 +370,12 @@ def test_a_proxy(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPa
 def test_all_http_libraries_understand_ranges_in_no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://proxy")
     monkeypatch.setenv("no_proxy", "a/b,10.0.0.0/99,169.254.1.1/16, fd00::/8,[fc00::]/64,::1,.example")
-    no_proxy.apply_to_libraries()
+    for library in (botocore.utils, requests.utils):
+        monkeypatch.setattr(library, "proxy_bypass", mock.sentinel.original)
+    for is_own in (False, True):  # a program that only imports KeelFS keeps its libraries as they are
+        monkeypatch.setattr(no_proxy, "is_own_program", is_own)
+        no_proxy.apply_to_libraries()
+        assert (vars(requests.utils)["proxy_bypass"] is mock.sentinel.original) != is_own
     direct = ("169.254.169.254", "169.254.0.1:80", "[fd00:ec2::254]", "[fc00::1]:9000", "[::1]:9000", "s3.example")
     for host in (*direct, "10.0.0.1", "169.255.0.1", "[fe00::1]:80", "169.254.0.1.invalid"):
         url = f"http://{host}/x"
