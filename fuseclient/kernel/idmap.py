@@ -7,8 +7,10 @@ of its user namespace. That guess must give nobody a right, so it is used only i
 
 from __future__ import annotations
 
+import time
 from typing import Final
 
+from keelfs.base.log import get_logger
 from keelfs.base.user_namespace import id_ranges
 from keelfs.client.files.permission import has_only_mounts, ids_of, shares_user_namespace
 from keelfs.client.operations import UNKNOWN_ID, Caller, IdMap
@@ -21,6 +23,10 @@ _SAME_IDS: Final = IdMap(0, 0, UNKNOWN_ID)
 _NO_IDS: Final = IdMap(0, 0, 0)
 #: The event loop reads a container's table for each change, and its user can put 100,000 mounts into it.
 _TABLE_BYTES_MAX: Final = 128 << 10
+_WARNING_PAUSE_S: Final = 60.0
+
+_log = get_logger(__name__)
+_next_warning_s = 0.0
 
 
 def identify(opcode: int, sent: Caller) -> Caller:
@@ -49,4 +55,17 @@ def _container_map(pid: int) -> IdMap:
     if len(uids) != 1 or len(gids) != 1 or uids[0].inside or gids[0].inside or (size := min(uids[0].size, gids[0].size)) == 1:
         return _SAME_IDS
     is_mapped = has_only_mounts(pid, id_mapped=True, bytes_max=_TABLE_BYTES_MAX)
+    if is_mapped is None:
+        _warn_of_long_table(pid)
     return IdMap(uids[0].outside, gids[0].outside, size) if is_mapped else _SAME_IDS
+
+
+def _warn_of_long_table(pid: int) -> None:
+    global _next_warning_s
+    if (now_s := time.monotonic()) >= _next_warning_s:
+        _next_warning_s = now_s + _WARNING_PAUSE_S
+        _log.warning(
+            "a container has too many mounts for the option idmap, so calls such as chmod fail in it; unmount some",
+            pid=pid,
+            mountinfo_bytes_max=_TABLE_BYTES_MAX,
+        )

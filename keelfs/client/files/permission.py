@@ -201,12 +201,13 @@ def is_lent_root(caller: Caller) -> bool:
     return caller.uid == 0 and _Process(caller).is_borrowing()
 
 
-def has_only_mounts(pid: int, *, id_mapped: bool, bytes_max: int = -1) -> bool:
-    """Whether a process's KeelFS mounts are all ID-mapped, or all not. False if /proc shows none, or a table of `bytes_max`."""
+def has_only_mounts(pid: int, *, id_mapped: bool, bytes_max: int = -1) -> bool | None:
+    """Whether a process's KeelFS mounts are all ID-mapped, or all not. False if /proc shows none, and None if its table
+    reaches `bytes_max`."""
     try:
         with open(f"/proc/{pid}/mountinfo", "rb") as file:
             if len(raw := file.read(bytes_max)) == bytes_max:
-                return False
+                return None
         found = parse_mounts(table_lines(raw), FS_TYPE)
         return {"idmapped" in one.options for one in found if one.fstype == FS_TYPE} == {id_mapped}
     except OSError:
@@ -218,7 +219,7 @@ def is_identified(caller: Caller) -> bool:
     option `idmap`, those IDs are a guess, which is certain only if the process has no ID-mapped mount."""
     if ids_of(caller.pid) != (caller.uid, caller.gid):  # first: it refuses those who can make their own table long
         return False
-    return caller.id_map is None or has_only_mounts(caller.pid, id_mapped=False)
+    return caller.id_map is None or bool(has_only_mounts(caller.pid, id_mapped=False))
 
 
 def overrides_permissions(caller: Caller) -> bool:

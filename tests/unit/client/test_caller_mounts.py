@@ -19,6 +19,7 @@ from keelfs.client.operations import UNKNOWN_ID, Caller
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.kernel import idmap
 from keelfs.fuseclient.kernel.protocol import Opcode
+from tests.kit.logs import capture_logs
 
 URL = "keel://host/main/claim"
 DATA = f"2 1 0:9 / /data rw - fuse.keelfs {URL} rw\n"
@@ -83,7 +84,10 @@ def test_the_option_idmap_reads_no_long_table_of_a_container(monkeypatch: pytest
     monkeypatch.setattr(idmap, "shares_user_namespace", lambda _: False)
     monkeypatch.setattr(idmap, "id_ranges", lambda *_: [IdRange(0, 70_000, 1000)])
     monkeypatch.setattr(idmap, "ids_of", lambda _: (70_000, 70_000))
+    monkeypatch.setattr(idmap, "_next_warning_s", 0.0)
     sent = Caller(UNKNOWN_ID, UNKNOWN_ID, os.getpid())
     assert not permission.is_identified(idmap.identify(Opcode.GETXATTR, sent))
     assert not opened.called
-    assert idmap.identify(Opcode.SETATTR, sent).uid == uid
+    with capture_logs() as logs:
+        assert {idmap.identify(Opcode.SETATTR, sent).uid for _ in range(3)} == {uid}
+    assert [record["pid"] for record in logs] == [sent.pid] * bool(uid)
