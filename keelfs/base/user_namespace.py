@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
+from functools import lru_cache
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -47,6 +50,19 @@ def own_user() -> tuple[int, int]:
 def own_groups() -> list[int]:
     """The supplementary groups that go with `own_user`. A rootless namespace hides their numbers, so it has none."""
     return [] if outer_user() else os.getgroups()
+
+
+def subordinate_owner(uid: int, table: Path) -> bytes | None:
+    """The user who may act as this ID according to a subuid(5) file, if any."""
+    with contextlib.suppress(OSError):
+        return next((name for name, ids in _subordinate_ranges(table, table.stat().st_ctime_ns) if uid in ids), None)
+    return None
+
+
+@lru_cache(1)
+def _subordinate_ranges(table: Path, _changed_ns: int) -> list[tuple[bytes, range]]:
+    lines = re.findall(rb"^([^#:\n]+):(\d+):(\d+)", table.read_bytes(), re.MULTILINE)
+    return [(name, range(int(first), int(first) + int(count))) for name, first, count in lines]
 
 
 def _outer_id(table: str, number: int) -> int | None:

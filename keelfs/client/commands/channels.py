@@ -13,6 +13,7 @@ import os
 import time
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -21,6 +22,7 @@ from keelfs.base.clock import Alarm
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.base.user_namespace import subordinate_owner
 from keelfs.base.workers import Workers
 from keelfs.client.commands import attributes
 from keelfs.client.commands.attributes import REPLY_PIECE_BYTES, ChannelCall
@@ -37,6 +39,9 @@ from keelfs.protos import meta_pb2 as pb
 
 CHANNELS_MAX: Final = 128
 USER_CHANNELS_MAX: Final = 16
+#: For all subordinate IDs of one user. They may also be the real users of many containers.
+_SUBORDINATE_CHANNELS_MAX: Final = CHANNELS_MAX // 2
+_SUBUID: Final = Path("/etc/subuid")
 IDLE_S: Final = 20.0
 REQUESTS_MAX: Final = 4  # of a channel, whose replies have not been read
 REQUEST_BYTES_MAX: Final = 68 << 10  # an extended attribute fits
@@ -58,6 +63,7 @@ class _Channel:
 
     def __init__(self, mount: MetaClient, tree: MountedTree, uid: int, top: int, user: pb.Cred) -> None:
         self.uid: Final = uid
+        self.subordinate_of: Final = subordinate_owner(uid, _SUBUID)
         self.top: Final = top
         self.mode = Mode.READ_ONLY
         self.mounts: CallerMounts | None = CallerMounts()  # None: the mount cannot see the caller
@@ -218,6 +224,9 @@ class CommandChannels:
         own = sum(one.uid == caller.uid for one in self._channels.values())
         if own >= USER_CHANNELS_MAX or len(self._channels) >= CHANNELS_MAX or caller.uid in self._tree.inspected_users:
             raise FsError(attributes.TOO_MANY)  # the command tries again
+        owner = subordinate_owner(caller.uid, _SUBUID)
+        if owner and sum(channel.subordinate_of == owner for channel in self._channels.values()) >= _SUBORDINATE_CHANNELS_MAX:
+            raise FsError(attributes.TOO_MANY)
         user = self._user_of(caller)
         user.limited = self._squash.maps(caller) or not permission.may_copy_everything(caller)
         channel = self._channels[name] = _Channel(self._mount, self._tree, caller.uid, ino, user)

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import threading
+from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -15,7 +16,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.commands import attributes
 from keelfs.client.commands.attributes import ChannelCall
 from keelfs.client.commands.caller_mounts import MountedTree
-from keelfs.client.commands.channels import CommandChannels
+from keelfs.client.commands.channels import CHANNELS_MAX, CommandChannels
 from keelfs.client.commands.user_session import UserSession
 from keelfs.client.operations import Caller
 from keelfs.client.squash import Squash
@@ -92,3 +93,15 @@ async def test_the_event_loop_runs_between_the_listings_of_commands() -> None:
     await tasks[0]
     assert sum(task.done() for task in tasks) <= 2
     await asyncio.gather(*tasks)
+
+
+async def test_subordinate_ids_leave_channels_for_other_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "subuid").write_text("# a comment\neve:100000:64\nbob:200000:65536\nbroken:1\neve:100064:65536\n")
+    monkeypatch.setattr("keelfs.client.commands.channels._SUBUID", tmp_path / "subuid")
+    channels, opened = CommandChannels(Mock(), Squash("all"), MountedTree()), []
+    for uid in (*range(100_000, 100_000 + CHANNELS_MAX), 1000, 200_000):
+        with ignoring(attributes.TOO_MANY):
+            await result_of(channels.answer(1, ChannelCall(f"{uid:032x}", "open").encode(), Caller(uid, 1, 0)))
+            opened.append(uid)
+    await channels.close()
+    assert opened[CHANNELS_MAX // 2 :] == [1000, 200_000]
