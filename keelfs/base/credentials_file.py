@@ -6,6 +6,7 @@ Nobody can change the environment of a running process, so its secrets are looke
 from __future__ import annotations
 
 import os
+import re
 import stat
 from functools import lru_cache
 from pathlib import Path
@@ -15,6 +16,8 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 
 CREDENTIALS_VARIABLE: Final = "KEELFS_CREDENTIALS_FILE"
+
+_SECRET: Final = re.compile(rb"^[^#=\n]*(?<!_TLS)_(KEY|TOKEN|SECRET)\s*=", re.MULTILINE)
 
 
 def read_credentials(path: Path) -> dict[str, str]:
@@ -32,13 +35,15 @@ def read_credentials(path: Path) -> dict[str, str]:
 
 
 def current_credentials() -> dict[str, str]:
-    """The variables that this process's file has now. Empty if there is no such file, or it cannot be used."""
-    path = os.environ.get(CREDENTIALS_VARIABLE, "")
-    if os.path.isfile(path) and os.access(path, os.R_OK):  # a pipe can be read only once, and systemd reads as root
-        try:
-            return read_credentials(Path(path))
-        except ClientError as error:
-            _warn_once(str(error))
+    """The variables that this process's file has now. Empty if there is none, or it has no secrets or cannot be used."""
+    path = Path(os.environ.get(CREDENTIALS_VARIABLE, ""))
+    try:
+        if path.is_file() and _SECRET.search(path.read_bytes()):  # a pipe can be read only once
+            return read_credentials(path)
+    except OSError:  # systemd has read it as root
+        pass
+    except ClientError as error:
+        _warn_once(str(error))
     return {}
 
 

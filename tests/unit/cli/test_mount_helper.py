@@ -9,7 +9,7 @@ from unittest.mock import Mock, patch
 import pytest
 import typer
 
-from keelfs.base.credentials_file import read_credentials
+from keelfs.base.credentials_file import CREDENTIALS_VARIABLE, current_credentials, read_credentials
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.mount import SETTINGS, SWITCHES
@@ -21,6 +21,7 @@ from keelfs.config.settings import Settings
 from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.fuseclient.mount import MountConfig
 from keelfs.objects.object_store import ObjectStoreError
+from tests.kit.logs import capture_logs
 
 
 def test_every_setting_of_the_command_is_an_option() -> None:
@@ -120,6 +121,16 @@ def test_a_mount_follows_the_token_and_the_volume_key_in_its_credentials(tmp_pat
         path.write_text(text)
         path.chmod(0o666)
         assert token.current() == second
+
+
+@pytest.mark.parametrize(("text", "warnings"), [("OPTIONS=--takeover", 0), ("AWS_SECRET_ACCESS_KEY=hush", 1)])
+def test_a_units_file_may_be_open_to_others_unless_it_holds_secrets(tmp_path: Path, text: str, warnings: int) -> None:
+    (path := tmp_path / "env").write_text(text)
+    path.chmod(0o644)
+    with patch.dict(os.environ, {CREDENTIALS_VARIABLE: str(path)}), capture_logs() as logs:
+        assert not current_credentials()
+    assert len(logs) == warnings
+    assert "hush" not in str(logs)
 
 
 def test_a_rehearsal_mounts_nothing(tmp_path: Path) -> None:
