@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.config import own_certificates
+from keelfs.config.mounted import log_path
 from tests.kit.real.cluster import Cluster, keelfs
+from tests.kit.stores.fake_store import FakeStore
 
 pytestmark = pytest.mark.needs("fuse")
 
@@ -51,3 +54,33 @@ def test_a_volume_is_mounted_from_fstab_without_an_environment(cluster: Cluster,
     assert "there is no mount option 'cache_siez'" in done.stderr
     assert done.stdout.endswith("exit code 1\n")
     assert (cluster.mountpoint / "file").read_text() == "from fstab\n"
+
+
+@pytest.mark.full
+def test_fsync_works_while_the_keys_in_the_file_of_credentials_are_rotated(cluster: Cluster, home: Path) -> None:
+    def write_keys(key: str) -> dict[str, str]:
+        variables = {"AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": f"hush-{key}"}
+        path.write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
+        return variables
+
+    (path := home / "keys.env").touch(0o600)
+    (mountpoint := home / "rotated").mkdir()
+    url, accepted = cluster.url_of("rotated"), "first"
+    with FakeStore().running() as store:
+        store.fault = lambda call: f"={accepted}/" in call.headers["Authorization"] or call.refuse(403, "InvalidAccessKeyId")
+        keelfs("format", url, "--store", f"s3://bucket?endpoint={store.endpoint}", env=os.environ | write_keys(accepted))
+        options = f"credentials={path},cache_size=0,store_timeout=20s,log_level=debug,allow_root"
+        subprocess.run([Path(sys.executable).with_name("mount.keelfs"), url, mountpoint, "-o", options], check=True)
+        try:
+            for accepted in ("first", "second", "third"):
+                write_keys(accepted)
+                store.seen.clear()
+                with (mountpoint / accepted).open("wb", buffering=0) as file:
+                    file.write(os.urandom(1 << 20))
+                    os.fsync(file.fileno())
+                assert any(method == "PUT" and f"={accepted}/" in fields["authorization"] for method, *_, fields in store.seen)
+            assert "hush" not in log_path(mountpoint).read_text()
+            for directory, is_open in ((cluster.mountpoint, True), (mountpoint, False)):  # because of allow_root
+                assert (subprocess.run(["ls", directory], user=65534, check=False).returncode == 0) == is_open
+        finally:
+            keelfs("umount", mountpoint, check=False)
