@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from keelfs.base.errors import ClientError
 from tests.kit.real.cluster import Cluster
+from tests.kit.stores.class_server import OUTAGE
 from tests.kit.waiting import DEADLINE_S, wait_for
 
 
@@ -27,9 +28,11 @@ def await_copy(owner: Cluster, mirror: Cluster) -> None:
 
 @contextlib.contextmanager
 def without(site: Cluster) -> Iterator[None]:
-    """Take away a site's servers and its `file://` store, and bring them back."""
+    """Take away a site's servers, its `file://` store and its bucket, and bring them back."""
     site.stop()
     hidden = (site.home / "objects").rename(site.home / "hidden")
+    (site.home / OUTAGE).touch()
     yield
+    (site.home / OUTAGE).unlink()
     hidden.rename(site.home / "objects")
     site.start_nodes()
