@@ -9,12 +9,14 @@ from typing import Final
 
 from keelfs import __version__
 from keelfs.base.paced import paced
-from keelfs.core.cluster import mirror
+from keelfs.core.cluster import mirror, succession
+from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import space
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.mirror_state import MirrorState
+from keelfs.metaserver.mirror import switchover
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2, changelog_pb2
 
@@ -35,6 +37,11 @@ async def collect(
         evidence.changelog_cut_at = resources.changelog.recently_cut_at
     if isinstance(leader_state, MirrorState) and (position := mirror.find(resources.store)) is not None:
         evidence.mirror.CopyFrom(_mirroring(leader_state, position))
+    with contextlib.suppress(CorruptState):  # fsck reports that
+        is_paused = succession.pause(resources.store) is not None
+        if leader_state is not None and (is_paused or leader_state.owns_data()):
+            unfinished = switchover.unfinished(resources.store)
+            evidence.mirror.CopyFrom(changelog_pb2.MirrorStatusReply(hands_over=is_paused, unfinished=unfinished))
     if leader_state is not None:
         await _add_mounts_and_stores(evidence, leader_state, volumes, resources.clock())
     return evidence

@@ -125,7 +125,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
     volumes, standing = list(reads.volumes(store)), resources.policy.trust.standing
     reason = leader_state.writes.space_short if leader_state is not None else None
     fence = succession.fence(store)
-    if fence is not None:
+    if fence is not None and not fence.former_store:  # the pause of a switchover is part of the evidence
         reason = succession.text(fence)
     told = admin_pb2.StatusReply(
         version=__version__,

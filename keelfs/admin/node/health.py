@@ -118,7 +118,8 @@ def _of_group(view: ClusterView) -> Iterator[Problem]:
     for store in leader.evidence.stores:
         yield from _of_store(store)
     if view.backups is not None:
-        yield from protection.problems(view.backups)
+        if not (view.backups.status.belong_in and leader.evidence.mirror.unfinished):  # the switchover's finding covers them
+            yield from protection.problems(view.backups)
         yield from mirror_health.at_source(view.mirrors)
     yield from mirror_health.at_mirror(leader.evidence.mirror)
     yield from _as_warnings(map(protection.held_deletions, leader.deletions_held))

@@ -24,7 +24,10 @@ _SHARES: Final = "has the metadata, but no copy of the data, so it does not surv
 
 
 def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
-    """Judge a cluster as a mirror, if it is one."""
+    """Judge a cluster as a mirror, if it is one, or as a side of an unfinished switchover."""
+    if mirror.unfinished:
+        text, _, advice = mirror.unfinished.partition("; ")
+        yield Problem(ProblemKind.SWITCHOVER_UNFINISHED, "", text, advice, Level.DOWN if mirror.hands_over else Level.DEGRADED)
     if not mirror.mirrors:
         return
     if mirror.needs_copy:

@@ -58,6 +58,7 @@ class ProblemKind(enum.StrEnum):
     MIRROR_LATE = "mirror-late"
     MIRROR_LAPSED = "mirror-lapsed"
     SITE_AT_RISK = "site-at-risk"
+    SWITCHOVER_UNFINISHED = "switchover-unfinished"
     MOUNT_BLOCKS = "mount-blocks"
     MOUNT_SILENT = "mount-silent"
     CACHE_DISK_OUT = "cache-disk-out"

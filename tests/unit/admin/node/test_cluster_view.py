@@ -220,6 +220,8 @@ def mirror(**fields: Any) -> dict[str, Any]:
         (mirror(data_index=0), "degraded", 3, "mirror-lacks-data"),
         (mirror(lost_blocks=1), "degraded", 3, "mirror-lacks-data"),
         (mirror(needs_copy=True), "degraded", 3, "mirror-halted"),
+        (at_leader(mirror={"unfinished": "no backups; repeat"}), "degraded", 3, "switchover-unfinished"),
+        (at_leader(mirror={"unfinished": "paused; wait", "hands_over": True}), "down", 11, "switchover-unfinished"),
         (mirror(store=""), "ok", 0, "mirror-without-copy"),
     ],
 )
