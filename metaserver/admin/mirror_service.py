@@ -340,7 +340,11 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if request.cluster != self._resources.cluster_id():
             text = f"this is cluster {self._resources.cluster_id()}, not {request.cluster[:64]}"
             raise AdminError(errno.EINVAL, "other-cluster", text)
-        if mirror.find(self._txn) is not None:
+        if (at := mirror.find(self._txn)) is not None:
+            pause, turn = succession.pause(self._txn), succession.switchover(self._txn)
+            heir = pause or (at if turn is not None and turn.cluster == request.cluster else None)
+            if heir is not None and heir.cluster != request.owner.cluster:  # the caller has missed a switchover
+                raise AdminError(errno.EEXIST, "refused", f"cluster {heir.cluster} at {heir.source} was promoted before")
             raise AdminError(errno.EINVAL, "is-mirror", "this cluster is a mirror, and owns no data")
         if request.owner.cluster == request.cluster:
             raise AdminError(errno.EINVAL, "refused", "a cluster does not replace itself")

@@ -112,8 +112,8 @@ class Mirrors:
             self._complete_s[cluster] = self._clock()
         position = next((one for one in positions.all_positions(self._txn) if one.cluster == cluster), None)
         at_s, changes = self._noted.get(cluster, (-NOTE_S, -1))
-        due = (  # after a promotion, the position is still an index of the former source, which may be higher
-            index != position.index and changes != self._changes and self._clock() - at_s >= NOTE_S
+        due = (
+            index > position.index and changes != self._changes and self._clock() - at_s >= NOTE_S
             if position is not None
             else True
         )

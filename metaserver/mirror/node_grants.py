@@ -6,6 +6,8 @@ or to take the data back. So a source with mirrors gives its own nodes the role 
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+
 from keelfs.core import entry as ops
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table
@@ -27,8 +29,19 @@ async def add_own(resources: ServerResources, writes: Writes) -> None:
 
 def may_be_promoted(policy: Policy, position: MirrorPosition) -> bool:
     """Whether the source believes this mirror if it says that it was promoted. Without TLS, a position names no node."""
-    held = policy.grants_of_name(position.node)
-    return not position.node or any(one.role in (Role.ADMIN, Role.MIRROR) and one.mode is Mode.READ_WRITE for one in held)
+    return not position.node or _allow_writing_mirror(policy.grants_of_name(position.node))
+
+
+def unable_to_follow(resources: ServerResources) -> Iterator[str]:
+    """This cluster's nodes whose grants would not let them serve as a mirror of its successor."""
+    for name in resources.policy.own_nodes() if resources.config.tls is not None else ():
+        held = grant_table.of_name(resources.store, NODE + name)
+        if not _allow_writing_mirror(grant for grant in held if not grant.has_expired(resources.policy.clock())):
+            yield NODE + name
+
+
+def _allow_writing_mirror(held: Iterable[Grant]) -> bool:
+    return any(grant.role in (Role.ADMIN, Role.MIRROR) and grant.mode is Mode.READ_WRITE for grant in held)
 
 
 def require_may_report(resources: ServerResources, cluster: str, node: str) -> None:

@@ -29,6 +29,7 @@ from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
+from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
@@ -157,6 +158,9 @@ class Predecessor:
                 except CallFailed as error:
                     if error.reason != "is-mirror":  # otherwise it was never promoted, or follows another cluster by now
                         self._note(str(error))
+                        if turn.former_store and error.reason:  # it may have taken its data back while this one took over
+                            with suppress(ReplicationError):
+                                await fence_if_replaced(self._resources)
                         await asyncio.sleep(_REFUSED_S if error.reason in ("refused", "other-cluster") else TELL_S)
                         continue
                 self.fenced, self.trouble = True, ""

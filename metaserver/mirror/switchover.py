@@ -24,7 +24,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.settings import parse_object
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.mirror.known_mirrors import Mirrors
-from keelfs.metaserver.mirror.node_grants import may_be_promoted
+from keelfs.metaserver.mirror.node_grants import may_be_promoted, unable_to_follow
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.mirror.promotion import LATE_MAX_S, log_alone
 from keelfs.metaserver.resources import ServerResources
@@ -45,12 +45,16 @@ async def checked_fence(resources: ServerResources, mirrors: Mirrors, request: c
     positions.check(heir.cluster, heir.source, holdings=positions.Holdings(request.site))
     if not may_be_promoted(resources.policy, heir):
         raise FsError(errno.EPERM, f"the mirror's {heir.node} needs a read-write grant of the role mirror")
+    for node in unable_to_follow(resources):  # a node without any grant gets one at the mirror's next report
+        raise FsError(errno.EAGAIN, f"the source's {node} needs a read-write grant of the role mirror, to follow the new owner")
     try:
         status = await _status_at(resources, heir.source)
     except CallFailed as error:
         why = f"the source could not follow the mirror at {heir.source}: {error}; its nodes must reach the mirror's ports"
         raise FsError(errno.EAGAIN, why) from error
     _require_complete(status, own)
+    if request.store == status.store:
+        raise FsError(errno.EINVAL, f"both sites would use {status.store}; move its volumes with `keelfs volume set --store`")
     _require_sound(resources, status.store)
     for known in mirrors.progress():
         if known.silent_s is None:  # it may have missed the last switchover, and a mirror can catch up with only one
@@ -116,10 +120,10 @@ async def take_over(resources: ServerResources, proposing: asyncio.Lock, fence: 
 
 
 def unfinished(txn: ReadTxn) -> str:
-    """What a switchover still lacks at a paused cluster or at an owner, and what to do; empty if nothing."""
+    """What a switchover still lacks at a paused cluster or at an owner, and after a semicolon what to do. Empty if nothing."""
     if (pause := succession.pause(txn)) is not None:
-        advice = "If that cluster is lost, run `keelfs mirror promote --force` here"
-        return f"a switchover has paused this cluster until the one at {pause.source} has taken over. {advice}"
+        advice = "`keelfs mirror status` at both says why it waits. If that one is lost, run `keelfs mirror promote --force`"
+        return f"a switchover has paused this cluster until the one at {pause.source} has taken over; {advice} here"
     if (turn := succession.switchover(txn)) is None:
         return ""
     if mirror.backups_belong_in(txn):

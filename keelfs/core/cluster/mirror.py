@@ -29,6 +29,7 @@ import errno
 import json
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -338,8 +339,12 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
     txn.put(keys.EPOCH, succession.encode(turn))
     if txn.get(keys.mirrored_by(op.cluster)) is not None:
         txn.delete(keys.mirrored_by(op.cluster))
-    if op.former_store:  # deleted data is kept for the former owner even before its first report
-        position = positions.MirrorPosition(at.cluster, turn.source, index, ctx.entry_ns, ctx.entry_ns)
+    with suppress(CorruptState):  # fsck reports a damaged position
+        for other in list(positions.all_positions(txn)):  # their indexes are the source's, and they all lack this entry
+            txn.put(keys.mirrored_by(other.cluster), positions.encode(other._replace(index=min(other.index, index - 1))))
+    if op.former_store:  # even before its first report, deleted data is kept for the former owner, and its silence is a fault
+        held = positions.Holdings(own_store=True)
+        position = positions.MirrorPosition(at.cluster, turn.source, index, ctx.entry_ns, ctx.entry_ns, holdings=held)
         txn.put(keys.mirrored_by(at.cluster), positions.encode(position))
     else:
         forks.raise_counters(txn, forks.APART + op.spread)

@@ -75,6 +75,15 @@ async def test_a_read_only_mirror_cannot_fence_its_source(tmp_path):
         await until(lambda: promotion.successor(resources))
 
 
+@pytest.mark.parametrize("read_only", ["node:m1", "node:server"])
+async def test_a_switchover_needs_read_write_grants_for_the_nodes_of_both_sites(tmp_path, read_only):
+    async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source:
+        await source.grant(read_only, Role.MIRROR, mode=Mode.READ_ONLY)
+        assert [grant.mode for grant in grant_table.of_name(source.server.store, read_only)] == [Mode.READ_ONLY]
+        refused = await at_source("Mirror.HandOver", cluster=copy.server.cluster_id, store="file:///tmp/east")
+        assert f"{read_only} needs a read-write grant" in refused.text
+
+
 async def test_a_revoked_token_ends_at_a_mirror(tmp_path):
     async with mirrored(tmp_path) as (source, copy), line(source.admin) as at_source:
         await source.grant("team")

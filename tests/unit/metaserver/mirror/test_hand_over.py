@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+from contextlib import closing
 
 import grpc
 import pytest
 
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.health import judge
+from keelfs.admin_client import AdminClient
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers, reads
 from keelfs.core.cluster import mirror, succession
@@ -43,6 +47,12 @@ async def hand_over(source, copy, store=EAST, mirrors=1):
 async def status(site):
     async with mirror_stub(site) as stub:
         return await stub.Status(changelog_pb2.MirrorStatusRequest())
+
+
+async def problems(site):
+    """The verdict's problems by kind, except that these clusters make no backups."""
+    view = await asyncio.to_thread(cluster_view.look, [site.admin], lambda address: closing(AdminClient(address)))
+    return {problem.kind: problem for problem in judge(view).problems if problem.kind != "backup-missing"}
 
 
 def stores(site):
@@ -129,6 +139,64 @@ async def test_a_mirror_does_not_take_over_from_a_source_that_has_taken_its_data
         assert not (await (await east.peer()).create(b"f")).errno
 
 
+async def test_a_takeover_that_is_logged_after_the_source_has_taken_its_data_back_is_fenced(tmp_path, monkeypatch):
+    is_logging, may_log = asyncio.Event(), asyncio.Event()
+
+    async def log_slowly(*arguments):
+        is_logging.set()
+        await may_log.wait()
+        return await promotion.log_alone(*arguments)
+
+    monkeypatch.setattr(switchover, "log_alone", log_slowly)
+    async with sites(tmp_path, "west") as (east, west):
+        await fill(west)
+        await hand_over(east, west)
+        await until(is_logging.is_set)
+        await promote(east, force=True)
+        await until(lambda: east.server.leader_state.predecessor.fenced)  # the west has answered that it is only a mirror
+        may_log.set()
+        await until(lambda: succession.fence(west.server.store), "only one site to accept writes")
+
+
+async def test_a_third_site_that_was_promoted_meanwhile_learns_of_the_other_owner(tmp_path, monkeypatch):
+    may_take_over = hold(monkeypatch, switchover, "take_over")
+    async with sites(tmp_path, "west") as (east, west), mirror_stub(east) as stub:
+        third = changelog_pb2.StandingReply(epoch=1, cluster="third", source="127.0.0.1:1")
+        await fill(west)
+        await hand_over(east, west)
+        for _ in ("paused", "a mirror"):
+            with pytest.raises(grpc.aio.AioRpcError, match=f"{west.server.cluster_id} .* was promoted before"):
+                await stub.Replace(changelog_pb2.ReplaceRequest(cluster=east.server.cluster_id, owner=third))
+            may_take_over.set()
+            await equal(west, east)
+
+
+async def test_the_verdict_follows_the_steps(tmp_path, monkeypatch):
+    may_turn = hold(monkeypatch, new_source, "turn")
+    async with sites(tmp_path, "west") as (east, west):
+        await fill(west)
+        await hand_over(east, west)
+        await until(lambda: not west.server.leader_state.is_mirror)
+        [paused] = (await problems(east)).values()
+        assert (paused.kind, paused.level) == ("switchover-unfinished", "down")
+        assert "`keelfs mirror switchover`" in (await problems(west))["switchover-unfinished"].advice
+        await west.server.leader_state.writes.call(ops.SetVolume(1, '{"far_store": ""}'))
+        assert list(await problems(west)) == ["unconfirmed"], "new data is only here until the former owner follows"
+        may_turn.set()
+        await equal(west, east)
+        assert "switchover-unfinished" not in await problems(east)
+
+
+async def test_the_new_owner_does_not_take_an_index_of_the_former_one_for_its_own(tmp_path):
+    async with sites(tmp_path, "west") as (east, west):
+        await east.server.leader_state.followed_by.report("third", "127.0.0.1:1", 10**6, 1)
+        await fill(west)
+        await hand_over(east, west, mirrors=2)
+        await equal(west, east)
+        [third] = [known for known in west.server.leader_state.followed_by.described() if known.cluster == "third"]
+        assert third.behind, "a revocation would count as copied there"
+
+
 async def test_a_forced_promotion_leaves_a_paused_source_replaced(tmp_path, monkeypatch):
     hold(monkeypatch, switchover, "take_over")
     async with sites(tmp_path, "west") as (east, west):
@@ -144,6 +212,7 @@ async def test_a_forced_promotion_leaves_a_paused_source_replaced(tmp_path, monk
     ("store", "change", "why"),
     [
         ({"only": ("vol",)}, None, "without --only"),
+        ({"store": EAST}, None, "both sites"),
         ({"data_index": 0}, None, "first copy"),
         ({"lost_blocks": 2}, None, "could not copy 2 blocks"),
         ({"trouble": "it is full"}, None, "it is full"),
