@@ -16,7 +16,7 @@ import errno
 import os
 import shutil
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,6 +38,8 @@ from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.volumes import keep_only
 from keelfs.metaserver import copy_guard
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.objects.object_store import store_errors
+from keelfs.objects.stores import open_store
 from keelfs.protos import changelog_pb2
 from keelfs.raft.image.file import ImageHeader
 
@@ -110,6 +112,8 @@ def kept_store(owner: AdminClient, made: NodeSettings, url: str) -> OwnStore | N
         why = f"the new owner uses {url}" if url else "it had no store"
     else:
         try:
+            with store_errors(f"{url} does not work"), closing(open_store(url)) as store:
+                mirror_store.require_no_other(store, volumes)
             mirror_store.take_ownership(url, _title(made), volumes, adopt=True)
         except ClientError as error:
             why = str(error)

@@ -31,7 +31,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.rate import Pace
 from keelfs.core.cluster import mirror
 from keelfs.core.cluster.catalog import FIRST
-from keelfs.objects import ownership
+from keelfs.objects import ownership, sharing
 from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -60,7 +60,8 @@ class Switchover:
 
     def __init__(self, old: AdminClient, new: AdminClient, wait_s: float) -> None:
         self._old, self._new, self._wait_s = old, new, wait_s
-        self.old_store: Final = new.mirror_status().former_store or site_store(old)
+        before_swap = site_store(old)  # first, because the servers may be completing an earlier attempt
+        self.old_store: Final = new.mirror_status().former_store or before_swap
 
     def check(self) -> bool:
         """Check the Raft groups that the source has not handed over yet, and return whether there are any."""
@@ -91,15 +92,30 @@ class Switchover:
         for url in urls | {mirror.store_at(new_store, volume.settings_json) for volume in volumes if new_store}:
             with _opened(url) as store:
                 store.probe()
-        for volume in volumes:
+                if url in urls:
+                    mirror_store.require_no_other(store, volumes)
+
+    def _keep_for_backups(self) -> None:
+        """Mark the objects that backups from before a restore or a recovery need. No snapshot has them, so the former owner
+        would remove them as garbage."""
+        archive, is_known, urls = self._old.backup_settings().archive, True, set()
+        for volume in _live(self._old) if archive else ():
+            below, settings = volume.next_slice, _settings(volume)
             try:
-                is_at_risk = self._old.kept_for_backups(volume.name) > 0
-            except ClientError:  # failing backups may be the reason for the switchover
-                break
-            if is_at_risk:
-                say(f"warning: the backups of volume {volume.name} from before a restore or a recovery will lose their data")
+                below = self._old.kept_for_backups(volume.name) if is_known else below
+            except ClientError:  # failing backups may be the reason for the switchover, and each call would wait for them
+                is_known = False
+            for prefix in store_owner.owned_prefixes(volume) if below else ():
+                is_own = prefix == settings.objects(volume.name).prefix
+                with _opened(settings.store_url) as store:
+                    sharing.declare(store, prefix, archive, below - 1 if is_own else sharing.EVERY_SLICE)
+                urls.add(settings.store_url)
+        for url in sorted(urls):
+            say(f"{url} keeps the data that the former backups may need, until you delete them")
 
     def swap_roles(self) -> None:
+        if _is_source(self._old):
+            self._keep_for_backups()
         for record in self._old.groups(at_leader=True) if _is_source(self._old) else ():
             if record.nodes:  # the new owner has nodes with other names
                 self._old.set_group(record.number, draining=record.draining)

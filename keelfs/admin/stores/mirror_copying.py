@@ -17,7 +17,7 @@ Rules
  - When the store is full, its garbage goes sooner, and so does what the source has queued for deletion: the source keeps that
    until this mirror has caught up. Then a new scan begins, because the slices that did not fit may have been removed too.
  - A former owner keeps the stores that its volumes had, and may share them with other clusters. Nothing is removed below a
-   prefix that has an ownership record.
+   prefix that has an ownership record, here or in another cluster's store from which it is copied.
  - Each Raft group copies the data of its own volumes, to the same store. Only the first removes garbage, and asks all groups
    what they need: volumes move, and a later volume in another group may use the same prefix.
 
@@ -93,6 +93,7 @@ class StorePair(NamedTuple):
     target: str
     objects: ObjectNames
     block_bytes: int
+    previous: str  # has the blocks that `source` lacks, while the volume moves its data
 
 
 class Look(NamedTuple):
@@ -175,8 +176,7 @@ class MirrorCopier:
         self._before = before
         self._clock = clock
         self._sleep = sleep
-        self._stores: dict[str, ObjectStore] = {}
-        self._previous: dict[str, str] = {}  # the previous store of each source, while it moves its data
+        self._stores: dict[tuple[str, str], ObjectStore] = {}
         self._places: dict[int, StorePair | None] = {}  # None: the volume's data is not copied
         self._store = ""  # the mirror's own
         self._only: tuple[str, ...] = ()  # whose data is copied, in the form of keelfs/core/cluster/chosen.py
@@ -302,12 +302,12 @@ class MirrorCopier:
         settings = VolumeSettings.parse(volume.settings_json)
         if self._store:
             source, target = settings.store_url, mirror.store_at(self._store, volume.settings_json)
-            self._previous[source] = settings.previous_store
         else:
             source = settings.previous_store if self._before is None else self._before.get(volume.name, "")
             target = settings.store_url
         is_copied = source and not volume.destroyed and chosen.of_volume(self._only, volume.name) is not Coverage.NONE
-        return StorePair(source, target, settings.objects(volume.name), settings.block_bytes) if is_copied else None
+        previous = settings.previous_store if self._store else ""
+        return StorePair(source, target, settings.objects(volume.name), settings.block_bytes, previous) if is_copied else None
 
     def _copied(self) -> list[StorePair]:
         """The places of the volumes whose data is copied."""
@@ -327,12 +327,12 @@ class MirrorCopier:
                 return place.objects.block(key)
         raise ValueError(f"{key} belongs to no volume that is copied")
 
-    def _open(self, url: str) -> ObjectStore:
+    def _open(self, url: str, previous: str = "") -> ObjectStore:
         """The store at a URL, opened at its first use. Raises ObjectStoreError."""
         with self._opening:
-            if url not in self._stores:
-                self._stores[url] = open_volume(url, self._block, previous=self._previous.get(url, ""))
-            return self._stores[url]
+            if (url, previous) not in self._stores:
+                self._stores[url, previous] = open_volume(url, self._block, previous=previous)
+            return self._stores[url, previous]
 
     # --- copying ---
 
@@ -381,7 +381,7 @@ class MirrorCopier:
         wanted = place.objects.block(key)
 
         def copy() -> CopyOutcome:
-            source, prefix = self._open(place.source), place.objects.prefix
+            source, prefix = self._open(place.source, place.previous), place.objects.prefix
             outcome = copy_block(source, self._open(place.target), key, wanted, self._pace, deep=self._deep)
             if outcome is CopyOutcome.MISSING and self._store and not _has_volume(source, prefix):
                 why = f"{place.source} has nothing below {prefix}/, so on this machine it is not the source's store"
@@ -421,14 +421,15 @@ class MirrorCopier:
         """Report the progress to the mirror, if it has changed."""
         if not self._store or self._is_quiet:
             return
-        incomplete = {one.slice.volume for one in self._lost.values()} | self._archived.keys()
+        only_here = {volume: place for volume, place in self._places.items() if place and place.source == place.target}
+        incomplete = {one.slice.volume for one in self._lost.values()} | self._archived.keys() | only_here.keys()
         told = changelog_pb2.CopyReport(
             store=self._store,
             data_index=index,
             data_ns=now_ns,
             pending_bytes=self._pending_bytes,
             lost_blocks=len(self._lost),
-            trouble=self._trouble or self._hazard or why_skipped(self._archived.total()),
+            trouble=self._trouble or self._hazard or why_skipped(self._archived.total()) or _why_single(only_here.values()),
             incomplete=[positions.EVERY_VOLUME] if self._hazard else sorted(incomplete),
         )
         self._told_s = self._clock()
@@ -525,14 +526,26 @@ class MirrorCopier:
         before_s = time.time() - (0 if is_full else age_s + YOUNG_S)
         places = list(filter(None, map(self._place_of, volumes)))
         in_use, removed = _sources(places), 0
+        of_source = {VolumeSettings.parse(volume.settings_json).store_url for volume in volumes}
         for url, prefixes in noted.items():
-            destroyed = {prefix: source for prefix, source in prefixes.items() if prefix not in in_use}
+            destroyed = {
+                prefix: source
+                for prefix, source in prefixes.items()
+                if prefix not in in_use and (source in of_source or not self._may_be_owned(source, prefix))
+            }
             sources = {place.objects.prefix: place.source for place in places if place.target == url} | destroyed
             removed += self._clean(self._open(url), sources, earlier.needed, before_s, self._group if is_full else None)
         self._earlier = latest
         if removed:
             _log.info("garbage was removed from the mirror's store", objects=removed)
         return removed
+
+    def _may_be_owned(self, url: str, prefix: str) -> bool:
+        """Whether a volume may still use this prefix in a store. Its mirror may have noted the prefix here."""
+        try:
+            return ownership.read(self._open(url), prefix) is not None
+        except ObjectStoreError:
+            return True
 
     def _clean(
         self, own: ObjectStore, sources: Mapping[str, str], earlier: garbage.Needed, before_s: float, full_at: int | None
@@ -559,6 +572,12 @@ class MirrorCopier:
 def why_skipped(archived: int) -> str:
     """Tell a user that this many archived blocks were not copied; empty for 0."""
     return f"{archived} archived blocks were skipped; `keelfs file recall` at the source brings them back" if archived else ""
+
+
+def _why_single(places: Iterable[StorePair]) -> str:
+    """Tell a user about the first of these volumes, which use the mirror's store as their own; empty if there is none."""
+    advice = "move that volume to the source's site with `keelfs volume set --store`"
+    return next((f"{place.target} has the only copy of {place.objects.prefix}/; {advice}" for place in places), "")
 
 
 def _has_volume(store: ObjectStore, prefix: str) -> bool:

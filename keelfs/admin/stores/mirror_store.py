@@ -98,6 +98,19 @@ def require_none(store: ObjectStore) -> None:
         raise ClientError(f"{store.url} is the store of a mirror ({_owner(store)}). Choose another bucket, prefix or directory")
 
 
+def require_no_other(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> None:
+    """Check that no other cluster has left copies in a store that the owner of `volumes` is to keep as a mirror. Each of the
+    two could take the other's objects for those of destroyed volumes. Raises ClientError, ObjectStoreError."""
+    if (whose := _owner(store)) is None:
+        return
+    for prefix in prefixes(store).keys() - {prefix for volume in volumes for prefix in store_owner.owned_prefixes(volume)}:
+        if ownership.read(store, prefix) is None and any(store.list(f"{prefix}/chunks/")):
+            raise ClientError(
+                f"{store.url} has the copies of another mirror ({whose}) below {prefix}/, and two mirrors cannot share a "
+                f"store. If that mirror no longer exists, or was this cluster, delete the object {NOTE} there"
+            )
+
+
 def is_of_mirror(store: ObjectStore) -> bool:
     """Whether the store is that of a mirror that has not been promoted. Raises ObjectStoreError."""
     return _owner(store) is not None and not any(ownership.read(store, prefix) for prefix in prefixes(store))

@@ -130,6 +130,45 @@ def test_a_mount_that_sleeps_through_the_swap_keeps_its_journal_and_its_uploads(
             (top / "no claim is left").touch()
 
 
+@pytest.mark.full
+def test_a_writer_that_outlasts_the_wait_cannot_commit_what_only_the_former_store_has(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(moving, "SETTLE_S", 0)
+    monkeypatch.setattr(moving, "wait_for_mounts", lambda *_: None)
+    with two_sites(home) as (east, west), east.admin() as old, west.admin() as new:
+        (steps := Switchover(old, new, DEADLINE_S)).check()
+        fd = os.open(east.mountpoint / "late", os.O_WRONLY | os.O_CREAT)
+        os.fsync(fd)
+        os.write(fd, DATA)
+        wait_for(lambda: len(east.objects(f"*_{BLOCK}")) >= 5, "uploads that are not committed")
+        with frozen(east.mounts["mnt"].pid):
+            steps.run()
+        with contextlib.suppress(OSError):
+            os.fsync(fd)
+            assert len(west.objects(f"*_{BLOCK}")) >= 6, "the writer was told that its data is safe"
+        with contextlib.suppress(OSError):
+            os.close(fd)
+        east.kill_mount("mnt")
+        keelfs("fsck", west.url)
+
+
+@pytest.mark.full
+def test_the_former_store_keeps_the_data_of_backups_from_before_a_restore(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AdminClient, "kept_for_backups", lambda *_: 8)
+    with two_sites(home) as (east, west), east.admin() as old, west.admin() as new:
+        east.unmount("mnt")
+        archive = old.backup_settings().archive
+        (steps := Switchover(old, new, DEADLINE_S)).swap_roles()
+        said = keelfs("status", "--check", west.address, check=False)
+        assert "keelfs mirror switchover" in said.stdout + said.stderr
+        assert "promote" not in said.stdout + said.stderr
+        steps.run()
+        assert (note := home / f"objects/test/shared/{archive}_7").exists()
+        keelfs("backup", "delete", east.store, "--cluster", archive, "--yes")
+        assert not note.exists()
+
+
 class Killed(BaseException):
     """The command has died."""
 

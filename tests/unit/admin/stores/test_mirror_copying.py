@@ -368,6 +368,44 @@ def test_a_former_owner_removes_nothing_that_another_cluster_owns_in_its_store(m
 
 
 @pytest.mark.usefixtures("at_once")
+def test_two_former_owners_of_one_bucket_do_not_remove_each_others_copies(mirror: Mirror, tmp_path: Path) -> None:
+    other = Mirror(tmp_path)
+    other.name, other.source = "w", LocalDir(tmp_path / "other-source")
+    ownership.write(other.source, "w", ownership.Owner("other", "u"))
+    other.write(1, 10)
+    check_hourly(other, mirror)
+    assert mirror.kept("w") == [1]
+    mirror_store.mark(mirror.own, "other")
+    mirror_store.require_no_other(mirror.own, other.own_volumes())
+    with pytest.raises(ClientError, match=r"another mirror \(other\)"):
+        mirror_store.require_no_other(mirror.own, mirror.own_volumes())
+
+
+def test_a_volume_that_lives_in_the_mirrors_store_does_not_count_as_copied(mirror: Mirror) -> None:
+    """As when a dump or a backup from before a switchover is loaded after it."""
+    mirror.source = mirror.own
+    mirror.write(1, 10)
+    mirror.worker().once()
+    assert "only copy" in mirror.reports[-1].trouble
+    assert mirror.reports[-1].incomplete == [mirror.id]
+
+
+def test_volumes_that_move_into_one_store_are_each_read_from_their_own_former_one(
+    mirror: Mirror, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mirror.write(1, 10)
+    ownership.write(new := LocalDir(tmp_path / "new"), "v", ownership.Owner("c", "u"))
+    settings = {"store": new.url, "block_bytes": BLOCK, "uuid": "u"}
+    volumes = [
+        admin_pb2.Volume(id=number, name=name, settings_json=json.dumps(settings | {"far_store": former.url}))
+        for number, name, former in [(1, "v", mirror.source), (2, "w", LocalDir(tmp_path / "second"))]
+    ]
+    monkeypatch.setattr(mirror, "own_volumes", lambda: volumes)
+    mirror.worker().once()
+    assert mirror.is_whole()
+
+
+@pytest.mark.usefixtures("at_once")
 def test_a_volume_with_another_store_at_this_site_is_copied_and_cleaned_there(mirror: Mirror, tmp_path: Path) -> None:
     mirror.store = LocalDir(tmp_path / "main").url
     mirror.site_stores = {mirror.store: mirror.own.url}
