@@ -6,7 +6,7 @@ Every voter measures the same waits, whatever its role. A node's *strain* is its
 from __future__ import annotations
 
 import enum
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Mapping
 from typing import Final
 
@@ -39,6 +39,7 @@ class Vitals:
     """A node's recent waits. Only new measurements replace old ones: a disk that is idle has not proved to be fast again."""
 
     def __init__(self) -> None:
+        self.counts: Counter[Wait] = Counter()  # of all samples so far
         self._totals: dict[Wait, tuple[float, int]] = {}  # seconds and count, since the last sample
         self._samples: dict[Wait, deque[int]] = defaultdict(lambda: deque([0] * _SAMPLES, _SAMPLES))
 
@@ -51,6 +52,7 @@ class Vitals:
         for wait, (total_s, count) in self._totals.items():
             strain = TOLERATED * total_s / count / wait.tolerated_s
             self._samples[wait].append(int(min(strain, FULL if wait is Wait.SPACE else SLOWEST)))
+        self.counts.update(self._totals.keys())
         self._totals.clear()
 
     def clear(self) -> None:
@@ -59,6 +61,11 @@ class Vitals:
     def proven(self) -> tuple[int, Wait]:
         """The strain that most samples reach, and its cause. A leader is judged by this."""
         return self._reached_by(_MOST)
+
+    def is_proven_since(self, counts: Counter[Wait]) -> bool:
+        """Whether the cause of the proven strain has been sampled often enough since a copy of `counts` was taken."""
+        cause = self.proven()[1]
+        return self.counts[cause] - counts[cause] >= _MOST
 
     def suspected(self) -> int:
         """The strain that some samples reach. A successor is judged by this, so a fault of all nodes disqualifies it first."""

@@ -3,6 +3,7 @@
 Rules:
 - Each voter probes the others once a second. A probe carries the sender's strain, and its answers time a majority's round trip.
   A node whose log hangs sends none, so it is no successor.
+- A node that has just started has measured nothing. It is a successor only when it has had the same work as the leader.
 - If the transfer fails, the leader steps down anyway: its fault may be what keeps the transfer from finishing.
 - A node that has handed over goes on reporting that strain for a while, in case the leadership itself has caused it.
 - A node that would have to hand over lets the others run for election first.
@@ -12,9 +13,10 @@ One layer of the node, on top of replication.py. No guarantee depends on it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
@@ -32,12 +34,20 @@ _DAY_S: Final = 86_400.0
 _PENALTY: Final = RetryPolicy(60.0, _DAY_S, growth=10.0)
 
 
+class _Report(NamedTuple):
+    """A voter's newest probe."""
+
+    probe: Probe
+    at: float
+    counts: Counter[Wait]  # of this node's samples, when that process first reported
+
+
 @dataclass(slots=True)
 class Examination:
     """What a node knows about its own fitness and that of the other voters."""
 
     vitals: Vitals = field(default_factory=Vitals)
-    reports: dict[str, tuple[int, float]] = field(default_factory=dict)  # by voter: its strain, and when it said so
+    reports: dict[str, _Report] = field(default_factory=dict)  # by voter
     probe: int = 0  # the newest one's id
     probe_due_at: float = -NEVER
     probe_wait_s: Callable[[], float] | None = None  # how long it has waited; None once a majority has answered
@@ -80,11 +90,17 @@ class Handover(Replication):
     def _strains(self) -> dict[str, int]:
         """What the other connected voters have reported recently."""
         horizon, reports, voters = self._clock() - _REPORT_S, self.examination.reports.items(), self.members.voters
-        return {name: strain for name, (strain, at) in reports if at > horizon and name in voters and self.is_connected(name)}
+        return {
+            name: probe.strain
+            for name, (probe, at, _) in reports
+            if at > horizon and name in voters and self.is_connected(name)
+        }
 
     def _on_probe(self, sender: str, message: Probe) -> None:
         if sender in self.members.voters:
-            self.examination.reports[sender] = (message.strain, self._clock())
+            exam, last = self.examination, self.examination.reports.get(sender)
+            counts = last.counts if last is not None and last.probe.id < message.id else exam.vitals.counts.copy()
+            exam.reports[sender] = _Report(message, self._clock(), counts)
         self.send(sender, ProbeReply(self.term, message.id))
 
     def _on_probe_reply(self, sender: str, message: ProbeReply) -> None:
@@ -104,7 +120,8 @@ class Handover(Replication):
         strain, cause = exam.vitals.proven()
         recent = max(self.commit_index - self.flow.promote_lag, self.noop_index)
         candidates = fitter(strain, self._strains(), self.members.quorum)
-        heir = self._best_voter(name for name in candidates if self.peers[name].match >= recent)
+        tested = [name for name in candidates if exam.vitals.is_proven_since(exam.reports[name].counts)]
+        heir = self._best_voter(name for name in tested if self.peers[name].match >= recent)
         if not heir:
             return
         if exam.resigned_term == self.term:

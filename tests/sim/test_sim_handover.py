@@ -53,3 +53,13 @@ def test_a_sick_node_is_elected_if_no_other_runs() -> None:
     cluster.world.run_until(cluster.world.now + 1)
     assert cluster.leader() is None
     assert cluster.wait_for_leader().name == "n2"
+
+
+@pytest.mark.parametrize(("sync_s", "elections"), [(0.4, 0), (0.001, 1)])
+def test_a_restarted_node_must_first_show_that_it_is_fitter(sync_s: float, elections: int) -> None:
+    cluster = started()
+    assert elections_with(cluster, Wait.SYNC, (0.4, 0.4, 0.4)) == 0
+    cluster["n2"].crash("kill")
+    cluster["n2"].start()
+    assert elections_with(cluster, Wait.LOOP, (0, 0, 0)) == 0, "n2 has not synced yet"
+    assert elections_with(cluster, Wait.SYNC, (0.4, sync_s, 0.4)) == elections
