@@ -63,6 +63,7 @@ class RemoteCaller:
     certificate: Verified | None = None  # its own, the one that signed its token, or its mirror's
     issuer: str = ""  # of its token, if that is another name: it must be an administrator
     dashboard: RemoteCaller | None = None  # that makes the call for this visitor
+    relay: RemoteCaller | None = None  # the follower that has passed its admin call on
     looks_only: bool = False  # a visitor's login allows no actions
     token: Token | None = None  # below a junction, `limit` is not the token's own
     delegation: Delegation | None = None

@@ -93,11 +93,16 @@ class Policy:
         """The grants that the caller can use now, from its address. `caller.limit` is not applied."""
         if caller.insecure:
             return [grant_table.FIRST_ADMIN]
-        if self._is_revoked(caller):
+        if self._is_revoked(caller) or (caller.relay is not None and not self.is_own_node(caller.relay)):
             return []
         if caller.dashboard is not None and not (self._is_logged_in(caller) and self.may_host(caller.dashboard)):
             return []
         return [one for one in self.grants_of_name(caller.name) if one.admits(caller.address)]
+
+    def is_own_node(self, caller: RemoteCaller) -> bool:
+        """Whether the caller is a node of this cluster, with a certificate that is still valid."""
+        is_node = caller.identity in [NODE + name for name in self.own_nodes()]
+        return caller.insecure or (is_node and self.trust.accepts(caller.certificate))
 
     def _is_revoked(self, caller: RemoteCaller) -> bool:
         token_id = caller.token_id

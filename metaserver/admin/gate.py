@@ -220,5 +220,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 await asyncio.sleep(REVIEW_S)
         except (Denied, AdminError) as refusal:
             call.ended = refusal
-        await asyncio.sleep(GRACE_S)
-        connection.close()
+        # A follower's connection also carries the calls of others. Its own review closes that of the caller.
+        if (call.caller.dashboard or call.caller).relay is None:
+            await asyncio.sleep(GRACE_S)
+            connection.close()

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from keelfs.core.access.grant import NODE
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.admin.base_service import not_leader
@@ -38,10 +37,10 @@ def original_caller(policy: Policy, connected: RemoteCaller, metadata: Mapping[s
     """The caller for whom a node has relayed the call, or else the connected one. Raises Denied."""
     if CALLER_KEY not in metadata:
         return connected
-    if not connected.insecure and connected.identity not in [NODE + name for name in policy.own_nodes()]:
+    if not policy.is_own_node(connected):
         raise Denied(f"{connected.name} is not a node of this cluster, so it cannot make calls for others")
     address, _, identity = metadata[CALLER_KEY].partition(" ")
-    return RemoteCaller(identity, address, insecure=connected.insecure)
+    return RemoteCaller(identity, address, insecure=connected.insecure, relay=connected)
 
 
 async def replies(leader: str, tls: TlsFiles | None, details: Any, request: Any, call: Call) -> AsyncGenerator[bytes, None]:

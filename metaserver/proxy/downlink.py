@@ -22,7 +22,6 @@ from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import footprint
-from keelfs.core.access.grant import NODE
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.lease.table import LeaseTable
@@ -68,9 +67,7 @@ class Downlinks:
 
     def admits(self, caller: RemoteCaller) -> bool:
         """Whether the caller is a node of this cluster, with a certificate that is still valid."""
-        policy = self.resources.policy
-        is_node = caller.identity in [NODE + name for name in policy.own_nodes()]
-        return caller.insecure or (is_node and policy.trust.accepts(caller.certificate))
+        return self.resources.policy.is_own_node(caller)
 
     def accept(self, transport: asyncio.Transport, caller: RemoteCaller, on_gone: Callable[[], None]) -> ProxyLink:
         """Take over the connection of a caller that is admitted. `on_gone` is called when it has closed."""

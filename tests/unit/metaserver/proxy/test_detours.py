@@ -9,6 +9,7 @@ import json
 import socket
 from collections.abc import Iterator
 
+import grpc
 import pytest
 
 from keelfs.admin_client import AdminClient
@@ -16,9 +17,9 @@ from keelfs.base.errors import ClientError
 from keelfs.client.session import dialer
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.tls import ClientTlsFiles
-from keelfs.metaserver.admin import relay
+from keelfs.metaserver.admin import gate, relay
 from keelfs.metaserver.mirror import other_cluster
-from keelfs.protos import admin_pb2, admin_pb2_grpc
+from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 from keelfs.protos.referral import RELAY
 from keelfs.tls.certificates import make_client
 from tests.kit.servers.stream_peer import DEADLINE_S
@@ -85,9 +86,10 @@ async def test_a_relayed_call_has_the_callers_rights_and_only_nodes_may_relay(si
         await asyncio.to_thread(admin.add_grant, json.dumps({"name": "eve", "role": "operator"}))
         eve.metadata = (RELAY,)
         assert [json.loads(grant)["name"] for grant in await asyncio.to_thread(eve.own_grants)] == ["eve"]
-        eve.metadata = ((relay.CALLER_KEY, "127.0.0.1 admin"),)
-        with pytest.raises(ClientError, match="cannot make calls for others"):
-            await asyncio.to_thread(eve.own_grants)
+        for relayed in ((), (RELAY,)):
+            eve.metadata = ((relay.CALLER_KEY, "127.0.0.1 admin"), *relayed)
+            with pytest.raises(ClientError, match="cannot make calls for others"):
+                await asyncio.to_thread(eve.own_grants)
 
 
 async def test_a_call_that_the_follower_could_not_send_is_repeated(site: Site, monkeypatch) -> None:
@@ -103,3 +105,29 @@ async def test_another_cluster_reaches_the_leader_through_a_follower(site: Site)
     source = other_cluster.OtherCluster(follower.admin, follower.server.config.tls, admin_pb2_grpc.AdminStub)
     async with contextlib.aclosing(source):
         assert (await source.call("MarkDigest", admin_pb2.MarkDigestRequest(), DEADLINE_S)).index
+
+
+@pytest.mark.parametrize("loser", ["caller", "follower"])
+async def test_a_relayed_stream_ends_with_its_rights_and_spares_other_calls(site: Site, monkeypatch, loser: str) -> None:
+    """All calls that a follower relays share one connection."""
+    reviewed, review = [], gate.Gate._review  # noqa: SLF001
+
+    async def noted_review(*arguments) -> None:
+        await review(*arguments)
+        reviewed.append(True)
+
+    monkeypatch.setattr(gate.Gate, "_review", noted_review)
+    monkeypatch.setattr(gate, "REVIEW_S", 0.01)
+    monkeypatch.setattr(gate, "GRACE_S", 0)
+    policy, mount = site.leader.server.policy, await site.mount(site.leader)
+    async with relay.open_channel(site.leader.admin, relay.certificates(site.followers[0].server.config.tls)) as channel:
+        request = changelog_pb2.WatchRequest(now=True)
+        stream = changelog_pb2_grpc.ChangelogStub(channel).Watch(request, metadata=((relay.CALLER_KEY, "127.0.0.1 admin"),))
+        await anext(aiter(stream))
+        with monkeypatch.context() as patch:
+            patch.setattr(policy, "grants_of_name" if loser == "caller" else "own_nodes", lambda *_: [])
+            await until(lambda: reviewed, "the review to end the stream")
+        await mount.mkdir(loser.encode())
+        with pytest.raises(grpc.aio.AioRpcError) as ended:
+            _ = [piece async for piece in stream]
+        assert ended.value.code() is grpc.StatusCode.PERMISSION_DENIED, "the connection was closed"
