@@ -77,6 +77,7 @@ class ClientFrame(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     LEAVES_FIELD_NUMBER: _builtins.int
     LINK_FIELD_NUMBER: _builtins.int
+    TUNNEL_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
     acked_seq: _builtins.int
     detach: _builtins.bool
@@ -97,6 +98,8 @@ class ClientFrame(_message.Message):
     """the client has dropped its caches, and goes to another node; nothing follows"""
     link: _builtins.bool
     """first frame, alone: a node asks for a link instead of a session (link.proto)"""
+    tunnel: _builtins.bytes
+    """first frame, alone: the following ones are from the client in this keelfs.link.v1.Open"""
     @_builtins.property
     def attach(self) -> Global___Attach:
         """first frame of a stream, alone"""
@@ -139,11 +142,12 @@ class ClientFrame(_message.Message):
         report: _builtins.bytes = ...,
         leaves: _builtins.bool = ...,
         link: _builtins.bool = ...,
+        tunnel: _builtins.bytes = ...,
         standby: Global___Standby | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "has_lease", b"has_lease", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "has_lease", b"has_lease", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned", "standby", b"standby", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

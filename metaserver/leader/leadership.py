@@ -22,6 +22,7 @@ from keelfs.core import reads
 from keelfs.core.cluster import mirror, positions, succession
 from keelfs.core.entry import EndMirror, Fence, Item, MirrorSource, Result, TurnMirror
 from keelfs.core.errors import CorruptState
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.leader.proxy_state import ProxyState
@@ -102,14 +103,19 @@ class Leadership:
         return self.proxy_state.stream_handler if self.proxy_state is not None else None
 
     async def reaches_leader(self) -> bool:
-        """Whether the known leader is alive, and the state here has all that it has committed."""
+        """Whether another node leads and is alive, and the state here has all that it has committed."""
         leader = self.leader
+        if leader is None or leader.name == self._name:
+            return False
         try:
             async with asyncio.timeout(_CONFIRM_S):
                 await self._replicator.read_barrier()
         except (TimeoutError, ReplicationError):
             return False
         return self.leader == leader
+
+    def is_own_node(self, caller: RemoteCaller) -> bool:
+        return self._resources.policy.is_own_node(caller)
 
     def may_stand_by(self, session: int, secret: bytes) -> bool:
         """Whether this node could take over the mount of this session."""

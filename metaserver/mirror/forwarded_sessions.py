@@ -178,7 +178,7 @@ class ForwardedSessions:
         try:
             async with asyncio.timeout(_ATTACH_S if self._is_reachable() else _ATTACH_S / 3):
                 while True:
-                    for node in self._source.source.split(","):
+                    for node in sorted(self._source.source.split(","), key=lambda node: node != self._source.leader):
                         try:
                             found = await self._source.attach(node, relayed)
                             if self._is_direct:

@@ -6,6 +6,7 @@ time, so a cluster that does not answer blocks only the calling task.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 _BATCH_BYTES_MAX: Final = 96 << 20
 _HOPS_MAX: Final = 3
 _NODE_S: Final = 2.0
+_DIRECT_S: Final = 1.0  # for connecting to the leader, if a follower could serve instead
 #: Why a node was not reached, by a part of gRPC's text. The first match counts.
 _UNREACHED: Final = {
     "Connection refused": "no server listens there",
@@ -160,8 +162,8 @@ class OtherCluster:
             raise CallFailed(error) from error
 
     async def attach(self, node: str, attach: meta_pb2.Attach) -> tuple[ClientStream, meta_pb2.Attached]:
-        """Attach a session at the client port of the leader that `node` names. Raises CallFailed, Disconnected,
-        TimeoutError."""
+        """Attach a session at the client port of the leader that `node` names, or else through a tunnel at `node`.
+        Raises CallFailed, Disconnected, TimeoutError."""
         admin = admin_pb2_grpc.AdminStub(self._to(node))
         try:
             members = await admin.Members(admin_pb2.MembersRequest(), timeout=_NODE_S)
@@ -175,7 +177,18 @@ class OtherCluster:
             from keelfs.tls.contexts import contexts_of
 
             tls = contexts_of(self._tls).client()
-        stream = await ClientStream.connect(*split_address("source", leader.client), tls)
+        asked = next((member for member in members.members if member.name == members.name), leader)
+        self.leader = node
+        try:
+            async with asyncio.timeout(None if asked == leader else _DIRECT_S):
+                stream = await ClientStream.connect(*split_address("source", leader.client), tls)
+        except (Disconnected, TimeoutError):
+            if asked == leader:
+                raise
+            stream = await ClientStream.connect(*split_address("source", asked.client), tls)
+            detour = meta_pb2.Attach(detour=True)
+            detour.MergeFrom(attach)
+            return stream, await stream.attach(detour)
         attached = await stream.attach(attach)
         self.leader = leader.admin
         return stream, attached

@@ -30,6 +30,7 @@ from typing import Final, Protocol, cast
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.access import caller
+from keelfs.metaserver.port import tunnel
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
 from keelfs.metaserver.port.standbys import Standbys
 from keelfs.metaserver.proxy import link
@@ -62,6 +63,7 @@ _ATTACH_TAG: Final = b"\x0a"  # with which only a frame with `attach` begins
 _STANDBY_TAG: Final = b"\x42"
 _STANDS_BY: Final = Ending(End.OK, "standby", "", stays=True)
 _NO_STANDBY: Final = Ending(End.UNAVAILABLE, "failed", "this node cannot stand by for the session; try another one")
+_NO_TUNNEL: Final = Ending(End.UNAVAILABLE, "failed", "this connection cannot be passed on to the leader; try another node")
 #: The reasons that are counted. A client that is sent to the leader, or must open a new session, is not refused.
 _REFUSED: Final = (
     *("tls", "too-many-connections", "too-many-sessions", "stalled", "denied", "wrong-secret"),
@@ -78,12 +80,13 @@ class ServingNode(Protocol):
     def current(self) -> SessionStreams | Ending: ...
     def proxy(self, *, if_in_use: bool) -> SessionStreams | None: ...
     async def reaches_leader(self) -> bool: ...
+    def is_own_node(self, who: caller.RemoteCaller, /) -> bool: ...
     def downlinks(self) -> Downlinks | None: ...
     def may_stand_by(self, session: int, secret: bytes) -> bool: ...
 
 
 class FramedListener(Listener):
-    """The port for clients. `tls` returns the context for the next connection."""
+    """The port for clients. `tls` returns the context for the next connection, and `tunnel_tls` for one to the leader."""
 
     def __init__(
         self,
@@ -92,6 +95,7 @@ class FramedListener(Listener):
         tls: Callable[[], ssl.SSLContext] | None = None,
         limits: PortLimits | None = None,
         refer: Refer = lambda raw, who: None,
+        tunnel_tls: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
         super().__init__(lambda opening: _Connection(self, opening), limits=limits or PortLimits(), on_fatal=on_fatal, tls=tls)
         self.refusals: Final = _Refusals()
@@ -100,6 +104,7 @@ class FramedListener(Listener):
         self.standbys: Final = Standbys(node.may_stand_by)
         self.refused.update(dict.fromkeys(_REFUSED, 0))
         self._refer = refer
+        self._tunnel_tls = tunnel_tls
         self._redirects = (0, 0)  # a second, and how many it has had
         self._batch = asyncio.Semaphore(ATTACH_BATCH)
 
@@ -126,20 +131,25 @@ class FramedListener(Listener):
         await self._batch.acquire()
         asyncio.get_running_loop().call_later(_ATTACH_BATCH_S, self._batch.release)
 
-    async def begin(self, raw: bytes, who: caller.RemoteCaller) -> tuple[SessionStreams, LiveSession, Stream] | Ending:
-        """Attach a client with its first frame: as the leader, or else as a proxy."""
+    async def begin(
+        self, raw: bytes, who: caller.RemoteCaller
+    ) -> tuple[SessionStreams, LiveSession, Stream] | tunnel.Target | Ending:
+        """Attach a client with its first frame: as the leader, or else as a proxy. Or say where its tunnel leads."""
         own = self.node.current()
         if own is not STARTING and (referral := self._refer(raw, who)) is not None:
             return referral
-        attach, is_detour = _for_proxy(raw) if isinstance(own, Ending) else Attach(), False
+        attach, is_detour = _attach_in(raw) if isinstance(own, Ending) else Attach(), False
         if attach.detour:  # if the leader is dead, the client had better wait for the next one
             is_detour = await self.node.reaches_leader()
             own = self.node.current()
         streams = None if isinstance(own, Ending) else own
-        if streams is None and (attach.any_node or attach.any_proxy or is_detour):
+        suits_proxy = attach.acknowledges and not attach.relayed
+        if streams is None and suits_proxy and (attach.any_node or attach.any_proxy or is_detour):
             streams = self.node.proxy(if_in_use=not (attach.any_node or is_detour))
         if streams is None:
             assert isinstance(own, Ending)
+            if is_detour and own.leader:
+                return tunnel.Target(own.leader, self._tunnel_tls() if self._tunnel_tls else None)
             return self._redirect(own)
         begun = await streams.begin(raw, who)
         if not isinstance(begun, Ending):
@@ -158,12 +168,10 @@ class FramedListener(Listener):
         return ending
 
 
-def _for_proxy(raw: bytes) -> Attach:
-    """The attach in a first frame; an empty one if no proxy could serve it."""
+def _attach_in(raw: bytes) -> Attach:
+    """The attach in a first frame; an empty one if the frame is invalid."""
     with contextlib.suppress(wire.FrameError):
-        attach = wire.decode_frame(raw).attach
-        if attach.acknowledges and not attach.relayed:
-            return attach
+        return wire.decode_frame(raw).attach
     return Attach()
 
 
@@ -191,6 +199,7 @@ class _Connection(asyncio.Protocol):
         self._deframer = Deframer(CLIENT_FRAME_BYTES_MAX)
         self._transport: asyncio.Transport  # since `connection_made`
         self._caller: caller.RemoteCaller  # the same
+        self._follower: caller.RemoteCaller | None = None  # through whose tunnel the caller has come
         self._streams: SessionStreams | None = None  # that has accepted the client
         self._session: LiveSession | None = None
         self._stream: Stream | None = None
@@ -217,6 +226,9 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._ended or (self._stream is not None and (ending := self._stream.ending) is not None and not ending.stays):
+            return
+        if self._follower is not None and not self._port.node.is_own_node(self._follower):
+            self.abort()
             return
         try:
             frames = self._deframer.feed(data)
@@ -261,6 +273,8 @@ class _Connection(asyncio.Protocol):
 
     def _hold(self) -> None:
         """Attach with the first frame. Keep the others until they can be handled."""
+        if self._waiting is None and not self._is_greeted and self._held and self._held[0].startswith(tunnel.TAG):
+            self._accept_tunnel()
         while self._is_greeted and self._waiting is None and self._held and not self._held[0].startswith(_ATTACH_TAG):
             if self._standby_of:
                 self._end(broken("only `attach` may follow `standby`"))
@@ -277,6 +291,22 @@ class _Connection(asyncio.Protocol):
                 self._wait(self._attach(self._held[0]))
         else:
             self._has_capacity()
+
+    def _accept_tunnel(self) -> None:
+        """Treat the connection as that of the client whom a follower names."""
+        is_allowed = self._follower is None and self._port.node.is_own_node(self._caller)
+        if is_allowed and (client := tunnel.client_of(self._held.popleft())) is not None:
+            self._follower, self._caller = self._caller, client
+        else:
+            self._end(_NO_TUNNEL)
+
+    async def _become_tunnel(self, target: tunnel.Target) -> None:
+        if self._follower is None and not (self._is_greeted or self._ended) and self._port.add_socket(self._opening):
+            with contextlib.suppress(OSError):
+                received = b"".join(map(framed, self._held)) + self._deframer.rest()
+                await tunnel.connect(target, self._transport, self._caller, self._opening, received)
+                return
+        self._end(_NO_TUNNEL)
 
     def _become_link(self) -> None:
         downlinks = self._port.node.downlinks()
@@ -357,6 +387,9 @@ class _Connection(asyncio.Protocol):
         begun = await self._port.begin(raw, self._caller)
         if streams is not None and session is not None:
             streams.reattached(session.id)
+        if isinstance(begun, tunnel.Target):
+            await self._become_tunnel(begun)
+            return
         self._waiting, self._opening.is_served = None, False
         if isinstance(begun, Ending):
             self._end(begun)

@@ -246,10 +246,18 @@ class Listener:
     def settled(self, opening: Opening) -> None:
         self._opening_bytes -= self._openings.pop(opening, 0)
 
+    def add_socket(self, opening: Opening) -> bool:
+        """Count one more socket until this connection is gone. False if the port has too many."""
+        if self._accepted - len(self._openings) >= self.limits.settled:
+            return False
+        self._accepted += 1
+        opening.sockets += 1
+        return True
+
     def gone(self, opening: Opening, transport: asyncio.Transport | None) -> None:
         self.settled(opening)
         self._names.pop(opening, None)
-        self._accepted -= 1
+        self._accepted -= opening.sockets
         if transport is not None:
             self._transports.discard(transport)
         if not self._transports and self._all_gone is not None and not self._all_gone.done():
@@ -265,6 +273,7 @@ class Opening:
         self.name = ""  # in its certificate
         self.began_s = time.monotonic()
         self.is_served = False  # its first request has arrived, and has no answer yet
+        self.sockets = 1
         self.limits = listener.limits
         self._listener = listener
         self._accepted: socket.socket | None = accepted

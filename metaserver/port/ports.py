@@ -90,7 +90,8 @@ class Ports:
         if contexts is not None and config.dashboard_command:
             tls = contexts.browsers
         limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
-        self._clients = FramedListener(self._leadership, on_fatal, for_clients, limits.clients, refer)
+        to_leader = contexts.client if contexts is not None else None
+        self._clients = FramedListener(self._leadership, on_fatal, for_clients, limits.clients, refer, to_leader)
         sockets, has_dashboard = config.data_dir / SOCKETS, bool(config.dashboard_command)
         self._grpc = AdminPort(
             self._make_grpc, sockets, self._gate, limits=limits.admin, on_fatal=on_fatal, tls=tls, dashboard=has_dashboard

@@ -15,8 +15,8 @@ import itertools
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import Any, Final
 
 from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
@@ -26,7 +26,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.limits.throttle import Throttle
-from keelfs.metaserver.proxy.link import HELD_FRAME_BYTES, Outlet, ProxyLink
+from keelfs.metaserver.proxy.link import HELD_FRAME_BYTES, Outlet, ProxyLink, caller_of
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.session_streams import SessionStreams
@@ -40,9 +40,6 @@ from keelfs.protos import link_pb2
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.raft.answers import settle
 from keelfs.raft.errors import ReplicationError
-
-if TYPE_CHECKING:
-    from keelfs.tls.verified import Verified
 
 _log = get_logger(__name__)
 
@@ -158,11 +155,8 @@ class _Downlink:
     # --- channels ---
 
     def open(self, item: link_pb2.LinkItem) -> None:
-        m = item.open
-        shown = _verified(m.certificate.ca, m.certificate.expires_s, *m.certificate.roots) if m.certificate.expires_s else None
-        caller = RemoteCaller(m.identity, m.address, m.expires_s, insecure=m.insecure, certificate=shown)
         self._channels[item.id] = channel = _Channel(self._leader, self._link, item.id, self._channels)
-        self._leader.tasks.start(channel.attach(m, caller, self._watcher_of))
+        self._leader.tasks.start(channel.attach(item.open, caller_of(item.open), self._watcher_of))
 
     def take(self, item: link_pb2.LinkItem) -> None:
         if (channel := self._channels.get(item.id)) is not None:
@@ -278,13 +272,6 @@ _ITEMS: Final[dict[str, Callable[[_Downlink, link_pb2.LinkItem], None]]] = {
     "watch_volumes": _Downlink.watch_volumes,
     "vouch": _Downlink.vouch,
 }
-
-
-@lru_cache(maxsize=4096)  # thousands of mounts share one
-def _verified(ca: str, expires_s: int, *roots: bytes) -> Verified:
-    from keelfs.tls.verified import Verified  # slow to import, and a server without TLS does not need it
-
-    return Verified(ca, expires_s, frozenset(roots))
 
 
 class _Channel:

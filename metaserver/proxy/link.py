@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from google.protobuf.message import DecodeError
 
 from keelfs.base.errors import FormatError
 from keelfs.base.log import get_logger
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.config import split_address
 from keelfs.protocol.client_stream import names_a_node
 from keelfs.protos import decoding, link_pb2, meta_pb2
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     import ssl
 
     from keelfs.metaserver.session.turns import Lane
+    from keelfs.tls.verified import Verified
 
 _log = get_logger(__name__)
 
@@ -36,6 +39,29 @@ _FRAME_BYTES_AIM: Final = 1 << 20
 _ITEMS_MAX: Final = 4096  # of a frame
 #: Of a frame: 16 for each item, and those of three megabytes of numbers.
 FIELDS_MAX: Final = 1 << 18
+
+
+def opening_for(caller: RemoteCaller, frame: bytes = b"", node: str = "") -> link_pb2.Open:
+    """Build the message that tells the leader who has connected. The leader checks the token and the grant itself."""
+    opening = link_pb2.Open(frame=frame, identity=caller.identity, address=caller.address, node=node)
+    opening.expires_s, opening.insecure = caller.expires_s, caller.insecure
+    if (shown := caller.certificate) is not None:
+        opening.certificate.CopyFrom(link_pb2.Certificate(ca=shown.ca, expires_s=shown.expires_s, roots=shown.roots))
+    return opening
+
+
+def caller_of(opening: link_pb2.Open) -> RemoteCaller:
+    """The inverse of `opening_for`."""
+    certificate = opening.certificate
+    shown = _verified(certificate.ca, certificate.expires_s, *certificate.roots) if certificate.expires_s else None
+    return RemoteCaller(opening.identity, opening.address, opening.expires_s, insecure=opening.insecure, certificate=shown)
+
+
+@lru_cache(maxsize=4096)  # thousands of mounts share one
+def _verified(ca: str, expires_s: int, *roots: bytes) -> Verified:
+    from keelfs.tls.verified import Verified  # slow to import, and a server without TLS does not need it
+
+    return Verified(ca, expires_s, frozenset(roots))
 
 
 class LinkEnd(Protocol):

@@ -33,7 +33,7 @@ from keelfs.core.model import Ino, SessionRecord
 from keelfs.core.snapshots import namespace
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
-from keelfs.metaserver.proxy.link import ProxyLink
+from keelfs.metaserver.proxy.link import ProxyLink, opening_for
 from keelfs.metaserver.proxy.proxied_session import Channel, ProxiedSession, Proxy
 from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
 from keelfs.metaserver.proxy.recent_changes import RecentChanges
@@ -130,7 +130,8 @@ class ProxiedSessions:
                 raise AttachRefused(_NO_LEADER)
             return None if is_local else self._without_leader(attach, permit)
         self._proxy.presume(attach.session, attach.open_inodes)
-        channel = Channel(uplink, _opening(attach, connected, self._resources.config.name))
+        frame = meta_pb2.ClientFrame(attach=attach).SerializeToString()
+        channel = Channel(uplink, opening_for(connected, frame, self._resources.config.name))
         try:
             first = await channel.first
             if first is None or first.HasField("end"):
@@ -321,13 +322,3 @@ class ProxiedSessions:
             acknowledge(True)  # the leader refuses the lease then
         else:
             self._proxy.interest.make_exclusive(change.session, directory, files, change.worth, acknowledge)
-
-
-def _opening(attach: meta_pb2.Attach, connected: RemoteCaller, node: str) -> link_pb2.Open:
-    """Build the message that opens a channel. The leader checks the mount's token and grant itself."""
-    frame = meta_pb2.ClientFrame(attach=attach).SerializeToString()
-    made = link_pb2.Open(frame=frame, identity=connected.identity, address=connected.address, node=node)
-    made.expires_s, made.insecure = connected.expires_s, connected.insecure
-    if (shown := connected.certificate) is not None:
-        made.certificate.CopyFrom(link_pb2.Certificate(ca=shown.ca, expires_s=shown.expires_s, roots=shown.roots))
-    return made

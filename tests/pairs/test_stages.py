@@ -19,11 +19,12 @@ from _pytest.mark import ParameterSet
 from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.kit.real import bursts, suspensions
-from tests.kit.real.cluster import keelfs
+from tests.kit.real.cluster import Cluster, keelfs
 from tests.kit.real.inode_flags import set_flags
 from tests.kit.real.kernel_caches import sync_file_system
 from tests.kit.stores.class_server import PRICES, bucket_with_classes
 from tests.kit.waiting import let_pass, wait_for
+from tests.pairs import bad_leader
 from tests.pairs.events import (
     EVENTS,
     Event,
@@ -315,6 +316,40 @@ def test_snapshots_outlast_failovers(home: Path) -> None:
         in_use = [(place, snapshots(place))]
         for _ in range(2):
             happen(replicated, failover, in_use)
+
+
+@pytest.mark.full
+def test_a_detour_and_a_handover_while_everything_is_in_use(home: Path) -> None:
+    def handover(stage: Stage) -> list[Path]:
+        (home / "slow").touch()
+        wait_for(lambda: stage.cluster.leader() != "n1", "a handover")
+        return []
+
+    with Stage(home, nodes=3) as stage:
+        cluster, first = stage.cluster, stage.cluster.nodes["n1"]
+        first.patch = cluster.mount_patch = bad_leader.__name__
+        first.env = {**os.environ, bad_leader.SLOW_WHILE: str(home / "slow")}
+        cluster.env[bad_leader.UNREACHABLE] = cluster.place("n1").listen
+        stage.start()
+        happen(stage, handover, use_all(stage))
+
+
+@pytest.mark.full
+def test_a_mount_of_a_mirror_reaches_only_a_follower(home: Path) -> None:
+    (home / "second").mkdir()
+    with Stage(home) as stage, Cluster(home / "second") as second:
+        stage.start()
+        place = stage.place("tunnel")
+        mirror = start_mirror(stage, "mirror")
+        keelfs("cluster", "add", mirror.address, "--data", second.data(), "--name", "m2", "--listen", second.address)
+        second.server.start()
+        second.mount_patch, second.env[bad_leader.UNREACHABLE] = bad_leader.__name__, mirror.address
+        wait_for(lambda: second.status()["leader"], "the second node to join")
+        far = second.mount("far") / place.name
+        wait_for((far / "file").exists, "the file to reach the mirror")
+        (far / "new").write_bytes(b"through the tunnel")
+        sync_file_system(far)
+        assert (place.there / "new").read_bytes() == b"through the tunnel"
 
 
 @pytest.mark.full

@@ -4,7 +4,7 @@
               no answer yet, after stagger_s, or refused ──────────> the next address beside it
 
 - If no node serves, a mount tries the addresses in its note (node_note.py). There only the cluster that it has used answers.
-- If the leader cannot be reached, the nodes that have named it are asked again, for a *detour*: to serve as a proxy.
+- If the leader cannot be reached, the nodes that have named it are asked again, for a *detour*: as a proxy or a tunnel.
 - A client that spreads tries the nodes in the order of their rank. After a failure, it tries its standby's node first.
 - Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;
   the others are cancelled.
@@ -285,7 +285,7 @@ class Dialer:
         turn = DialRound([first, *order] if first is not None and first != avoid else order)
         attempts: dict[asyncio.Task[AttachedStream], Address] = {}
         failures: list[tuple[Address, StreamEnded]] = []
-        may_detour, is_overdue = not (others_only or attach.any_node), False
+        may_detour, is_overdue = not (others_only or (attach.any_node and self.placement.has_proxies)), False
         try:
             while True:
                 if may_detour and not turn and (followers := _detours(failures, is_overdue=is_overdue)):

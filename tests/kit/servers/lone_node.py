@@ -19,6 +19,9 @@ class LoneNode:
     async def reaches_leader(self) -> bool:
         return False
 
+    def is_own_node(self, who: object) -> bool:
+        return False
+
     def downlinks(self) -> None:
         return None
 

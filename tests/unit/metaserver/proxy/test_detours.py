@@ -18,14 +18,18 @@ from keelfs.client.session import dialer
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.metaserver.admin import gate, relay
+from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.mirror import other_cluster
-from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
+from keelfs.protocol import wire
+from keelfs.protocol.client_stream import ClientStream
+from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, link_pb2
+from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.referral import RELAY
 from keelfs.tls.certificates import make_client
 from tests.kit.servers.stream_peer import DEADLINE_S
 from tests.kit.waiting import until
 from tests.unit.metaserver.proxy.proxied_client import client, look, patient, site
-from tests.unit.metaserver.proxy_site import Site
+from tests.unit.metaserver.proxy_site import Raw, Site
 
 __all__ = ["patient", "site"]  # fixtures
 
@@ -51,7 +55,11 @@ def admin_client(site: Site, name: str = "admin") -> Iterator[AdminClient]:
         yield admin
 
 
-async def test_a_session_continues_at_a_follower_and_a_new_one_learns_its_verdict(site: Site, monkeypatch) -> None:
+@pytest.mark.parametrize("has_proxies", [True, False], ids=["proxy", "tunnel"])
+async def test_a_session_continues_at_a_follower_and_a_new_one_learns_its_verdict(site: Site, monkeypatch, has_proxies) -> None:
+    if not has_proxies:  # as at a mirror
+        monkeypatch.setattr(Leadership, "proxy", lambda *_, **__: None)
+
     async def refused_at_leader(address, *rest):
         if str(address) == site.leader.listen:
             raise StreamEnded(StreamEnd.LOST, "refused")
@@ -62,12 +70,13 @@ async def test_a_session_continues_at_a_follower_and_a_new_one_learns_its_verdic
         await look(meta)
         monkeypatch.setattr(dialer, "open_stream", refused_at_leader)
         meta.connector.reconnect("the test")
-        await until(lambda: meta.dialer.is_proxied, "a detour")
+        await until(lambda: str(meta.dialer._current) != site.leader.listen, "a detour")  # noqa: SLF001
         await look(meta)
-        assert meta.session_id == session
-    with pytest.raises(ClientError, match="no-volume"):
-        async with client(Site(site.nodes, "missing"), site.followers[0], "auto"):
-            pass
+        assert (meta.session_id, meta.dialer.is_proxied) == (session, has_proxies)
+    for preferred in ("auto", site.followers[0].listen):
+        with pytest.raises(ClientError, match="no-volume"):
+            async with client(Site(site.nodes, "missing"), site.followers[0], preferred):
+                pass
 
 
 async def test_a_follower_relays_changes_streams_and_errors(site: Site) -> None:
@@ -131,3 +140,38 @@ async def test_a_relayed_stream_ends_with_its_rights_and_spares_other_calls(site
         with pytest.raises(grpc.aio.AioRpcError) as ended:
             _ = [piece async for piece in stream]
         assert ended.value.code() is grpc.StatusCode.PERMISSION_DENIED, "the connection was closed"
+
+
+async def test_only_nodes_may_name_the_client_of_a_tunnel(site: Site) -> None:
+    raw = await Raw().connect(site.leader)
+    raw.send(tunnel=link_pb2.Open(insecure=True).SerializeToString())
+    raw.send(attach=pb.Attach(volume=site.volume))
+    assert "cannot be passed on" in (await raw.next("end", greeted=False)).detail
+    raw.writer.close()
+
+
+async def test_a_tunnel_has_the_clients_identity_and_ends_with_its_followers_membership(site: Site, monkeypatch) -> None:
+    port = site.followers[0].server.ports._clients  # noqa: SLF001
+    await until(lambda: not port._accepted, "earlier connections to close")  # noqa: SLF001
+    peer = await site.followers[0].harness.stranger().attach(site.volume, detour=True)
+    assert not (await peer.create(b"tunnelled")).errno
+    session = site.leader.server.leader_state.sessions.get(peer.attached.session)
+    assert session.permit.caller.identity == "admin"
+    assert port._accepted == 2, "both sockets count for the limit of descriptors"  # noqa: SLF001
+    monkeypatch.setattr(site.leader.server.policy, "own_nodes", tuple)
+    await peer.send(pb.ClientFrame(renew=True))
+    await until(lambda: session.stream is None and not port._accepted, "the tunnel to end")  # noqa: SLF001
+
+
+async def test_a_mirror_forwards_a_session_through_a_follower_of_its_source(site: Site, monkeypatch) -> None:
+    follower, leader, connect = site.followers[0], site.leader.listen, ClientStream.connect
+    monkeypatch.setattr(
+        ClientStream, "connect", lambda host, port, tls: connect(host, 1 if leader == f"{host}:{port}" else port, tls)
+    )
+    attach = pb.Attach(volume=site.volume, acknowledges=True, relayed=True, protocol=wire.PROTOCOL)
+    attach.on_behalf.identity, attach.on_behalf.address = "admin", "127.0.0.1"
+    attach.on_behalf.grant_json = json.dumps({"name": "admin", "role": "mount", "volume": site.volume})
+    async with contextlib.aclosing(other_cluster.OtherCluster(follower.admin, follower.server.config.tls)) as source:
+        stream, attached = await source.attach(follower.admin, attach)
+        stream.abort()
+    assert attached.session
