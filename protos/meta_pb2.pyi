@@ -412,6 +412,7 @@ class Attached(_message.Message):
     UNCACHED_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
+    SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
     GRANT_JSON_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     PORT_SHIFT_FIELD_NUMBER: _builtins.int
@@ -446,6 +447,8 @@ class Attached(_message.Message):
     """when the client's certificate or its CA expires; with a token, the signer's. 0 = it has none"""
     cluster: _builtins.str
     """the id of the cluster that owns the data; at a mirror its source's"""
+    source_cluster: _builtins.str
+    """at a mirror: of the cluster that has accepted the session, which may be a restored one"""
     grant_json: _builtins.str
     """what this stream may do (keelfs/core/access/grant.py)"""
     leader: _builtins.str
@@ -481,6 +484,7 @@ class Attached(_message.Message):
         uncached: _builtins.bool = ...,
         certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
+        source_cluster: _builtins.str = ...,
         grant_json: _builtins.str = ...,
         leader: _builtins.str = ...,
         port_shift: _builtins.int = ...,
@@ -489,7 +493,7 @@ class Attached(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "port_shift", b"port_shift", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "source_cluster", b"source_cluster", "stamps", b"stamps", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

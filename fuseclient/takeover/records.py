@@ -67,6 +67,7 @@ class VolumeRecords:
         self.writes = RecordedWrites(slots, requests, space)
         self.changes = RecordedChanges(slots, requests, self.writes, prefix)
         self.handles: dict[int, OpenHandle] = {}
+        self._doubted: dict[int, OpenHandle] = {}  # writers of an ended session, which have no record until `keep`
         self.locks: dict[Key, dict[int, int]] = {}  # the slots by handle
         self.waits: dict[int, int] = {}  # the slots by seq
         self.conditions: dict[int, tuple[int, int]] = {}  # `Request.seen` and the slot, by inode
@@ -133,10 +134,11 @@ class VolumeRecords:
         """Drop what belongs to the session. Handles that can write or have locks go first: a successor refuses writes through a
         handle that it does not know (invariant T6). Returns the kernel's request for each unanswered seq."""
         uniques = self.changes.end_session()
-        for fh in [fh for fh in self.handles if flags_of(fh) & os.O_ACCMODE]:
-            self.closed(fh)
         self.lose_writes({file.ino for file in self.writes.files})
         self.lose_locks()
+        for fh in [fh for fh in self.handles if flags_of(fh) & os.O_ACCMODE]:
+            self._doubted[fh] = self.handles.pop(fh)
+            self.slots.drop(self._doubted[fh].slot)
         self.end_waking()
         for ino in list(self.conditions):
             self.drop_condition(ino)
@@ -183,7 +185,13 @@ class VolumeRecords:
         slot = self.slots.put(kinds.HANDLE, self.slots.next_order(), kinds.HANDLE_HEAD.pack(ino, fh, unique))
         self.handles[fh] = OpenHandle(ino, unique, slot)
 
+    def keep(self, fh: int) -> None:
+        """Record a writer again that has lost nothing with its session."""
+        if (handle := self._doubted.pop(fh, None)) is not None:
+            self.opened(handle.ino, fh, handle.unique)
+
     def closed(self, fh: int) -> None:
+        self._doubted.pop(fh, None)
         handle = self.handles.pop(fh, None)
         if handle is not None:
             self.slots.drop(handle.slot)

@@ -63,6 +63,7 @@ class RecordedVolume(VolumeLog):
         records.writes.store = data.store
         records.writes.version_of = lambda ino: file.version if (file := files.cache.files.get(ino)) is not None else 0
         files.locks.log = records
+        files.reopening.on_kept = records.keep
         records.unreported.attach(files.times.uses.unreported)
         records.cached.attach(files.times.uses.cached)
         session.meta.drop_caches = files.cache.forget_all

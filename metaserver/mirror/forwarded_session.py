@@ -82,10 +82,12 @@ class ForwardedSession:
         ttl_s: float,
         limited: bool,
         settings_json: str = "",
+        cluster: str = "",
     ) -> None:
         self.session: Final = session
         self.barrier: Final = self if strong else None
         self._settings_json = settings_json  # of the volume at the source
+        self._cluster = cluster  # as the source has named it
         self._ttl_s = ttl_s
         self._limited = limited
         self._source = source
@@ -116,6 +118,7 @@ class ForwardedSession:
         # Its slice numbers come from the source, and the state here may lack their key.
         attached.settings_json = with_encoding_of(self._settings_json, attached.settings_json)
         attached.ttl_ms, attached.limited = int(self._ttl_s * 1000), self._limited
+        attached.source_cluster = self._cluster
 
     def join(self, stream: Stream) -> None:
         self._stream = stream

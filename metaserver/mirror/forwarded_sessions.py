@@ -96,6 +96,7 @@ class ForwardedSessions:
                 ttl_s=attached.ttl_ms / 1000,
                 limited=attached.limited,
                 settings_json=attached.settings_json,
+                cluster=attached.source_cluster or attached.cluster,
             )
         self._forwarded_sessions.add(forwarded)
         return forwarded

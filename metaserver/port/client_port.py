@@ -147,7 +147,7 @@ class FramedListener(Listener):
         if (referral := self._refer(raw, who)) is not None:  # the state has changed meanwhile
             return referral
         # A proxy's state may be too old for other verdicts, unless it has just caught up for a detour.
-        if isinstance(own, Ending) and begun.reason != "no-session" and not is_detour:
+        if isinstance(own, Ending) and begun.reason not in ("no-session", "gone-back") and not is_detour:
             return own  # it does not count for `_sheds`: the mounts that it would turn away would all go to the leader
         if begun.reason in _REFUSED:
             self.refused[begun.reason] += 1

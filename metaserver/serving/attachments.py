@@ -54,7 +54,7 @@ _GATHER_S: Final = 0.1  # in a crowd, the attaches of so long share one log entr
 _STAMPS_MAX: Final = 50_000  # a mount drops the pages of further open files
 _SPELLINGS_MAX: Final = 4  # names with `@` in a path that are tried as snapshots
 _OTHER_CLUSTER: Final = Ending(End.UNAVAILABLE, "other-cluster", "another cluster has this address, or the volume is gone")
-_GONE_BACK: Final = Ending(End.NOT_FOUND, "no-session", "the servers have an older state than this client has seen")
+_GONE_BACK: Final = Ending(End.NOT_FOUND, "gone-back", "the servers have an older state than this client has seen")
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
 
 

@@ -6,7 +6,7 @@
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
 - The kernel keeps its cached pages across an open if they were filled from the file's current data_version.
-- If the session ends for good, the handles that are open for writing refuse all changes with EIO (reopening.py).
+- A handle whose earlier writes may have been lost with a session refuses all changes with EIO (reopening.py).
 """
 
 from __future__ import annotations

@@ -67,6 +67,7 @@ class OpenFile:
     # writing
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
     losses: int = 0  # how often writes could not be stored
+    doubted_writers: dict[int, int] | None = None  # handles of an ended session, and the versions that they saw (reopening.py)
     refusal: Refusal | None = None  # of a flush through a handle, unless something was written afterwards
     _turn: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
@@ -260,7 +261,7 @@ class Handles:
         """Raise EIO if the file's contents must not be changed through this handle."""
         handle = self.files.get(fh)
         if self.is_lost(fh) if handle is None else handle.fenced:
-            raise FsError(errno.EIO, "this handle has lost its session or a lock, or its file was set aside; open it again")
+            raise FsError(errno.EIO, "this handle has lost data or a lock, or its file was set aside; open it again")
 
     def open_file(self, file: OpenFile, flags: int) -> int:
         fh = next(self._numbers) << _FLAG_BITS | _bits_of(flags)

@@ -3,8 +3,11 @@
 Their written data is committed if that is still safe. Otherwise it is set aside (set_aside.py), and the file shows the volume's
 version from then on.
 
-A session that cannot be woken may have ended because the state has gone back, with data that was synced. So every handle that
-is open for writing is fenced then: its next write would leave zeros in place of that data.
+A write after lost data would leave zeros in its place. So when a session ends for good, these writers are fenced:
+- all, if the next session begins in a state that may have gone back;
+- those of a file that the next session finds gone, or older than it was;
+- those of a file whose data is set aside, unless they append.
+The others have lost nothing, for example when a token was renewed late, and go on.
 
 Each file takes one of three paths: `_commit_and_open`, `_set_aside_and_open` or `_discard_and_open`. All deal with the written
 data first: the open fails if the file is gone, and the data must be safe by then.
@@ -13,8 +16,9 @@ data first: the open fails if the file is gone, and the data must be safe by the
 from __future__ import annotations
 
 import contextlib
+import errno
 import heapq
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from keelfs.base.errors import FsError
@@ -33,6 +37,9 @@ if TYPE_CHECKING:
 class Reopening:
     def __init__(self, cache: MetadataCache, table: FileTable) -> None:
         self.aside_files: SetAsideFiles | None = None  # without one, written data that cannot be committed is discarded
+        #: Called with each writer's handle that stays valid in a new session.
+        self.on_kept: Callable[[int], None] = lambda fh: None
+        self.has_lost_session = False  # at any time
         self._cache = cache
         self._table = table
         self._meta = cache.meta
@@ -41,6 +48,12 @@ class Reopening:
         self._handles = cache.handles
         self._suspended: set[OpenFile] = set()  # the journal is setting them aside, and then calls `resume`
         cache.meta.events.seen_files.subscribe(self._newest_files)
+        cache.meta.events.gone_back.subscribe(self._gone_back)
+
+    def _gone_back(self) -> None:
+        for fh, handle in self._handles.files.items():
+            if handle.writable:
+                self._table.lose(fh)
 
     def _newest_files(self) -> list[pb.SeenFile]:
         """The open files with the highest versions, except for versions that this mount has made under a lease."""
@@ -51,9 +64,9 @@ class Reopening:
         """Reopen the files that are open here, which the server no longer holds for us. Unstored writes are committed if nobody
         else has written the file. They are set aside if their session or their lock is gone."""
         unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
-        for fh, handle in self._handles.files.items():
-            if not wakes and not handle.is_reader:
-                self._table.lose(fh)
+        if not wakes:
+            self.has_lost_session = True
+            self._doubt_writers()
         conditions = {}
         for file in self._files.values():
             file.holds, file.stale = 0, True
@@ -69,6 +82,26 @@ class Reopening:
                 self._start(file, self._commit_and_open(file, known=None if wakes else file.attr))
         if wakes and self.aside_files is not None:
             self.aside_files.meta.make_conditional(conditions)
+
+    def _doubt_writers(self) -> None:
+        """Fence the writers that lose unstored data, and have `_open` decide on the others."""
+        for fh, handle in self._handles.files.items():
+            file = handle.file
+            if handle.writable and file.dirty and file.data.written_ns and not handle.append:
+                self._table.fence(fh)
+            elif handle.writable:
+                file.doubted_writers = {fh: file.version, **(file.doubted_writers or {})}
+
+    def _judge_writers(self, file: OpenFile, version: int) -> None:
+        """Fence the writers of an earlier session that have seen a later version than the file has now."""
+        doubted, file.doubted_writers = file.doubted_writers or {}, None
+        for fh, seen in doubted.items():
+            if (handle := self._handles.files.get(fh)) is None or handle.fenced:
+                continue
+            if version < seen:
+                self._table.lose(fh)
+            else:
+                self.on_kept(fh)
 
     def rescue(self, file: OpenFile) -> None:
         """Commit data that was written before the session expired, or set it aside. Another process has woken the session."""
@@ -164,8 +197,14 @@ class Reopening:
 
     async def _open(self, file: OpenFile) -> Attr:
         tick = self._attrs.tick
-        response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred()), at_once=True))
+        try:
+            response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred()), at_once=True))
+        except FsError as error:
+            if error.errno in (errno.ENOENT, errno.ESTALE):  # an old state may give its number to another file
+                self._judge_writers(file, -1)
+            raise
         file.holds += 1
+        self._judge_writers(file, Attr(response.attr).version)
         return self._cache.learn(response.attr, tick)
 
     async def _show(self, file: OpenFile, attr: Attr) -> None:

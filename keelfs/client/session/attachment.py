@@ -17,6 +17,7 @@ class Attachment:
     volume_id: int = 0
     root: int = 0  # the inode of the mounted directory
     cluster: str = ""  # id of the cluster that owns the volume's data
+    session_cluster: str = ""  # id of the one that has the session. A restore, a recovery and a promotion change it
     settings: VolumeSettings = field(default_factory=lambda: VolumeSettings(""))
     terms: Terms = field(default_factory=Terms)
     ttl_s: float = 0.0  # a silent session expires after so long
@@ -40,6 +41,7 @@ class Attachment:
             volume_id=attached.volume_id,
             root=attached.root,
             cluster=attached.cluster,
+            session_cluster=attached.source_cluster or attached.cluster,
             settings=VolumeSettings.parse(attached.settings_json),
             terms=terms,
             ttl_s=max(attached.ttl_ms, 1) / 1000,

@@ -80,6 +80,7 @@ class Connector:
         self._complaint = ""  # the last message about certificates and similar problems
         self._complained_s = float("-inf")
         self._needs_session = False
+        self._has_gone_back = False  # the server has said so since the last stream
         self._task: asyncio.Task[None] | None = None  # None until the first stream has attached
 
     async def start(self) -> None:
@@ -260,6 +261,7 @@ class Connector:
             self._complain(failed)
             await self._clock.sleep(AFTER_DENIAL.first_s)
         elif verdict is not None and had_session:  # whatever the reason: first try to wake the session, then begin a new one
+            self._has_gone_back |= verdict.reason == "gone-back"
             (self._expire if self._session.is_dormant else self._become_dormant)(str(verdict))
         elif verdict is not None and verdict.end is not StreamEnd.SESSION_OVER:
             raise self._refusal(failed) from None
@@ -289,7 +291,9 @@ class Connector:
         if self._denials >= DENIALS:
             self._sender.error = None
             self._events.reset.emit(EXPIRED)  # only now can open files be opened again
-        self._denials = 0
+        if not self._session.id and (self._has_gone_back or new.session_cluster != old.session_cluster):
+            self._events.gone_back.emit()
+        self._denials, self._has_gone_back = 0, False
         self._denied_backoff.reset()
         self.reconnects += 1
         self._complaint = ""

@@ -62,6 +62,8 @@ class SessionEvents:
         self.reset: Event[[str], None] = Event()
         #: The session is over, and its unanswered requests have failed with this error.
         self.session_ended: Event[[FsError], None] = Event()
+        #: A new session begins in a state that may lack changes which were synced in the last one.
+        self.gone_back: Event[[], None] = Event()
 
         #: An invalidation, a recall, or news about locks and quotas. It comes before the answers of the same frame.
         self.notification: Event[[pb.Notification], None] = Event()

@@ -47,6 +47,7 @@ class StreamEnd(enum.Enum):
 
 _BY_REASON: Final = {
     "no-session": StreamEnd.SESSION_OVER,
+    "gone-back": StreamEnd.SESSION_OVER,
     "session-expired": StreamEnd.SESSION_OVER,
     "bad-frame": StreamEnd.SESSION_OVER,  # a bug of ours: sending the same frame again would fail again
     "taken-over": StreamEnd.TAKEN_OVER,
@@ -78,7 +79,7 @@ class StreamEnded(ClientError):
     it applies to the whole cluster, not only to this connection. `hint`: the leader, according to this node. `pending`: there
     was no answer, and the attach may still take effect. `reset`: the node has reset the connection, as a busy follower does."""
 
-    junction = ""  # as in End
+    reason = junction = ""  # as in End
 
     def __init__(
         self,
@@ -197,7 +198,7 @@ def _from_end_frame(end: pb.End) -> StreamEnded:
             referral.append(parse_address(text))
     text = f"{detail} ({end.reason})" if end.reason else detail
     ended = StreamEnded(what, text, verdict=True, hint=hint, request=end.request, referral=tuple(referral))
-    ended.junction = end.junction
+    ended.reason, ended.junction = end.reason, end.junction
     return ended
 
 

@@ -382,8 +382,7 @@ async def test_an_expired_session_loses_what_was_dirty_and_ends_its_writers(fs: 
         with pytest.raises(FsError, match="EIO"):
             await answer(fs.fsync(ino, one, False))
         assert fs.fsync(ino, one, False) is None
-    with pytest.raises(FsError, match="EIO"):  # a restore may have lost what it had synced
-        await answer(fs.fsync(clean, clean_fh, False))
+    assert fs.fsync(clean, clean_fh, False) is None
     assert await read(fs, ino, fh) == b""
     with pytest.raises(FsError, match="EIO"):
         await write(fs, ino, fh, 4, b"after a hole")

@@ -242,6 +242,15 @@ async def test_taking_over_another_session_with_its_secret(scene: Scene) -> None
 
 
 @pytest.mark.full
+async def test_asking_for_the_version_of_a_file_by_claiming_a_later_one(scene: Scene) -> None:
+    hidden, own = ([pb.SeenFile(ino=tree.file, version=1 << 63)] for tree in (scene.other, scene.own))
+    async with scene.eve() as first, scene.eve(seen_files=hidden, **first.proof) as second:
+        assert not (await second.ask(pb.GetAttr(ino=scene.own.file))).errno
+        async with scene.eve(seen_files=own, **first.proof) as third:
+            assert (await third.ended()).reason == "gone-back"
+
+
+@pytest.mark.full
 async def test_opening_a_resumed_session_again_under_another_grant(scene: Scene) -> None:
     await scene.site.grant("eve", mode=Mode.READ_ONLY)
     async with (

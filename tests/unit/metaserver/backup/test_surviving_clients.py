@@ -16,6 +16,7 @@ from keelfs.api.entries import NO_CHANGES
 from keelfs.api.file_handle import FileHandle
 from keelfs.api.options import config_of
 from keelfs.client.operations import FATTR_SIZE, Caller
+from keelfs.protos import meta_pb2 as pb
 from tests.kit.client.kernel_calls import refusal
 from tests.kit.servers.disk_images import clone_disk
 from tests.kit.servers.mirrored import copied, promote
@@ -89,3 +90,74 @@ async def test_writers_get_errors_and_leave_no_zeros(tmp_path: Path, bucket: Buc
         assert await seen.read(0, 99) == b"keptnew"
         if way != "restore":  # which closes all sessions
             await store(untouched, 4, b"new")
+
+
+async def end_session(site: Harness, client: Client) -> None:
+    """Close the session for good, as after the expiry of a token, and wait for the next one."""
+    sessions = site.server.leader_state.sessions
+    session = sessions.get(client.meta.session_id)
+    session.fenced = True
+    await sessions.close(session, expired=True)
+    await until(lambda: client.meta.session_id not in (0, session.id))
+
+
+async def test_a_writer_that_has_lost_nothing_outlives_its_session(tmp_path: Path, bucket: Bucket) -> None:
+    async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as clients:
+        writer, other = await connect(site, clients), await connect(site, clients)
+        await store(log := await open_file(writer, b"log"), 0, b"one")
+        await store(await open_file(other, b"log"), 3, b"two")
+        await end_session(site, writer)
+        await store(log, 6, b"three")
+        assert await log.read(0, 99) == b"onetwothree"
+
+
+async def test_an_old_disk_that_lacks_the_session_ends_the_writers_of_older_files(tmp_path: Path, bucket: Bucket) -> None:
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "old") as site:
+            await (await site.peer()).create(b"older")
+            async with site.server.resources.pressure.paused():
+                clone_disk(tmp_path / "old", tmp_path / "new")
+            writer = await connect(site, clients)
+            files = [await open_file(writer, name) for name in (b"older", b"gone")]
+            for file in files:
+                await store(file, 0, b"lost")
+        await until(lambda: not writer.meta.connected)
+        await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen))
+        await until(lambda: writer.meta.connected)
+        assert [await refusal(file.write(4, b"more")) for file in files] == [errno.EIO] * 2
+
+
+@pytest.mark.full
+async def test_a_writer_at_a_mirror_learns_that_the_source_was_restored(tmp_path: Path, bucket: Bucket) -> None:
+    async with AsyncExitStack() as servers, AsyncExitStack() as clients:
+        async with bucket.served(tmp_path / "old") as site:
+            await flush(site)
+            copied(site, tmp_path / "mirror")
+            mirror = await servers.enter_async_context(bucket.served(tmp_path / "mirror"))
+            writer = await connect(mirror, clients)
+            await store(log := await open_file(writer, b"log"), 0, b"kept")
+            await flush(site)
+            until_ns, session = time.time_ns(), writer.meta.session_id
+            await store(log, 4, b"lost")
+        await bucket.restore(tmp_path / "new", until_ns=until_ns, force=True)
+        await servers.enter_async_context(bucket.served(tmp_path / "new", listen=site.listen, admin=site.admin))
+        writer.meta.connector.reconnect("the source is back")
+        await until(lambda: writer.meta.session_id not in (0, session))
+        assert await refusal(log.write(8, b"more")) == errno.EIO
+
+
+async def test_a_healthy_session_outlives_the_check_of_its_changes(tmp_path: Path, bucket: Bucket) -> None:
+    async with bucket.served(tmp_path / "data") as site, AsyncExitStack() as clients:
+        client = await connect(site, clients)
+        session, file = client.meta.session_id, await open_file(client, b"file")
+        for change in (
+            lambda: store(file, 0, b"data"),
+            lambda: client.meta.change(pb.Request(note_reads=pb.NoteReads())),  # it succeeds without a log entry
+            lambda: file.setattr(NO_CHANGES, ROOT),
+            lambda: client.files.names.unlink(client.files.root, b"file", ROOT),
+        ):
+            await change()
+            before = client.meta.connector.reconnects
+            client.meta.connector.reconnect("a test")
+            await until(lambda before=before: client.meta.connector.reconnects > before and client.meta.connected)
+            assert client.meta.session_id == session
