@@ -26,7 +26,7 @@ from keelfs.client.files.open_files import flags_of
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import AttrChanges, Caller, DirItem, LockRange, Opened, Operations, OperationsWrapper
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN, Copies
-from keelfs.fuseclient.passthrough.copy import LocalCopy
+from keelfs.fuseclient.passthrough.copy import FENCED, LocalCopy
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import TRUSTED_S
 
@@ -75,6 +75,8 @@ class PassthroughCalls(OperationsWrapper):
 
     async def _choose(self, ino: int, flags: int, opened: Opened) -> Opened:
         copies, handles, is_plain = self._copies, self._handles, not flags & _NOT_PLAIN
+        if flags & os.O_ACCMODE:
+            await copies.end_fence(ino)
         offered = await copies.verified(ino) if is_plain and not handles.is_open(ino) else None
         # Nothing waits from here until the handle is counted.
         if offered is not None and not handles.is_open(ino):
@@ -177,19 +179,21 @@ class PassthroughCalls(OperationsWrapper):
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
         if ino in self._in_use and flags_of(fh) & os.O_ACCMODE:
-            return self._after_mappings(ino, partial(self._inner.locks.flush, ino, fh, lock_owner))
+            return self._after_mappings(ino, fh, partial(self._inner.locks.flush, ino, fh, lock_owner))
         return self._inner.locks.flush(ino, fh, lock_owner)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
         if ino in self._in_use:
-            return self._after_mappings(ino, partial(self._inner.fsync, ino, fh, datasync))
+            return self._after_mappings(ino, fh, partial(self._inner.fsync, ino, fh, datasync))
         return self._inner.fsync(ino, fh, datasync)
 
-    async def _after_mappings(self, ino: int, store: Callable[[], Awaitable[None] | None]) -> None:
+    async def _after_mappings(self, ino: int, fh: int, store: Callable[[], Awaitable[None] | None]) -> None:
         try:
             await self._write_back(ino)
         finally:  # a flush also releases locks
             await result_of(store())
+        if flags_of(fh) & os.O_ACCMODE == os.O_RDWR and ino in self._in_use and self._in_use[ino].is_fenced:
+            raise FsError(errno.EIO, FENCED)
 
     async def _write_back(self, ino: int) -> None:
         copy = self._in_use.get(ino)

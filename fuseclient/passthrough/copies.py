@@ -82,11 +82,12 @@ class Copies:
         self._measuring: asyncio.Future[None] | None = None
         self._removals: set[asyncio.Future[None]] = set()
 
-    async def start(self) -> None:
-        """Take over the copies of earlier workers, and start the background work."""
+    async def start(self, *, has_lost_session: bool) -> None:
+        """Take over the copies of earlier workers, and start the background work. If their session is lost, so are their
+        writers, including mappings."""
         for ino, record in self._parts.records.copies().items():
             try:
-                await self._inherit(ino, record)
+                await self._inherit(ino, record, has_lost_session)
             except (FsError, OSError) as error:
                 self.table.pop(ino, None)
                 if self.handles.backing(ino):
@@ -98,11 +99,13 @@ class Copies:
                     await self._parts.in_thread(partial(self._registrar.unregister, record.backing))
         self._parts.start(self._run())
 
-    async def _inherit(self, ino: int, record: CopyRecord) -> None:
+    async def _inherit(self, ino: int, record: CopyRecord, has_lost_session: bool) -> None:
         await self._measure()
         path = self._directory.path / str(ino)
         local = await self._parts.in_thread(partial(CopyFile, path, is_new=False, is_exposed=record.is_exposed))
         copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=True)
+        if has_lost_session and record.is_exposed:
+            copy.note(is_fenced=True)
         if self.handles.backing(ino) or record.is_exposed or local.has_users():
             try:
                 fh = await self._parts.io.open_own(ino)
@@ -301,6 +304,11 @@ class Copies:
                 copy.write_back(partial(self._is_unmapped, copy))
             elif not copy.is_current:
                 copy.follow()
+
+    async def end_fence(self, ino: int) -> None:
+        """End the exposure of a fenced copy now, if its writers have left."""
+        if (copy := self.in_use.get(ino)) is not None and copy.is_fenced and self._is_unmapped(copy):
+            await copy.write_back(partial(self._is_unmapped, copy))
 
     def _is_unmapped(self, copy: LocalCopy) -> bool:
         return not self.handles.has_writers(copy.ino) and not copy.local.has_users(writers=True)

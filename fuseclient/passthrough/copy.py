@@ -14,6 +14,7 @@ Rounds and all other work on the local file take turns. Each runs in a task of i
     current   is_in_use, is_current  it is opened, or a round succeeds    the copy
     behind    is_in_use              the file changes, or may have        the copy after a round; direct I/O if that fails
     exposed   local.is_exposed       it is opened with O_RDWR in use      as for current or behind, which it also is
+    fenced    is_fenced              it is exposed, and writers lose data as for exposed; changes of mappings are undone
     closed    _is_closed             Copies drops it                      no backing file
 
 Copies drops a filling or resting copy whose file has changed, and a resting one for its space. A copy that is behind gets a
@@ -50,6 +51,7 @@ T = TypeVar("T")
 _STEP_BYTES: Final = 4 << 20
 _TRIES: Final = 200  # of a round that changes keep overtaking
 _AGAIN_S: Final = 0.002
+FENCED: Final = "the file may have lost data; close and unmap it in all programs that write it, and open it again"
 
 _log = get_logger(__name__)
 
@@ -127,6 +129,15 @@ class LocalCopy:
         return not (self._unstored and not file.dirty) and not self._is_damaged
 
     @property
+    def is_fenced(self) -> bool:
+        """Whether mappings may build on data that the file has lost. That lasts until the exposure ends."""
+        return self.local.is_exposed and (self.record.is_fenced or self._has_fenced_handle)
+
+    @property
+    def _has_fenced_handle(self) -> bool:
+        return self.is_in_use and self._parts.cache.handles.files[self._fh].fenced
+
+    @property
     def _file(self) -> OpenFile:
         return self._parts.cache.files[self.ino]
 
@@ -152,6 +163,14 @@ class LocalCopy:
 
     def doubt(self) -> None:
         self._version = None
+        self._update_fence()
+
+    def _update_fence(self) -> None:
+        """Record the fence for the next worker. Without an exposure it concerns no mapping, so take a new handle."""
+        self.note(is_fenced=self.is_fenced)
+        if self._has_fenced_handle and not self.local.is_exposed:
+            fenced, self._fh = self._fh, self._parts.table.share(self._file)
+            self._parts.table.release(self.ino, fenced)
 
     def written(self, start: int, end: int) -> None:
         """Mark a range that a program on this mount has written as missing from the copy."""
@@ -192,7 +211,7 @@ class LocalCopy:
             self._complaint = ""
             return True
 
-    def _complain(self, message: str, error: Exception) -> None:
+    def _complain(self, message: str, error: Exception | str) -> None:
         if self.is_in_use and not self._is_closed and message != self._complaint:
             self._complaint = message
             _log.error(message, ino=self.ino, why=str(error))
@@ -315,6 +334,9 @@ class LocalCopy:
             try:
                 if self._is_damaged:
                     await self._round_within()
+                self._update_fence()
+                if self.is_fenced:  # new mappings could not be told from the old ones
+                    raise FsError(errno.EIO, FENCED)
                 if not self.local.is_exposed:
                     await self._parts.in_thread(self.local.expose)
             except OSError as error:
@@ -336,16 +358,18 @@ class LocalCopy:
             if self._is_closed or not self.local.is_exposed:
                 return True
             ends = is_last()
+            self._update_fence()
             try:
                 if ends or self.local.is_touched:  # a write can escape `is_touched`, so the last pass always compares
                     await self._round_within()
                     await self._write_changed()
                 if ends:
-                    storing = self._parts.table.fsync(self.ino, self._fh, False)
+                    storing = None if self.is_fenced else self._parts.table.fsync(self.ino, self._fh, False)
                     if storing is not None:
                         await storing
-                    self.note(is_exposed=False)
+                    self.note(is_exposed=False, is_fenced=False)
                     self.local.end_exposure()
+                    self._update_fence()
             except (FsError, OSError) as error:
                 self._complain("cannot store data that was written through a mapping; trying again", error)
                 return False
@@ -357,6 +381,11 @@ class LocalCopy:
                 data = memoryview(segment)[: max(self._file.data.size - base, 0)]  # the file may have been cut meanwhile
                 if not data:
                     return
+                if self.is_fenced:
+                    self._complain("discarding data that was written through a mapping", FENCED)
+                    self._lacks([(base, base + len(data))])
+                    self.local.accept(base, segment)  # so that the next round overwrites it
+                    continue
                 self._unstored = merged([*self._unstored, (base, base + len(data))])
                 self.note(digest=CHANGING)
                 wanted = len(data)

@@ -49,7 +49,7 @@ async def passing_through(
     parts = Parts(files.cache, files.io, files.table, slices, records, ThreadPoolExecutor(_THREADS, thread_name_prefix="copy"))
     copies = files.copies = Copies(parts, directory, _registrar(driver, worker), limits)
     wrap(lambda inner: PassthroughCalls(inner, files, copies))
-    await copies.start()
+    await copies.start(has_lost_session=files.reopening.has_lost_session)
     yield
     files.has_lost |= not await copies.close()
 

@@ -16,7 +16,7 @@ _DIRECTORY: Final = b"passthrough"
 _COPY: Final = b"pc"  # then the inode
 _HANDLE: Final = b"ph"  # then the handle
 _NUMBER: Final = struct.Struct("<Q")
-_COPY_VALUE: Final = struct.Struct("<i??32s")
+_COPY_VALUE: Final = struct.Struct("<i??32s?")
 _HANDLE_VALUE: Final = struct.Struct("<Qi")  # inode, backing file
 
 #: In place of a digest: the contents are not those of any layout.
@@ -30,6 +30,7 @@ class CopyRecord(NamedTuple):
     is_warmed: bool
     is_exposed: bool = False
     digest: bytes = CHANGING
+    is_fenced: bool = False
 
 
 class PassthroughNotes:

@@ -1,0 +1,87 @@
+"""Programs that keep a file open for writing while their mount loses its session. The mount has takeover and passthrough."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import mmap
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.kit.outcomes import errno_of
+from tests.kit.real.backed import SIZE, open_backed, require_kernel
+from tests.kit.real.cluster import Cluster
+from tests.kit.real.held_mounts import Held, mounted
+from tests.kit.waiting import wait_for
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture
+def mount(home: Path) -> Iterator[Held]:
+    require_kernel()
+    with Cluster(home) as cluster:
+        cluster.start()
+        cluster.keelfs("grant", "add", "team", cluster.url)
+        cluster.keelfs("token", "create", cluster.url, "--grant", "team", "--out", home / "token")
+        with mounted(held := Held(cluster, "held"), "--passthrough", "1G", "--token-file", home / "token"):
+            (held.path / "model").write_bytes(b"o" * SIZE)
+            with open(open_backed(held.path, held.path / "model"), "rb"):  # so that writers map the copy
+                yield held
+
+
+@contextlib.contextmanager
+def mapped(mount: Held) -> Iterator[tuple[int, mmap.mmap]]:
+    fd = os.open(mount.path / "model", os.O_RDWR)
+    try:
+        with mmap.mmap(fd, 0) as mapping:
+            yield fd, mapping
+    finally:
+        errno_of(os.close, fd)
+
+
+def stored(mount: Held) -> bytes:
+    return (mount.cluster.mount("other") / "model").read_bytes()[:4]
+
+
+def test_writers_go_on_when_access_is_back(mount: Held) -> None:
+    cluster = mount.cluster
+    with mapped(mount) as (fd, mapping):
+        cluster.keelfs("grant", "revoke", "team", cluster.url)
+        wait_for(lambda: errno_of(os.listdir, mount.path) == errno.EACCES, "the revocation")
+        cluster.keelfs("grant", "add", "team", cluster.url)
+        wait_for(lambda: not errno_of(os.listdir, mount.path), "the new session")
+        os.write(fd, b"a")
+        mount.kill_worker()
+        os.write(fd, b"b")
+        mapping[2:3] = b"c"
+        os.fsync(fd)
+    assert stored(mount) == b"abco"
+
+
+def test_nothing_that_they_write_after_a_restore_is_stored(mount: Held) -> None:
+    cluster = mount.cluster
+    with mapped(mount) as (fd, mapping):
+        os.fsync(fd)
+        with cluster.admin() as client:
+            store = client.backup_settings().store
+            client.flush_backups()
+        cluster.kill(*cluster.nodes)
+        shutil.rmtree(cluster.data())
+        cluster.keelfs("backup", "restore", store, "--data", cluster.data())
+        cluster.server.start()
+        wait_for(lambda: not errno_of((mount.path / "new").touch), "the new session")
+        for offset, event in enumerate((lambda: None, mount.kill_worker)):
+            event()
+            mapping[offset : offset + 1] = b"x"
+            assert [errno_of(os.write, fd, b"x"), errno_of(os.fsync, fd), errno_of(os.fsync, fd)] == [errno.EIO] * 3
+            assert errno_of(os.open, mount.path / "model", os.O_RDWR) == errno.EIO
+    wait_for(lambda: not errno_of(lambda: (mount.path / "model").open("r+b").close()), "the release of the old writers")
+    with mapped(mount) as (fd, mapping):
+        mapping[2:3] = b"n"
+        os.fsync(fd)
+    assert stored(mount) == b"oono"
