@@ -195,7 +195,8 @@ def test_the_loss_of_a_majority(well: LocalCluster) -> None:
     assert "last index" in done.stdout
     assert "nothing was changed" in done.stderr
     assert "keep `groups`" in done.stderr  # the survivor may not know of a Raft group on other nodes
-    well.ok("cluster", "recover", "--data", survivor, "--yes-i-accept-data-loss")
+    done = well.run("cluster", "recover", "--data", survivor, "--yes-i-accept-data-loss")
+    assert (done.returncode, "access that was withdrawn" in done.stderr) == (0, True), done.stderr
     for name in ("n1", "n3"):
         shutil.rmtree(well.data(name))
     well.ok("server", "-d", "--data", survivor)

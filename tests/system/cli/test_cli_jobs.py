@@ -237,3 +237,24 @@ def test_a_token_stays_revoked_after_a_restore(home: Path) -> None:
         cluster.server.start()
         keelfs("trash", "list", cluster.url, "--token-file", home / "kept")
         assert "was revoked" in keelfs("trash", "list", cluster.url, "--token-file", home / "revoked", check=False).stderr
+
+
+@pytest.mark.full
+def test_each_withdrawal_of_access_says_that_the_backups_lack_it(home: Path) -> None:
+    with Cluster(home) as cluster:
+        cluster.start()
+        keelfs("grant", "add", "team", cluster.url)
+        keelfs("token", "create", cluster.url, "--out", home / "token")
+        keelfs("volume", "key", "create", home / "key")
+        with cluster.admin() as client:
+            backups = Path(client.backup_settings().store.removeprefix("file://"), "_backups")
+            client.flush_backups()
+        backups.rename(home / "moved")
+        backups.touch()  # so that every upload fails
+        for command in (
+            ("token", "revoke", home / "token", cluster.url),
+            ("grant", "add", "team", cluster.url, "--mode", "read-only"),
+            ("volume", "set", cluster.url, "--acl"),
+            ("volume", "key", "enable", cluster.url, "--key-file", home / "key"),
+        ):
+            assert "not backed up yet" in keelfs(*command).stderr, command

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import json
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from pathlib import PurePath
 from typing import Final
 
+from tests.kit.outcomes import errno_of
 from tests.kit.real.suspensions import SuspendedTokens
+from tests.kit.waiting import wait_for
 from tests.system.whole.model import AREAS, VOLUMES, Backup, volume_of
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, Step
 from tests.system.whole.tree import build, require_equal
 from tests.system.whole.verbs import checks, files
-from tests.system.whole.world import MOUNTS
+from tests.system.whole.world import MOUNTS, RECOVERY_S
 
 _BACKUPS_MAX: Final = 4
 
@@ -143,6 +148,22 @@ def _restore(step: Step, *options: str) -> str:
     return node.name
 
 
+@contextlib.contextmanager
+def _surviving_writers(step: Step, paths: list[PurePath]) -> Iterator[None]:
+    """Keep files open on a mount that outlives the servers, and require that writes fail afterwards."""
+    cluster = step.world.cluster
+    top = cluster.mount("survivor")
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.kill_mount, "survivor")
+        writers = {path: os.open(top / path, os.O_WRONLY) for path in paths}
+        for fd in writers.values():
+            stack.callback(errno_of, os.close, fd)
+        yield
+        for path, fd in writers.items():
+            wait_for(lambda path=path: not errno_of(os.listdir, top / path.parent), "the survivor's new session", RECOVERY_S)
+            assert errno_of(os.write, fd, b"late") == errno.EIO, f"a writer of {path} goes on after the state has gone back"
+
+
 def _go_back(step: Step, mark: Callable[[], Callable[[], None]]) -> None:
     """Lose changes that the backups have. `mark` notes the present state, and returns what takes the cluster back to it.
 
@@ -168,9 +189,10 @@ def _go_back(step: Step, mark: Callable[[], Callable[[], None]]) -> None:
     _back_up(step, step.pick(list(VOLUMES)))
     write("lost", "last")
     ends = {volume: model.tree(top) for volume, top in VOLUMES.items()}
-    world.await_archive()
-    before = set(world.listed.archive.volumes()[1])
-    come_back()
+    with _surviving_writers(step, [place / "rewritten" for place in places]):
+        world.await_archive()
+        before = set(world.listed.archive.volumes()[1])
+        come_back()
     for place, tree in trees.items():
         shutil.rmtree(model.top / place)
         build(tree, model.top / place)
