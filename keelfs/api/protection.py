@@ -59,6 +59,14 @@ class Protector:
         """What a directory would lose if it was removed and created again."""
         return protection.named_in(await self._value(directory, protection.ATTRIBUTE))
 
+    async def deliberate_protection(self, parent: Attr, directory: Attr) -> list[Loss]:
+        """Like `own_protection`, but nothing for what a plain mkdir creates, by any user whose umask keeps nobody out."""
+        losses = await self.own_protection(directory)
+        if not losses or set(losses) & set(protection.SETTINGS):
+            return losses
+        own, above = await self.permissions(directory), await self.permissions(parent)
+        return [] if own == above.inherited(own.uid, own.gid, stat.S_IFDIR | 0o777, protection.UMASK & ~own.mode) else losses
+
     async def _value(self, attr: Attr, name: bytes) -> bytes:
         with ignoring(errno.ENODATA, errno.EOPNOTSUPP):
             return await result_of(self._files.attributes.getxattr(attr.ino, name, self._caller))
@@ -83,7 +91,8 @@ class Protector:
         """Create an empty copy of a directory. Its owner can always fill it."""
         above, caller = await self.permissions(parent), self._caller
         fresh = above.inherited(caller.uid, caller.gid, stat.S_IFDIR | 0o777, umask)
-        wanted = self._settable(fresh if origin.inherits else origin.own, fresh, parent).behind(origin.limits(origin.inherits))
+        wanted = self._settable(fresh if origin.inherits else origin.own, fresh, parent)
+        wanted = wanted.copied_by(caller.uid, origin.limits(origin.inherits))
         wanted = wanted.with_entries(acl.with_mode(wanted.entries(), wanted.mode | stat.S_IRWXU))
         is_enough = above.inherited(caller.uid, caller.gid, wanted.mode, 0) == wanted
         made = await shielded(
@@ -105,7 +114,8 @@ class Protector:
         if replaced and mode_of(parent) & stat.S_ISVTX and replaced.uid not in (self._caller.uid, parent.fields.uid):
             wanted = fresh.behind([replaced, *limits])  # in a directory like /tmp, anybody may have planted the old file
         else:
-            wanted = self._settable(model._replace(mode=model.mode & ~0o7000), fresh, attr).behind(dict.fromkeys(limits))
+            wanted = self._settable(model._replace(mode=model.mode & ~0o7000), fresh, attr)
+            wanted = wanted.copied_by(fresh.uid, [*dict.fromkeys(limits)])
         await self._change(attr, fresh, wanted)
         report(Losses().add(model.lost_in(wanted), name))
 

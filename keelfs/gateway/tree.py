@@ -26,6 +26,7 @@ from keelfs.api.paths import PathResolver, is_directory
 from keelfs.api.protection import Origin, Protector
 from keelfs.base.buffers import Buffer, joined
 from keelfs.base.errors import FsError, ignoring
+from keelfs.base.log import get_logger
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
 from keelfs.client.files.locks import LAST, LOCK_RECORD
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
 Names = tuple[bytes, ...]
 #: Gets the file that is about to be replaced or removed, or None, and raises to prevent that.
 Condition = Callable[[Attr | None], Awaitable[None]]
+
+_log = get_logger(__name__)
 
 STAGED_S: Final = 60  # a hidden name of `link_over` that is older has been left by a crash
 LOCK_WAIT_S: Final = 20.0
@@ -257,12 +260,16 @@ class Tree:
     async def copy_directory(self, origin: Origin, parent: Attr, name: bytes) -> Attr:
         return await self.protector.copy_directory(origin, parent, _valid(name), UMASK)
 
-    async def remove_directory(self, parent: Attr, name: bytes) -> None:
-        await self._files.names.rmdir(parent.ino, _valid(name), self._caller)
+    async def remove_directory(self, parent: Attr, names: Names, directory: Attr) -> None:
+        """Remove a directory, and log the protection that a new one would lack."""
+        losses = await self.protector.own_protection(directory)
+        await self._files.names.rmdir(parent.ino, _valid(names[-1]), self._caller)
+        if losses:
+            _log.warning("a directory is removed with its protection", path=b"/".join(names).decode(), had=names_of(losses))
 
-    async def require_plain(self, directory: Attr, name: bytes) -> None:
-        """Raise EPERM if a directory has protection that a new one would lack."""
-        if losses := await self.protector.own_protection(directory):
+    async def require_plain(self, parent: Attr, name: bytes, directory: Attr) -> None:
+        """Raise EPERM if somebody has given a directory its own protection."""
+        if losses := await self.protector.deliberate_protection(parent, directory):
             raise FsError(errno.EPERM, f"{name.decode()} would lose its protection ({names_of(losses)}); remove it on a mount")
 
     async def remove_marked(self, parent: Attr, name: bytes, attribute: bytes, value: bytes) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 
 from keelfs.core import keys
-from keelfs.core.entry import RemoveTree, Result, RmDir, Unlink
+from keelfs.core.entry import Cred, RemoveTree, Result, RmDir, Unlink
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.inode.protection import names_of
@@ -30,16 +30,20 @@ def unlink(run: OpenRun, op: Unlink) -> Result:
 
 @RunOfOne
 def rmdir(run: OpenRun, op: RmDir) -> Result:
-    """Remove an empty directory. With a mark, only one that the caller could create again as it is."""
+    """Remove an empty directory. With a mark, only one that is still as it was created: by the caller, or by the user
+    whose " UID:GID" ends the mark."""
     place, entry, inode = _find(run, op, RMDIR)
     if not inode.is_dir:
         raise FsError(errno.ENOTDIR, f"inode {inode.ino} is not a directory")
     if not directory.is_empty(run.txn, inode.ino):
         raise FsError(errno.ENOTEMPTY, f"directory {inode.ino} is not empty")
-    if op.mark and run.txn.get(keys.xattr(inode.ino, op.mark)) != op.mark_value:
-        raise FsError(errno.ENODATA, f"directory {inode.ino} does not have the mark")
-    if op.mark and (losses := barriers.own_protection(run.txn, place.inode, inode, op.cred)):
-        raise FsError(errno.EPERM, f"directory {inode.ino} has its own {names_of(losses)}")
+    if op.mark:
+        if run.txn.get(keys.xattr(inode.ino, op.mark)) != op.mark_value:
+            raise FsError(errno.ENODATA, f"directory {inode.ino} does not have the mark")
+        names_owners = op.mark_value.endswith(b" %d:%d" % (inode.uid, inode.gid))
+        creator = Cred(inode.uid, inode.gid, (), False) if names_owners else op.cred
+        if losses := barriers.own_protection(run.txn, place.inode, inode, creator):
+            raise FsError(errno.EPERM, f"directory {inode.ino} has its own {names_of(losses)}")
     return _removed(run, place, op.name, entry, trash.lose_name(run, inode, place, op.name))
 
 

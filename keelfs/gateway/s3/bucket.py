@@ -34,6 +34,11 @@ _ATTEMPTS: Final = 10
 _log = get_logger(__name__)
 
 
+def _mark(directory: Attr) -> bytes:
+    """The mark of a directory that goes with its last key. It names the owners, so a chown makes the directory stay."""
+    return IMPLICIT + b" %d:%d" % (directory.fields.uid, directory.fields.gid)
+
+
 @dataclass(frozen=True, slots=True)
 class Bucket:
     tree: Tree
@@ -57,7 +62,7 @@ class Bucket:
     async def directory_record(self, directory: Attr, *, is_empty: bool) -> ObjectRecord | None:
         """The record of a directory; None unless it is a key."""
         value = await self.tree.attribute(directory, ATTRIBUTE)
-        if value in (b"", IMPLICIT) and not is_empty:
+        if (not value or value.startswith(IMPLICIT)) and not is_empty:
             return None
         return ObjectRecord(EMPTY_ETAG, record.decode(value, directory).headers)
 
@@ -129,7 +134,7 @@ class Bucket:
             directory, is_new = await self._subdirectory(directory, name)
             if is_new and self.tree.may_change:
                 with ignoring(errno.EEXIST):  # its own key has been put meanwhile
-                    await self.tree.set_attribute(directory, ATTRIBUTE, IMPLICIT, os.XATTR_CREATE)
+                    await self.tree.set_attribute(directory, ATTRIBUTE, _mark(directory), os.XATTR_CREATE)
         return directory
 
     async def _subdirectory(self, parent: Attr, name: bytes) -> tuple[Attr, bool]:
@@ -161,18 +166,18 @@ class Bucket:
             await self._prune(names[:-1])
 
     async def _delete_directory(self, parent: Attr, directory: Attr, names: Names) -> None:
-        if losses := await self.tree.protector.own_protection(directory):
+        if losses := await self.tree.protector.deliberate_protection(parent, directory):
             # No error, or programs that clear their output directory would fail.
             _log.warning("a directory stays, to keep its protection", path=b"/".join(names).decode(), has=names_of(losses))
             with ignoring(errno.EACCES, errno.EPERM):
                 await self.tree.set_attribute(directory, ATTRIBUTE, IMPLICIT)
             return
         try:
-            await self.tree.remove_directory(parent, names[-1])
+            await self.tree.remove_directory(parent, names, directory)
         except FsError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
-            await self.tree.set_attribute(directory, ATTRIBUTE, IMPLICIT)
+            await self.tree.set_attribute(directory, ATTRIBUTE, _mark(directory))
             await self._prune(names)
         else:
             await self._prune(names[:-1])
@@ -182,7 +187,8 @@ class Bucket:
             while len(names) > len(self.top):
                 directory, parent = await self.tree.find(names), await self.tree.find(names[:-1])
                 if directory is not None and parent is not None:
-                    if await self.tree.attribute(directory, ATTRIBUTE) != IMPLICIT or not is_directory(directory):
+                    mark = _mark(directory)
+                    if await self.tree.attribute(directory, ATTRIBUTE) != mark or not is_directory(directory):
                         return
-                    await self.tree.remove_marked(parent, names[-1], ATTRIBUTE, IMPLICIT)  # its key may be put meanwhile
+                    await self.tree.remove_marked(parent, names[-1], ATTRIBUTE, mark)  # its key may be put meanwhile
                 names = names[:-1]

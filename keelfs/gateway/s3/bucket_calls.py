@@ -55,8 +55,9 @@ async def create_bucket(call: S3Call) -> Reply:
 async def delete_bucket(call: S3Call) -> Reply:
     if not (bucket := await call.bucket()).top:
         raise S3Error("AccessDenied", "the bucket is the directory of this access key")
-    await call.tree.require_plain(await bucket.directory(), call.bucket_name)
-    await call.tree.remove_directory(await _top(call), call.bucket_name)
+    parent, directory = await _top(call), await bucket.directory()
+    await call.tree.require_plain(parent, call.bucket_name, directory)
+    await call.tree.remove_directory(parent, bucket.top, directory)
     for upload in call.uploads.of_bucket(call.bucket_name):
         async with upload.turn:
             call.uploads.end(upload)

@@ -7,10 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.api.paths import is_directory
 from keelfs.base.errors import FsError
-from keelfs.base.log import get_logger
 from keelfs.base.tasks import on_own_stack
 from keelfs.client.attr import data_version_of
-from keelfs.core.inode.protection import names_of
 
 if TYPE_CHECKING:
     from keelfs.client.attr import Attr
@@ -19,8 +17,6 @@ if TYPE_CHECKING:
 #: A JSON object with the properties that clients have set: XML by name.
 PROPERTIES: Final = b"user.webdav"
 MEMBERS_MAX: Final = 100_000
-
-_log = get_logger(__name__)
 
 
 async def parent_of(tree: Tree, names: Names) -> Attr:
@@ -55,16 +51,13 @@ async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = al
         return
     for name, member in (await tree.members(attr, MEMBERS_MAX)).items():
         await on_own_stack(remove(tree, (*names, name), member, below, below=below))
-    losses = await tree.protector.own_protection(attr)
-    await tree.remove_directory(parent, names[-1])
-    if losses:
-        _log.warning("a directory is removed with its protection", path=b"/".join(names).decode(), had=names_of(losses))
+    await tree.remove_directory(parent, names, attr)
 
 
-async def _require_plain(tree: Tree, name: bytes, directory: Attr) -> None:
-    await tree.require_plain(directory, name)
+async def _require_plain(tree: Tree, parent: Attr, name: bytes, directory: Attr) -> None:
+    await tree.require_plain(parent, name, directory)
     for below in (await tree.members(directory, MEMBERS_MAX, files=False)).items():
-        await on_own_stack(_require_plain(tree, *below))
+        await on_own_stack(_require_plain(tree, directory, *below))
 
 
 async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> bool:
@@ -73,7 +66,7 @@ async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> 
         raise FsError(errno.EPERM, "the destination holds the source")
     old = await tree.find(target)
     if old is not None and is_directory(old):
-        await _require_plain(tree, target[-1], old)
+        await _require_plain(tree, await parent_of(tree, target), target[-1], old)
     if old is not None and (is_directory(old) or is_directory(attr)):
         await remove(tree, target, old)
     return old is not None
