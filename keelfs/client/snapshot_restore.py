@@ -86,7 +86,7 @@ async def restore(meta: CommandSession, cred: pb.Cred, wanted: FileRestoreOption
         if not live:
             await walk.run(partial(walk.descend, await tree.parent_of(path), (path[-1], *names), way))
         elif names:
-            await walk.run(partial(walk.descend, live, names, way[1:]))
+            await walk.run(partial(walk.descend, live, names, way[1:], root))
         else:
             await walk.run(partial(walk.merge, root, live, b""))
     return RestoredFiles(walk.restored, walk.removed, walk.undo, tuple(tree.losses.lines()))
@@ -220,6 +220,7 @@ class _Walk:
         self._change, self._cred = tree.meta.change, tree.cred
         self._steps: list[_Step] = []
         self._links: dict[int, int] = {}  # files of the snapshot with several names -> their clones
+        self._barriers: dict[int, list[Permissions]] = {}  # directories of the snapshot -> what no longer protects them
         self._undo_slot = 0
         self.undo = ""
         self.restored = self.removed = 0
@@ -239,18 +240,28 @@ class _Walk:
                 why += f". The restore is incomplete; the snapshot {self.undo} has what it replaced"
             raise FsError(error.errno, why) from error
 
-    async def descend(self, parent: int, names: _Names, way: list[Attr]) -> None:
+    async def descend(self, parent: int, names: _Names, way: list[Attr], old_parent: Attr | None = None) -> None:
         """Restore the last name of a path, and create the directories before it that are missing."""
-        path = b"/".join(names)
+        path, tree = b"/".join(names), self._tree
         with self._about(path):
+            above = [] if old_parent is None else [(old_parent, await tree.getattr(parent))]
             for depth, (name, old) in enumerate(zip(names[:-1], way, strict=False), 1):
                 if (live := await self._tree.lookup(parent, name)) is None:
                     made = pb.MkDir(parent=parent, name=name, mode=stat.S_IRWXU, cred=self._cred)
                     live = parse((await self._change(pb.Request(mkdir=made))).attr)
+                    # The servers protect a clone according to the permissions that its directories have at that moment.
+                    wanted = self._settable(await tree.permissions(old), present := await tree.permissions(live))
+                    writable = wanted.with_entries(acl.with_mode(wanted.entries(), wanted.mode | stat.S_IRWXU))
+                    await self._set_permissions(live.ino, present, writable)
                     self._steps.append(partial(self._attributes, old, live.ino, b"/".join(names[:depth]), is_new=True))
                 elif not _is_directory(live):
                     raise _not_a_directory(name)
+                above.append((old, live))
                 parent = live.ino
+            if _is_directory(way[-1]):
+                pairs = [(await tree.permissions(old), await tree.permissions(live)) for old, live in above]
+                left, entered = ([pair[side] for pair in pairs if pair[0] != pair[1]] for side in (0, 1))
+                self._barriers[way[-1].ino] = protection.barriers_left(left, entered, self._cred.uid)
             self._plan(way[-1], await self._tree.lookup(parent, names[-1]), parent, names[-1], path)
 
     async def merge(self, old: Attr, ino: int, path: bytes) -> None:
@@ -266,13 +277,17 @@ class _Walk:
 
     async def _close(self, old: Attr, ino: int, path: bytes) -> None:
         """Make a directory private until its files are back, if it admits more users than it did then."""
-        then, now = await self._tree.permissions(old), await self._tree.permissions(await self._tree.getattr(ino))
+        then, now = await self._confined(old), await self._tree.permissions(await self._tree.getattr(ino))
         if self._cred.uid not in (0, now.uid):
             return
         self._note_reopened(then, now, path)
         if now.admitted_beyond(then, os.R_OK | os.X_OK) or (self._cred.uid == 0 and now.uid != then.uid):
             await self._save()
             await self._make_private(ino, now, self._settable(then, now))
+
+    async def _confined(self, old: Attr) -> Permissions:
+        """A directory's old permissions, reduced if a directory above it has been opened since, and is not restored."""
+        return (await self._tree.permissions(old)).copied_by(self._cred.uid, self._barriers.get(old.ino, ()))
 
     def _note_reopened(self, then: Permissions, now: Permissions, path: bytes) -> None:
         if then.mode & ~now.mode & 0o077 or then.admitted_beyond(now, os.R_OK | os.X_OK):
@@ -291,6 +306,17 @@ class _Walk:
         valid, mode = FATTR_MODE | FATTR_UID | FATTR_GID, now.mode & 0o7000 | stat.S_IRWXU
         change = pb.SetAttr(ino=ino, valid=valid, mode=mode, uid=owners.uid, gid=owners.gid, cred=self._cred)
         await self._change(pb.Request(setattr=change))
+
+    async def _set_permissions(self, ino: int, now: Permissions, wanted: Permissions) -> None:
+        if wanted._replace(mode=now.mode) != now:  # a mixture of old and new could admit more than either
+            await self._make_private(ino, now, wanted)
+        for name, before, value in ((acl.DEFAULT, now.default, wanted.default), (acl.ACCESS, now.access, wanted.access)):
+            if value != before:
+                change = pb.SetXattr(ino=ino, name=name, value=value or acl.encode(()), cred=self._cred)
+                await self._change(pb.Request(setxattr=change))
+        if wanted != now:
+            mode = pb.SetAttr(ino=ino, valid=FATTR_MODE, mode=wanted.mode & 0o7777, cred=self._cred)
+            await self._change(pb.Request(setattr=mode))
 
     def _plan(self, old: Attr | None, live: Attr | None, parent: int, name: bytes, path: bytes) -> None:
         """Push the steps for one name, the last one first. A junction stays as it is."""
@@ -370,23 +396,18 @@ class _Walk:
             if cred.uid not in (0, present.uid):
                 tree.note(before.lost_in(present, Loss.PERMISSIONS), path)
                 return
-            wanted, mtime_ns = self._settable(before, present), times_of(old)[1]
+            wanted, mtime_ns = self._settable(await self._confined(old), present), times_of(old)[1]
             tree.note(before.lost_in(wanted), path)
             then, now = await tree.xattrs(old), await tree.xattrs(live)
             if (then, wanted) != (now, present) and not is_new:
                 await self._save()
-            if wanted != present:
-                if wanted._replace(mode=present.mode) != present:  # a mixture of old and new could admit more than either
-                    await self._make_private(ino, present, wanted)
-                lists = (acl.DEFAULT, wanted.default, present.default), (acl.ACCESS, wanted.access, present.access)
-                then |= {name: value or acl.encode(()) for name, value, other in lists if value != other}
             for name in now.keys() - then.keys():
                 await self._change(pb.Request(removexattr=pb.RemoveXattr(ino=ino, name=name, cred=cred)))
-            for name, value in then.items():
-                if value != now.get(name):
-                    await self._change(pb.Request(setxattr=pb.SetXattr(ino=ino, name=name, value=value, cred=cred)))
-            if (valid := FATTR_MODE if wanted != present else 0) or mtime_ns != times_of(live)[1]:
-                change = pb.SetAttr(ino=ino, valid=valid | FATTR_MTIME, mode=wanted.mode & 0o7777, cred=cred)
+            for name, value in then.items() - now.items():
+                await self._change(pb.Request(setxattr=pb.SetXattr(ino=ino, name=name, value=value, cred=cred)))
+            await self._set_permissions(ino, present, wanted)
+            if mtime_ns != times_of(live)[1]:
+                change = pb.SetAttr(ino=ino, valid=FATTR_MTIME, cred=cred)
                 change.mtime_s, change.mtime_ns = wide_times.split(mtime_ns)
                 await self._change(pb.Request(setattr=change))
 

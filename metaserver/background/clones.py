@@ -319,7 +319,11 @@ def _barriers_left(txn: ReadTxn, source: _Source, op: ops.Clone) -> list[Permiss
     if top.ino == snapshot.directory:
         return barriers.between(txn, outside, target, op.cred.uid)
     tried = [op.parent] if op.parent in parents else parents[:_PARENTS_MAX]
-    ways = ([*barriers.way_up(view, parent, snapshot.directory), *outside] for parent in tried)
+    if snapshot.scope is Scope.USER:
+        inside = ([*barriers.way_up(view, parent, snapshot.directory)] for parent in tried)
+        ways = [way + outside for way in inside if way[-1] is not None] or [[None]]
+    else:  # the snapshot covers only one of a live file's directories
+        ways = [[*barriers.way_up(txn, parent, root)] for parent in tried]
     return min((barriers.between(txn, way, target, op.cred.uid) for way in ways), key=len)
 
 

@@ -49,7 +49,7 @@ def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int 
         about.nodes_max += catalog.saved_inodes(store, volume.id)
     above = list(barriers.way_up(store, root.parent, volume.root)) if root.parent else []
     own = barriers.permissions_of(txn, root)
-    confined = own.behind(barriers.between(store, above, (), 0))
+    confined = own.copied_by(0, barriers.between(store, above, (), 0))
     losses = Losses().add(own.lost_in(confined), b"the volume's root")
     for directory in above:
         if directory is not None and directory.nlink:

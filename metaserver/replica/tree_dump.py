@@ -70,7 +70,8 @@ def file_of(txn: ReadTxn, about: Header, root: Inode, permissions: Permissions |
     yield writer.start() + writer.frame(dump_frames.HEADER, about.SerializeToString())
     for batch in walk.batches():
         if permissions is not None and walk.end.batches == 1:
-            batch.nodes[0].mode, batch.nodes[0].acl = permissions.mode, permissions.access
+            top = batch.nodes[0]
+            top.uid, top.mode, top.acl = permissions.uid, permissions.mode, permissions.access
         yield writer.frame(dump_frames.BATCH, batch.SerializeToString())
     yield writer.frame(dump_frames.END, walk.end.SerializeToString())
 

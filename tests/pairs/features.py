@@ -721,6 +721,25 @@ def s3_gateway(place: Place) -> Check:
     return check
 
 
+def kept_protection(place: Place) -> Check:
+    """A private prefix outlives its last object, and what is cloned or copied out of it stays private."""
+    ask, key, numbers = place.stage.gateway.raw, f"/{place.name}/private/object", itertools.count()
+    assert ask("PUT", key, b"secret")[0] == 200
+    (place.here / "private").chmod(0o700)
+
+    def check(place: Place) -> None:
+        assert [ask("DELETE", key)[0], ask("PUT", key, b"secret")[0]] == [204, 200]
+        cloned, copied = (f"private{next(numbers)}" for _ in range(2))
+        place.stage.volume.clone(key, f"{place.name}/{cloned}")
+        assert ask("PUT", f"/{place.name}/{copied}", headers={"x-amz-copy-source": key})[0] == 200
+        paths = [place.there / name for name in ("private", cloned, copied)]
+        assert all(path.exists() for path in paths)
+        for user in (User(1001, 1001), User(1002, 0)):
+            assert as_user(user, lambda: [path.name for path in paths if os.access(path, os.R_OK)]) == []
+
+    return check
+
+
 def parts(place: Place) -> Check:
     """The place is exported in two parts, and imported beside it in two. Only regular files arrive."""
     bucket, copy = place.stage.lake.url(f"{place.number}/"), f"{place.name}.parts"
@@ -821,6 +840,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     user_quota,
     s3_gateway,  # it needs no lease
     access_list_through_pyfuse3,  # nor do these
+    kept_protection,
     store_limits,
     snapshots,
     user_commands,

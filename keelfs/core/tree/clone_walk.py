@@ -150,7 +150,7 @@ def _protected(
     before = after = barriers.permissions_of(txn, inode)
     if cred.uid:
         after = before.owned_by(cred.uid, inode.gid if in_group(cred, inode.gid) else cred.gid)
-    after = after.behind(left)
+    after = after.copied_by(cred.uid, left) if left else after
     lost = before.lost_in(after) + (barriers.settings_of(txn, inode) if inode.is_dir else [])
     flags = 0 if inode.flags & (UNOWNED | JUNCTION) else inode.flags
     if flags & PRIVILEGED and not _keeps_all(cred):

@@ -5,11 +5,15 @@ Each row of PLACES works on a new tree:
     guarded/file         `guarded` has its own owner, group, ACLs, quota and policy
     guarded/open/file    only `guarded` protects these
     secret               a file with an ACL
+
+Claims are tested in tests/unit/csi, and files that are set aside in tests/unit/client/lease/test_lease_conflicts.py.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import json
 import os
 import shutil
 from collections.abc import Callable, Iterator
@@ -30,6 +34,7 @@ from tests.kit.real.user_commands import keelfs_as
 from tests.kit.real.users import ALICE, BOB, User, outcome, refusal_to
 from tests.kit.stores.object_servers import CREDENTIALS
 from tests.kit.stores.strict_s3 import StrictS3, place
+from tests.kit.waiting import wait_for
 
 pytestmark = pytest.mark.full
 
@@ -56,7 +61,7 @@ def site(module_home: Path) -> Iterator[Site]:
     with StrictS3().running() as lake, pytest.MonkeyPatch.context() as patch:
         for name, value in CREDENTIALS.items():
             patch.setenv(name, value)
-        with Cluster(module_home) as cluster:
+        with Cluster(module_home, groups=2) as cluster:
             cluster.start("--trash-days", 1)
             (top := cluster.mount("mnt") / "top").mkdir()
             os.chown(top, ALICE.uid, ALICE.gid)
@@ -122,7 +127,7 @@ def protection_of(path: Path) -> dict[str, object]:
 
 
 def s3_prune(scene: Scene, source: str, *more: str) -> None:
-    os.setxattr(scene.top / source, "user.s3", b"implicit")
+    os.setxattr(scene.top / source, "user.s3", b"implicit %d:%d" % (ALICE.uid, TEAM))
     shutil.rmtree(scene.top / source / "open")
     for name in ("file", *more):
         scene.s3("delete_object", f"{source}/{name}")
@@ -201,6 +206,48 @@ def dump_and_load(scene: Scene, source: str) -> None:
     scene.run("volume", "attach", scene.top.name, scene.top / "copy")
 
 
+def back_up_and_restore(scene: Scene, source: str) -> None:
+    cluster = scene.site.cluster
+    [backup] = json.loads(cluster.keelfs("backup", "run", cluster.url, "--json").stdout)
+    scene.run("backup", "restore", cluster.url, cluster.url_of(scene.top.name), "--backup", backup["name"])
+    scene.run("volume", "attach", scene.top.name, scene.top / "restored")
+    (scene.top / "copy").symlink_to(f"restored/top/{scene.top.name}/{source}")
+
+
+def move_volume(scene: Scene, source: str) -> None:
+    with scene.site.cluster.admin() as admin:
+        group = 1 if admin.volume(VOLUME).group == 2 else 2
+    scene.run("volume", "move", scene.site.cluster.url, "--group", group)
+
+
+def move_across_junction(scene: Scene, source: str) -> None:
+    scene.run("format", scene.site.cluster.url_of(scene.top.name), "--store", scene.site.cluster.store)
+    scene.run("volume", "attach", scene.top.name, scene.top / "attached")
+    scene.fsspec("mv", source, "attached/moved", recursive=True)
+    (scene.top / "copy").symlink_to("attached/moved")
+
+
+def expire_and_restore(scene: Scene, source: str) -> None:
+    def has_expired() -> bool:
+        admin.run_policies(VOLUME, top)
+        return source not in os.listdir(scene.top)
+
+    top = f"top/{scene.top.name}".encode()
+    with scene.site.cluster.admin() as admin:
+        admin.set_policy(VOLUME, own := top + b"/" + source.encode(), "")  # its own policy would spare it
+        admin.set_policy(VOLUME, top, f"remove name={source} keep=0 unmodified=0s")
+        wait_for(has_expired, "the directory to expire")
+        admin.set_policy(VOLUME, top, "")
+        scene.run("trash", "restore", scene.top, source)
+        admin.set_policy(VOLUME, own, "exempt")
+
+
+def swap_protection(directory: Path) -> None:
+    recreate(directory)
+    (directory / "open").mkdir(0o700)
+    os.chown(directory / "open", ALICE.uid, ALICE.gid)
+
+
 class Place(NamedTuple):
     """`act` turns `source` into `result`. `loses`: all that root may lose. A plain user may lose more, unless `is_same`."""
 
@@ -242,6 +289,8 @@ PLACES = {
     "snapshot-recreated": Place(snapshot_restore(recreate), loses="quota policy"),
     "snapshot-parents": Place(snapshot_restore(shutil.rmtree, "guarded/open/file"), loses="quota policy"),
     "snapshot-into-open": Place(snapshot_restore(recreate, "guarded/open"), "guarded/open", loses="mode"),
+    "snapshot-below-open": Place(snapshot_restore(recreate, "guarded/open/file"), "guarded/open/file", loses="mode"),
+    "snapshot-swapped": Place(snapshot_restore(swap_protection, "guarded/open"), "guarded/open", loses="mode"),
     "snapshot-out": Place(snapshot_restore(shutil.rmtree, "guarded/open", "--to={top}/copy"), "guarded/open", "copy", "mode"),
     **copies("api-clone", api_clone, users=ROOT),
     **copies("fsspec-copy", lambda scene, source: scene.fsspec("copy", source, "copy", recursive=True), users=ROOT),
@@ -249,14 +298,22 @@ PLACES = {
     "fsspec-overwrite": Place(lambda scene, source: scene.fsspec("pipe_file", source, b"new"), "secret", users=ROOT),
     "import": Place(export_and_import, "secret", users=ROOT),
     **copies("dump", dump_and_load, loses="", users=ROOT),
+    **copies("junction-move", move_across_junction, users=ROOT),
+    "expiry": Place(expire_and_restore, users=ROOT),
+    "backup": Place(back_up_and_restore, result="copy", users=ROOT),
+    "volume-move": Place(move_volume, users=ROOT),
 }
+
+
+def planted(site: Site, who: str = "root") -> Scene:
+    (scene := Scene(site, who, site.cluster.mountpoint / f"top/tree-{next(_NUMBERS)}")).plant()
+    return scene
 
 
 @pytest.mark.parametrize(("name", "who"), [(name, who) for name, row in PLACES.items() for who in row.users])
 def test_protection_is_kept_or_its_loss_is_reported(site: Site, monkeypatch: pytest.MonkeyPatch, name: str, who: str) -> None:
-    row, scene, logged = PLACES[name], Scene(site, who, site.cluster.mountpoint / f"top/tree-{next(_NUMBERS)}"), list[str]()
+    row, scene, logged = PLACES[name], planted(site, who), list[str]()
     monkeypatch.setattr("keelfs.api.protection._log.warning", logged.append)
-    scene.plant()
     before, old_lines = protection_of(scene.top / row.source), site.logs()
     row.act(scene, row.source)
     after = protection_of(result := scene.top / (row.result or row.source))
@@ -279,3 +336,47 @@ def test_a_junction_says_what_it_hides(site: Site) -> None:
     site.cluster.keelfs("quota", "set", private, "--bytes", "1GiB")
     site.cluster.keelfs("format", site.cluster.url_of("other"), "--store", site.cluster.store)
     assert "(permissions, quota)" in site.cluster.keelfs("volume", "attach", "other", private).stderr
+
+
+@pytest.mark.parametrize("name", ["s3-copy", "dav-copy", "api-clone", "snapshot", "fsspec-copy", "dump"])
+def test_an_owner_who_was_shut_out_does_not_get_the_copy(site: Site, name: str) -> None:
+    scene, stranger = planted(site), STRANGERS[0]
+    os.chown(scene.top / "guarded/open", stranger.uid, stranger.gid)
+    PLACES[f"{name}-out"].act(scene, "guarded/open")
+    assert (scene.top / "copy").stat().st_uid == 0
+    assert refusal_to(stranger, lambda: os.listdir(scene.top / "copy"))
+
+
+def test_the_clone_of_a_file_with_a_public_name_is_public(site: Site) -> None:
+    scene = planted(site)
+    (scene.top / "public").mkdir()
+    os.link(scene.top / "guarded/file", scene.top / "public/file")
+    api_clone(scene, "public/file")
+    assert protection_of(scene.top / "copy") == protection_of(scene.top / "public/file")
+
+
+def test_an_empty_prefix_vanishes_whoever_created_it_unless_it_was_given_away(site: Site) -> None:
+    scene = planted(site, "alice")
+    for key in (keys := ("plain/deep/file", "given/file")):
+        scene.s3("put_object", key, Body=b"new")
+    os.chown(scene.top / "given", BOB.uid, -1)
+    scene.who = "root"
+    for key in keys:
+        scene.s3("delete_object", key)
+    assert sorted(os.listdir(scene.top)) == ["given", "guarded", "secret"]
+
+
+@pytest.mark.parametrize(("mode", "stays"), [(0o755, False), (0o775, False), (0o750, True), (0o2775, True)])
+def test_a_gateway_deletes_a_users_ordinary_directory_on_request(site: Site, mode: int, stays: bool) -> None:
+    scene = planted(site)
+    for directory in (directories := (scene.top / "output", scene.top / "replaced", Path(f"{scene.top}-bucket"))):
+        directory.mkdir()
+        os.chown(directory, BOB.uid, BOB.gid)
+        directory.chmod(mode)
+    old_lines = site.logs()
+    scene.s3("delete_object", "output/")
+    assert "owner, group" in " ".join(site.logs() - old_lines)
+    assert scene.dav("COPY", "secret", "replaced") == (403 if stays else 204)
+    with refused("AccessDenied") if stays else contextlib.nullcontext():
+        site.s3.client("root").delete_bucket(Bucket=directories[2].name)
+    assert [directory.is_dir() for directory in directories] == [stays] * 3
