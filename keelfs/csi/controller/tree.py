@@ -26,7 +26,7 @@ from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.snapshots import Snapshots
 from keelfs.config.target import admin_address
 from keelfs.core.entry import RENAME_NOREPLACE, XATTR_CREATE, SetAttrValid
-from keelfs.core.inode.protection import Losses
+from keelfs.core.inode.protection import Loss, Losses
 from keelfs.csi.serving import CsiError
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -122,7 +122,8 @@ class ControllerTree:
     async def clone(self, source: int, parent: int, name: str) -> None:
         """Clone an inode to a new name, unless the name exists or the source is gone."""
         request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred(enforce=True)))
-        if made := await self._answer(self._session.change(request), (errno.EEXIST, *GONE), None):
+        made = await self._answer(self._session.change(request), (errno.EEXIST, *GONE), None)
+        if made and made.detail != Losses().add([Loss.QUOTA]).encode():  # each claim gets its own quota
             report(Losses().add_encoded(made.detail, b"the source claim"))
 
     async def move(self, parent: int, name: str, to: int, new_name: str) -> None:

@@ -15,6 +15,7 @@ from keelfs.core.ops import snapshot as snapshot_ops
 from keelfs.csi.controller import listing
 from keelfs.protos import admin_pb2
 from keelfs.protos import csi_pb2 as csi
+from keelfs.protos import meta_pb2 as pb
 from tests.kit.csi.controller_scene import MIB, Scene, outcome, scene_in, source
 from tests.kubernetes.stand_ins.objects import SECRET_OF_CONTENT
 from tests.kubernetes.stand_ins.snapshotter import NOT_FINAL
@@ -111,3 +112,19 @@ async def test_a_list_shows_only_what_the_secret_covers(scene: Scene, monkeypatc
     assert await outcome(listed(scene, starting_token="nonsense")) is Code.ABORTED
     monkeypatch.setattr(listing, "ENTRIES_MAX", 3)
     assert await outcome(listed(scene)) is Code.FAILED_PRECONDITION
+
+
+@pytest.mark.full
+async def test_a_claim_from_a_private_directory_keeps_the_permissions_that_its_pods_need(
+    scene: Scene, caplog: pytest.LogCaptureFixture
+) -> None:
+    await scene.change(mkdir=pb.MkDir(**await scene.place("k8s/private"), mode=0o700))
+    claim = (await scene.create("pvc-b", {"directory": "k8s/private", "uid": "7", "gid": "8", "mode": "2775"})).volume_id
+    snapshot = (await cut(scene, "s", claim)).snapshot_id
+    await scene.create("pvc-c", **source(claim))
+    await scene.call("DeleteVolume", volume_id=claim)
+    await scene.create("pvc-d", **source(snapshot))
+    for path in ("k8s/pvc-c", "k8s/pvc-d"):
+        assert (copy := await scene.stat(path)) is not None
+        assert (copy.uid, copy.gid, copy.mode & 0o7777, (await scene.quotas())[path]) == (7, 8, 0o2775, MIB)
+    assert "not kept" not in caplog.text
