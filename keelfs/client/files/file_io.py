@@ -438,7 +438,7 @@ class FileIo:
             count = await result_of(self.write(ino2, fh2, offset2, data, killing))
             await target.flush()
         else:
-            if nlink_of(source.attr):  # parts of uploads and imports have no name, and are new
+            if is_named(source.attr):  # parts of uploads and imports have no name, and are new
                 await source.data.require_online(offset, length)
             change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
             async with target.exclusive:

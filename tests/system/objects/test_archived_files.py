@@ -101,6 +101,21 @@ def test_a_copy_fails_like_a_read(site: Cluster) -> None:
     copy.unlink()
 
 
+def test_a_copy_reads_one_sample_even_from_the_trash(home: Path) -> None:
+    with StrictS3().running() as s3, Cluster(home, store=place(s3), env=CREDENTIALS) as cluster:
+        cluster.start("--trash-days", 1)
+        (file := cluster.mount("writer") / "file").write_bytes(DATA * 2)
+        file.unlink()
+        cluster.unmount("writer")
+        (removed,) = (cluster.mount("mnt") / ".trash").glob("*/0/*-file")
+        s3.seen.clear()
+        with removed.open() as source, (cluster.mountpoint / "copy").open("w") as target:
+            assert os.copy_file_range(source.fileno(), target.fileno(), 1 << 30) == 2 * len(DATA)
+        ranges = [fields["range"].removeprefix("bytes=").split("-") for _, key, _, fields in s3.seen if "/chunks/" in key]
+        assert len(ranges) == 2  # a segment, and its block's checksums
+        assert all(int(last) - int(first) < 64 << 10 for first, last in ranges)
+
+
 def test_checks_count_archived_objects_and_find_no_damage(site: Cluster, s3: StrictS3) -> None:
     found = answer(site, "fsck", "--deep", "--repair", "--yes", site.url)
     assert (found["clean"], found["archived"], found["unread"]) == (True, 1, 1)
