@@ -31,6 +31,14 @@ def in_order(*acts: Callable[[Step], None]) -> list[plan.Round]:
 
 
 @pytest.mark.full
+def test_clones_leave_closed_directories(home: Path) -> None:
+    changes = [files.mkdir, files.create, files.link, files.chmod, files.chmod, files.chown, files.set_acl] * 4
+    copies = [commands.clone, commands.restore_to_new_name] * 4
+    (run := Run(home, seed=1, watches_backups=False)).play(in_order(*changes * 2, commands.create_snapshot, *changes, *copies))
+    assert run.used["clone"]
+
+
+@pytest.mark.full
 def test_each_slow_verb_once(home: Path) -> None:
     run = Run(home, seed=1)
     run.play(in_order(backups.back_up, *[act for slow in backups.SLOW for act in (slow, upkeep.collect_garbage)]))

@@ -9,9 +9,9 @@ import shutil
 from dataclasses import replace
 from typing import Final
 
-from tests.kit.acl_text import ACCESS, to_text
 from tests.kit.waiting import wait_for
-from tests.system.whole.model import AREAS, VOLUMES, Place, Snapshot, area_of, is_file
+from tests.system.whole.copies import confine
+from tests.system.whole.model import AREAS, VOLUMES, Snapshot, area_of, is_file, volume_of
 from tests.system.whole.plan import Kind, verb
 from tests.system.whole.step import ROOT, SIZES, Skip, Step
 from tests.system.whole.tree import Tree, build, difference, differences, scan
@@ -38,21 +38,6 @@ def create_snapshot(step: Step) -> None:
     step.model.snapshots[name] = Snapshot(directory, step.model.tree(directory))
 
 
-def _accept_narrowing(step: Step, target: Place) -> None:
-    """A copy that leaves a closed directory may lose permissions at its top. It must gain none, and its owner loses none."""
-    real, model = step.top / target, step.model.top / target
-    if model.is_symlink():
-        return
-    mode, wanted = real.stat().st_mode, model.stat().st_mode
-    assert (mode | 0o077, mode & wanted) == (wanted | 0o077, mode), target
-    if ACCESS in os.listxattr(model):
-        value = os.getxattr(real, ACCESS)
-        for entry, before in zip(to_text(value).split(","), to_text(os.getxattr(model, ACCESS)).split(","), strict=True):
-            assert entry in (before, before[:-3] + "---"), target
-        os.setxattr(model, ACCESS, value)
-    model.chmod(mode & 0o7777)
-
-
 @verb(Kind.COMMAND, weight=4)
 def clone(step: Step) -> None:
     source = step.file_or_directory()
@@ -60,8 +45,8 @@ def clone(step: Step) -> None:
         raise Skip
     step.command("file", "clone", step.top / source, step.top / target, done="exists", asks_mount=_asks_mount(step, step.top))
     build(step.model.tree(source), step.model.top / target)
-    if source.parent != target.parent:
-        _accept_narrowing(step, target)
+    top = VOLUMES[volume_of(source)]
+    confine(step, step.model.tree(top), str(source.relative_to(top)), target)
     step.model.ages.note(step.model.top / target).events.add("a clone")
     step.compare(target)
 
@@ -73,7 +58,7 @@ def restore_to_new_name(step: Step) -> None:
     target = step.new_name(directory)
     step.command("snapshot", "restore", step.target(directory), name, file, "--to", step.target(target), done="exists")
     build({".": replace(tree[file], first_name=".")}, step.model.top / target)
-    _accept_narrowing(step, target)
+    confine(step, tree, file, target)
     step.compare(target)
 
 

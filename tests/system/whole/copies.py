@@ -1,0 +1,51 @@
+"""The model of the permissions of a clone that leaves a closed directory.
+
+It finds the directories above both places itself. tests/unit/core/test_core_protection.py checks the rule that it applies.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from keelfs.core.inode.protection import Permissions, barriers_left
+from tests.kit.acl_text import ACCESS
+from tests.system.whole.model import Place
+from tests.system.whole.step import ROOT, Step
+from tests.system.whole.tree import Tree
+
+
+def confine(step: Step, tree: Tree, source: str, target: Place) -> None:
+    """Require the permissions that root's clone of `source` in `tree` must have, and give them to the model's copy."""
+    model, real = step.model.top / target, _permissions(step.top / target)
+    if model.is_symlink():
+        return
+    entered = [_permissions(step.model.top / directory) for directory in target.parents[:-1]]
+    allowed = {_permissions(model).copied_by(ROOT, barriers) for barriers in _barriers(tree, source, entered)}
+    assert real in allowed, f"{target} has {real}, not one of {allowed}"
+    os.chown(model, real.uid, real.gid)
+    if real.access:
+        os.setxattr(model, ACCESS, real.access)
+    model.chmod(stat.S_IMODE(real.mode))
+
+
+def _barriers(tree: Tree, source: str, entered: list[Permissions]) -> Iterator[list[Permissions]]:
+    """The barriers that a clone may leave. The model knows neither which name of a file counts, nor whether two directories
+    with equal permissions are the same one."""
+    for name, entry in tree.items():
+        if name == source or (entry.links > 1 and entry.first_name == tree[source].first_name):
+            directories = [tree[str(directory)] for directory in Place(name).parents]
+            left = [Permissions(*above.owner, above.mode, above.xattrs.get(ACCESS, b"")) for above in directories]
+            equal = set(left) & set(entered)
+            for count in range(len(equal) + 1):
+                for same in itertools.combinations(equal, count):
+                    only_left, only_entered = ([above for above in way if above not in same] for way in (left, entered))
+                    yield barriers_left(only_left, only_entered, ROOT)
+
+
+def _permissions(path: Path) -> Permissions:
+    about, has_acl = path.lstat(), ACCESS in os.listxattr(path, follow_symlinks=False)
+    return Permissions(about.st_uid, about.st_gid, about.st_mode, os.getxattr(path, ACCESS) if has_acl else b"")
