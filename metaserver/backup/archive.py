@@ -27,7 +27,7 @@ import secrets
 import time
 import zlib
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from datetime import datetime
@@ -198,6 +198,7 @@ class Archive:
         """`name`: the archive's ID. `secret`: the recovery key."""
         self.store: Final = store
         self.id: Final = name
+        self.damaged: Final[set[ObjectInfo]] = set()  # as audits have found. A new upload has another time, and is not here
         self._secret = secret
         self._naming_key = hmac.digest(secret, b"KeelFS names of backups", "sha256")
         self._root = f"{FOLDER}/{name}/"
@@ -290,11 +291,11 @@ class Archive:
             raise
         return base
 
-    def parts(self, base: Base, damaged: Collection[ObjectInfo]) -> list[ObjectInfo]:
+    def parts(self, base: Base) -> list[ObjectInfo]:
         """List the parts of a base. Raises ArchiveDamaged if one is missing, has another size, or is among the `damaged`."""
         about, folder = self.describe_base(base), f"{self._root}parts/{base.path}/"
         names = {f"{folder}{number}" for number in range(about.parts)}
-        parts = [info for info in self.store.list(folder) if info.key in names and info not in damaged]
+        parts = [info for info in self.store.list(folder) if info.key in names and info not in self.damaged]
         if len(parts) != about.parts or sum([info.size for info in parts]) != about.stored_bytes:
             raise ArchiveDamaged(f"an object below {folder} in {self.store.url} is missing or damaged")
         return parts

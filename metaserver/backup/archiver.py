@@ -10,8 +10,8 @@ Rules
  - A copy of a single server's directory has the same ID, and may continue the same timeline. So each leader names itself as
    the writer. One that later finds another name there begins a new timeline, which replaces the other server.
  - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is complete.
- - If the archive's store and a volume's are both full, that would wait forever. The leader then lets the volume delete. Every
-   restore checks the data, and so reports what that has cost.
+ - If the archive's store and a volume's are both full, that would wait forever. The leader then lets the volume delete. A
+   restore, or the fsck that it asks for, reports what that has cost.
  - A further base is written only after the log has reached it. So it proves how far the log went.
  - Only threads wait for the store. No request of a client does.
 """
@@ -55,7 +55,7 @@ from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
-from keelfs.objects.object_store import ObjectStoreError, ObjectStoreFull, is_full
+from keelfs.objects.object_store import ObjectArchived, ObjectStoreError, ObjectStoreFull, is_full
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.raft.errors import ReplicationError
@@ -248,11 +248,18 @@ class Archiver:
         self.want_base()
         await self._news.until(lambda: not self._wants_base, limit_s)
 
+    async def may_repair(self, timeline: Timeline) -> bool:
+        """Whether no other server has taken over, which may have deleted objects on purpose. Raises ReplicationError or one of
+        FAILURES, also if this leader or its cluster was replaced."""
+        await in_thread(partial(timeline.require_own, may_be_lost=True))
+        has_rival = await self._has_other_writer(timeline.archive, timeline.base)
+        await self._resources.replicator.read_barrier()
+        return not has_rival
+
     async def replace_records(self, timeline: Timeline) -> bool:
         """Write the records of the archive and the timeline again if the store has lost them. Returns whether it had. Raises
-        one of FAILURES, also if this cluster was replaced."""
+        one of FAILURES."""
         archive, base = timeline.archive, timeline.base
-        await in_thread(partial(timeline.require_own, may_be_lost=True))
         is_listed = base.timeline in await in_thread(archive.timelines, base.group)
         if (is_listed and await in_thread(archive.exists)) or self.timeline is not timeline:
             return False
@@ -665,4 +672,16 @@ def prune(timeline: Timeline, unlisted: list[Earlier]) -> None:
     bases = archive.bases(current.group)
     if current in bases or (bases and not current.nonce):  # if the store has lost it, a restore needs the older ones
         newest = current if current.nonce else bases[-1]
-        archive.remove_bases(current.group, retention.needed_bases(bases, newest, [*earlier, *unlisted]))
+        kept = retention.needed_bases(bases, newest, [*earlier, *unlisted])
+        if kept != bases:  # one of the others may stand in for a damaged one
+            usable = [base for base in bases if _is_usable(archive, base)]
+            kept += retention.needed_bases(usable, newest, [*earlier, *unlisted])
+        archive.remove_bases(current.group, kept)
+
+
+def _is_usable(archive: Archive, base: Base) -> bool:
+    try:
+        archive.parts(base)
+    except (ArchiveDamaged, ObjectArchived):
+        return False
+    return True

@@ -19,6 +19,7 @@ from keelfs.metaserver.backup.archiver import FAILURES, Archiver, Timeline, in_t
 from keelfs.metaserver.backup.restore_plan import ArchiveListing, RecoveryTarget
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.objects.object_store import ObjectArchived, ObjectInfo
+from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
@@ -40,9 +41,7 @@ class ArchiveCheck:
         self.archive: Final = archive
         self.damage = self.failure = ""
         self.unusable: frozenset[Earlier] = frozenset()
-        # An object that somebody overwrites gets another time, and so leaves these sets.
-        self._intact: set[ObjectInfo] = set()
-        self._damaged: set[ObjectInfo] = set()
+        self._intact: set[ObjectInfo] = set()  # an object that somebody overwrites gets another time, and is read again
         self._due_bases: list[Base] = []
 
     def check_latest(self, base: Base, end: int) -> str:
@@ -51,9 +50,9 @@ class ArchiveCheck:
         bases = [listed for listed in archive.bases(base.group) if listed.timeline == base.timeline and listed >= base]
         if not bases:
             return f"the newest base of Raft group {base.group} is missing in {archive.store.url}"
-        listing = ArchiveListing(archive.store.url, bases[-1:], reached=[(base.timeline, end)])
+        listing = ArchiveListing(archive.store.url, bases, reached=[(base.timeline, end)])
         try:
-            plan, parts = inventory.dry_run(archive, listing, RecoveryTarget(base.group), self._damaged)
+            plan, parts = inventory.dry_run(archive, listing, RecoveryTarget(base.group))
             self._read_back({*parts, *[segment.stored for segment in plan.segments]})
         except (ArchiveDamaged, ObjectArchived) as damage:
             return str(damage)
@@ -68,7 +67,7 @@ class ArchiveCheck:
                 self.archive.require_intact(info.key)
                 self._intact.add(info)
             except ArchiveDamaged as error:
-                self._damaged.add(info)
+                self.archive.damaged.add(info)
                 damage = error
             if (size := size + info.size) >= OBJECT_BYTES:
                 break
@@ -82,7 +81,7 @@ class ArchiveCheck:
         due = [base for base in self._due_bases if base in groups] or bases[1:]
         chosen = {backup for base in (None, *bases[:1], *due[:_OLDER_BASES_MAX]) for backup in groups.get(base, ())}
         unchecked = self.unusable.intersection(backups) - chosen
-        self.unusable = unchecked.union(inventory.unusable(self.archive, chosen, self._damaged))
+        self.unusable = unchecked.union(inventory.unusable(self.archive, chosen))
         self._due_bases = due[_OLDER_BASES_MAX:]
 
 
@@ -132,16 +131,17 @@ class Audits:
         overdue = asyncio.get_running_loop().call_later(INTERVAL_S, setattr, check, "failure", "the store is too slow")
         try:
             damage = await self._find_damage(check, timeline)
-            was_emptied = await self._archiver.replace_records(timeline)
-            await self._volumes.replace_entries(None if was_emptied else _VOLUMES_MAX)
-            if damage:
-                _log.error("the store has lost a part of the backups; writing a new base", why=damage)
-                await self._archiver.replace_base(INTERVAL_S)
-                damage = await self._find_damage(check, timeline)
+            if await self._archiver.may_repair(timeline):
+                was_emptied = await self._archiver.replace_records(timeline)
+                await self._volumes.replace_entries(None if was_emptied else _VOLUMES_MAX)
+                if damage:
+                    _log.error("the store has lost a part of the backups; writing a new base", why=damage)
+                    await self._archiver.replace_base(INTERVAL_S)
+                    damage = await self._find_damage(check, timeline)
             await in_thread(check.check_earlier, self._volumes.listed())
             # Only now, or the status would be ok before it names the earlier backups that the damage has cost.
             check.damage, check.failure = damage, ""
-        except (*FAILURES, FsError) as error:
+        except (*FAILURES, FsError, ReplicationError) as error:
             check.failure = str(error)
         finally:
             overdue.cancel()

@@ -33,25 +33,21 @@ def read_listing(archive: Archive, target: RecoveryTarget, backups: Iterable[Ear
     return ArchiveListing(archive.store.url, bases, begun_ns, reached)
 
 
-def read_plan(
-    archive: Archive, listing: ArchiveListing, target: RecoveryTarget, start: Base, damaged: Collection[ObjectInfo] = ()
-) -> RestorePlan:
-    """List the log behind a state, and plan the way from there. The `damaged` objects count as missing."""
+def read_plan(archive: Archive, listing: ArchiveListing, target: RecoveryTarget, start: Base) -> RestorePlan:
+    """List the log behind a state, and plan the way from there. Objects that are known to be damaged count as missing."""
     segments = archive.segments(target.group, start, target.backup)
-    intact = [segment for segment in segments if segment.stored not in damaged]
+    intact = [segment for segment in segments if segment.stored not in archive.damaged]
     return plan_restore(replace(listing, segments=intact), target, start)
 
 
-def dry_run(
-    archive: Archive, listing: ArchiveListing, target: RecoveryTarget, damaged: Collection[ObjectInfo] = ()
-) -> tuple[RestorePlan, list[ObjectInfo]]:
+def dry_run(archive: Archive, listing: ArchiveListing, target: RecoveryTarget) -> tuple[RestorePlan, list[ObjectInfo]]:
     """Plan a restore without downloading the state. Returns the plan and the parts of its base. Raises ArchiveDamaged if no
     base is complete."""
     while True:
         base = choose_base(listing, target)
         try:
-            parts = archive.parts(base, damaged)
-            return read_plan(archive, listing, target, base, damaged), parts
+            parts = archive.parts(base)
+            return read_plan(archive, listing, target, base), parts
         except ArchiveDamaged as damage:
             listing = replace(listing, damage={**listing.damage, base: str(damage)})
 
@@ -64,14 +60,14 @@ def by_base(bases: Collection[Base], backups: Iterable[Earlier]) -> dict[Base | 
     return groups
 
 
-def unusable(archive: Archive, backups: Iterable[Earlier], damaged: Collection[ObjectInfo] = ()) -> dict[Earlier, str]:
+def unusable(archive: Archive, backups: Iterable[Earlier]) -> dict[Earlier, str]:
     """Find the earlier backups whose base or log is incomplete, and say why. One that expires meanwhile may be among them."""
     bases, reasons = archive.bases(), dict[Earlier, str]()
     for sharing in by_base(bases, backups).values():
         target = RecoveryTarget(sharing[-1].group, sharing[-1])
         listing = ArchiveListing(archive.store.url, [base for base in bases if base.group == target.group])
         try:
-            plan, _ = dry_run(archive, listing, target, damaged)
+            plan, _ = dry_run(archive, listing, target)
             reasons |= {backup: plan.missing for backup in sharing if backup.at > plan.end}
         except ArchiveDamaged as damage:
             reasons |= dict.fromkeys(sharing, str(damage))

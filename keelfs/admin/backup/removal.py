@@ -35,7 +35,7 @@ def require_unused(archive: Archive) -> str:
         return ""
     return (
         f"their cluster is not found at {writer.admins}, but has never said that it has left them. It last wrote on "
-        f"{second_text(writer.written_s)}; if it still runs elsewhere, it loses all its backups"
+        f"{second_text(writer.written_s)}; if it still runs elsewhere, it loses its backups, and may write new ones"
     )
 
 

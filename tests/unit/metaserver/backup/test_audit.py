@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import bisect
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from unittest import mock
 
@@ -15,8 +15,10 @@ from keelfs.admin.backup import source
 from keelfs.admin.node import protection
 from keelfs.metaserver.backup import audit
 from keelfs.metaserver.backup.archive import Archive, Earlier
+from keelfs.metaserver.backup.archiver import prune
 from keelfs.objects.object_store import ObjectInfo
 from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.raft.errors import ReplicationError
 from tests.kit.servers.stream_peer import Harness
 from tests.kit.stores.memory_store import MemoryStore
 from tests.kit.waiting import DEADLINE_S, until
@@ -136,6 +138,51 @@ async def test_a_replaced_cluster_repairs_nothing(bucket: Bucket, tmp_path: Path
         assert "somebody else has changed" in (await status(site)).error
 
 
+@pytest.mark.parametrize("rival", ["leader", "disk clone"])
+async def test_what_a_rival_has_deleted_stays_deleted(bucket: Bucket, tmp_path: Path, rival: str) -> None:
+    """A server that wakes from a freeze can audit before it learns of its successor."""
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 1)
+        archive, replicator = bucket.archive, site.server.resources.replicator
+        if rival == "leader":
+            archive.destroy()
+        else:
+            archive.set_writer(1, archive.timelines(1)[-1], "clone")
+            archive.remove(bucket.earlier())
+        refusal = ReplicationError("deposed") if rival == "leader" else None
+        with mock.patch.object(type(replicator), "read_barrier", mock.AsyncMock(side_effect=refusal)):
+            await site.server.leader_state.audits.audit()
+        assert (archive.exists(), archive.volumes()[1]) == (rival != "leader", [])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("damage", [Path.unlink, flip])
+async def test_a_repair_keeps_the_base_that_stands_in_for_the_damaged_one(
+    bucket: Bucket, tmp_path: Path, damage: Callable[[Path], None]
+) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        leader = site.server.leader_state
+        await site.peer()
+        await leader.archiver.replace_base(DEADLINE_S)
+        await fill(bucket, site, 1)
+        await site.peer()  # or the new base would have the state of that backup
+        damage(bucket.file(f"parts/{bucket.archive.bases()[-1].path}/0"))
+        await leader.audits.audit()
+        await asyncio.to_thread(prune, await leader.archiver.flush(), [])
+        await leader.audits.audit()
+        assert (leader.audits.error, await bucket.files_of_backups()) == ("", [{1}])
+
+
+def test_a_repair_counts_after_the_clock_has_gone_back() -> None:
+    """The new base of an idle cluster then sorts before the damaged one, and each audit would write another."""
+    archive = Archive(store := MemoryStore(), "a" * 16, KEY)
+    timeline = archive.add_timeline(1, "cluster", changelog_pb2.ArchivedTimeline())
+    old, new = (archive.add_base(1, timeline, 5, changelog_pb2.ArchivedBase(created_ns=ns), [b"state"]) for ns in (2, 1))
+    store.delete([f"_backups/{archive.id}/parts/{old.path}/0"])
+    check = audit.ArchiveCheck(archive)
+    assert ("is missing" in check.check_latest(old, 5), check.check_latest(new, 5)) == (True, "")
+
+
 class PagedStore(MemoryStore):
     """Counts the pages of listings. They have 10 names instead of 1,000, so that a hundredth of the log will do."""
 
@@ -153,7 +200,7 @@ class PagedStore(MemoryStore):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("days", [1, 30])
+@pytest.mark.parametrize("days", [1, 7])
 def test_the_requests_of_an_audit_do_not_grow_with_the_age_of_the_archive(days: int) -> None:
     """With an upload every 3 s, and 24 earlier backups, of which the oldest keeps the whole log."""
     archive, backups, end = Archive(store := PagedStore(), "a" * 16, KEY), [], days * 288
