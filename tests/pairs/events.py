@@ -16,6 +16,7 @@ from typing import Final
 import pytest
 
 from keelfs.admin.backup.source import in_store
+from keelfs.metaserver.backup import audit
 from tests.kit.real import failing_apply
 from tests.kit.real.cluster import DURABILITY, VOLUME, Cluster
 from tests.kit.real.held_mounts import Held
@@ -124,6 +125,21 @@ def backup_and_restore(stage: Stage) -> list[Path]:
     _exempt_open_files(stage, is_exempt=False)
     stage.run("backup", "restore", stage.cluster.url, stage.url(name), "--backup", made["name"])
     stage.run("backup", "delete", stage.cluster.url, made["name"], "--yes")
+    return [stage.cluster.mount(name, url=stage.url(name))]
+
+
+def gap_in_the_backups(stage: Stage) -> list[Path]:
+    """The store loses a segment of the log, and the leader repairs that. Not in EVENTS, because it waits for an audit."""
+    name = f"repaired{next(_NUMBERS)}"
+    _exempt_open_files(stage)
+    with stage.cluster.admin() as client, in_store(client.backup_settings().store, "", None) as opened:
+        client.flush_backups(whole_log=True)
+        lost = opened.archive.segments(1)[-1]
+        opened.archive.store.delete([lost.stored.key])
+        wait_for(lambda: opened.archive.bases(1)[-1].at >= lost.last, "a new base", 3 * audit.INTERVAL_S, every_s=1)
+        wait_for(lambda: not client.status().backup.error, "the status to recover")
+    stage.run("backup", "restore", stage.cluster.url, stage.url(name))
+    _exempt_open_files(stage, is_exempt=False)
     return [stage.cluster.mount(name, url=stage.url(name))]
 
 

@@ -10,6 +10,7 @@ import pytest
 from tests.pairs.events import (
     EVENTS,
     Event,
+    gap_in_the_backups,
 )
 from tests.pairs.in_use import happen, use_all
 from tests.pairs.place import Check, Place, Stage
@@ -31,6 +32,12 @@ def in_use(stage: Stage) -> list[tuple[Place, Check]]:
 @pytest.mark.sampled(2)
 def test_an_event_while_everything_is_in_use(stage: Stage, in_use: list[tuple[Place, Check]], event: Event) -> None:
     happen(stage, event, in_use)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+def test_a_gap_in_the_backups_while_everything_is_in_use(stage: Stage, in_use: list[tuple[Place, Check]]) -> None:
+    happen(stage, gap_in_the_backups, in_use)
 
 
 @pytest.mark.full
