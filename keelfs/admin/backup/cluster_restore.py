@@ -5,8 +5,8 @@
     3. Refuse if the backups have grown meanwhile, or a volume's store names an owner that answers.
     4. Log what makes each state a new cluster's: skip the numbers that the old one may have used, and follow a store that has
        another address. The server applies these entries at its first start, so its changelog continues the archive's.
-    5. Check that the stores have the data of all files.
-    6. Record the new cluster as the owner of the archive, and of each volume's objects.
+    5. Record the new cluster as the owner of the archive, and of each volume's objects.
+    6. Check that the stores have the data of all files, unless that takes long.
 
 A file marks the directory until the end, and no server starts on it. After an interruption, the same command starts over.
 """
@@ -20,7 +20,7 @@ import os
 import shutil
 import socket
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -63,6 +63,11 @@ from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import changelog_pb2
 from keelfs.raft.cluster.replicator import running_alone
 
+#: Limits of the check of a Raft group's data. Users wait for the restore, whereas fsck can run beside them.
+CHECK_S: Final = 60.0
+CHECKED_STATE_BYTES_MAX: Final = 256 << 20
+
+_UNCHECKED: Final = "warning: checking that all data exists would take too long; run `keelfs fsck URL` after the start"
 _INSTEAD: Final = (
     "Stop it for good first. To rehearse, use `keelfs backup verify`; to get files back, restore one volume into a running "
     "cluster. --force goes on anyway, and makes the other cluster read-only"
@@ -164,13 +169,14 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
             if group == FIRST and not wanted.group:
                 changes += _register_groups(wanted, replay, further)
             asyncio.run(_log(directories[group], replay, changes, done))
-            done.problems += _missing_data(replay, data[group], progress)
         for group, replay in replays.items():
             about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
             archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
             _take_ownership(wanted, directories[group], replay, data[group], stores, done)
             if wanted.until_ns and replay.has_more():  # before any leader starts, because another may own these volumes now
                 keep_end(archive, group)
+        for group, replay in replays.items():
+            _check_data(replay, data[group], progress, done)
     for group in further.left_out:
         keep_end(archive, group)
         done.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
@@ -183,23 +189,47 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
     return done
 
 
-def _missing_data(replay: ArchiveReplay, data: Sequence[_Data], progress: Progress) -> list[str]:
-    """Check that the objects of the restored volumes exist, and return the problems."""
+def _check_data(replay: ArchiveReplay, data: Sequence[_Data], progress: Progress, done: RestoredCluster) -> None:
+    """Check that the objects of the restored volumes exist, unless that takes long."""
+    if replay.store.stat().used_bytes > CHECKED_STATE_BYTES_MAX:
+        done.remarks.append(_UNCHECKED)
+        return
     reachable = frozenset(place.volume.id for place in data if not place.trouble)  # the others are reported anyway
+    limited = partial(_progress_until, time.monotonic() + CHECK_S, progress)
     try:
-        findings = run_fsck(replay.store, None, progress, FsckOptions(only_objects_of=reachable))
+        findings = run_fsck(replay.store, None, limited, FsckOptions(only_objects_of=reachable))
     except (ClientError, OSError, CorruptState) as error:  # the check must not prevent the restore
         findings = Findings(trouble=[str(error)])
-    problems = [
-        f"files may lack their data, and the check has failed: {why}; run `keelfs fsck`" for why in findings.trouble[:1]
-    ]
+    for why in findings.trouble[:1]:
+        if _UNCHECKED in why:
+            done.remarks.append(_UNCHECKED)
+        else:
+            done.problems.append(f"files may lack their data, and the check has failed: {why}; run `keelfs fsck`")
     if findings.counts:
-        examples = sorted({path for finding in findings.found for path in finding.paths or [finding.text]})[:_NAMED_MAX]
-        problems.append(
-            "the store lacks data, which was deleted after the restored state, or was lost. These files give EIO: "
-            f"{', '.join(examples)}. `keelfs fsck URL` lists them all; remove them, or take them from an earlier backup"
+        paths = sorted({path for finding in findings.found for path in finding.paths})[:_NAMED_MAX]
+        files = f"These files give EIO, so remove them, or take them from an earlier backup: {', '.join(paths)}"
+        examples = files if paths else f"For example, {findings.found[0].text}"
+        done.problems.append(
+            f"the store lacks data, which was deleted after the restored state, or was lost. {examples}. "
+            "`keelfs fsck URL` lists all losses"
         )
-    return problems
+
+
+@contextlib.contextmanager
+def _progress_until(deadline_s: float, progress: Progress, title: str) -> Iterator[Callable[[int, int], None]]:
+    """Show the progress of a listing, and end it at a deadline. After an ObjectStoreError, fsck keeps its earlier findings."""
+
+    def advance(count: int, total: int) -> None:
+        require_time()
+        show(count, total)
+
+    def require_time() -> None:
+        if time.monotonic() >= deadline_s:
+            raise ObjectStoreError(_UNCHECKED, transient=False)
+
+    require_time()
+    with progress(title) as show:
+        yield advance
 
 
 def _require_abandoned(source: OpenedArchive, wanted: ClusterRestoreOptions) -> None:

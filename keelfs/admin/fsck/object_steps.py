@@ -43,10 +43,11 @@ class ObjectSteps:
     def _listing(self) -> str:
         return f"listing-{self.volume}"
 
-    def compare_listing(self, settings: VolumeSettings, advance: _Advance) -> None:
+    def compare_listing(self, settings: VolumeSettings, advance: _Advance, *, follows_references: bool) -> None:
         def work(own: Findings) -> Iterator[Fault]:
             yield from (fault for fault in objects.listed(self.store, self.table, own, advance) if not self.other.has(fault))
-            yield from references.followed(settings, self.table, own)
+            if follows_references:
+                yield from references.followed(settings, self.table, own)
 
         self._run(self._listing, work)
 

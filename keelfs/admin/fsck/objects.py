@@ -46,7 +46,11 @@ def listed(store: ObjectStore, table: SliceTable, findings: Findings, advance: C
     """Compare the store's listing with the table. `advance` is called with bytes. Raises ObjectStoreError."""
     total, shown = sum(table.size), findings.object_bytes
     places = table.names.prefixes()
-    for origin, info in ((origin, info) for origin, prefix in places for info in store.list(f"{prefix}/chunks/")):
+    listing = ((origin, info) for origin, prefix in places for info in store.list(f"{prefix}/chunks/"))
+    for count, (origin, info) in enumerate(listing, 1):
+        if not count % 1024:
+            advance(findings.object_bytes - shown, total)
+            shown = findings.object_bytes
         match = _NAME.fullmatch(info.key)
         number, index, size = map(int, match.groups()) if match is not None else (0, 0, 0)
         number |= origin << ORIGIN_SHIFT
@@ -58,9 +62,6 @@ def listed(store: ObjectStore, table: SliceTable, findings: Findings, advance: C
         findings.objects += 1
         findings.archived += info.is_archived
         findings.object_bytes += info.size
-        if not findings.objects % 1024:
-            advance(findings.object_bytes - shown, total)
-            shown = findings.object_bytes
         if info.size == block.REFERENCE_BYTES and not table.reference[row]:
             table.reference[row] = 1 + index
         if not block.is_length(info.size, size, compressed=table.names.compressed):

@@ -58,7 +58,7 @@ class FsckOptions:
     processes: Processes = field(default_factory=Processes)
     part: Part = WHOLE  # of the objects, for `deep`
     saved: SavedSteps = UNSAVED  # the source must show the same state in every run, so never with `execute`
-    only_objects_of: frozenset[int] | None = None  # check the objects of these volumes, and no metadata
+    only_objects_of: frozenset[int] | None = None  # check these volumes' own objects: no metadata, and no imported objects
 
 
 def run(source: StateSource, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
@@ -164,7 +164,7 @@ def _check_volume(
     with contextlib.closing(open_store(first)) as store, contextlib.closing(Elsewhere(second, table)) as other:
         check = ObjectSteps(options.saved, volume.id, store, other, table, findings)
         with progress(f"listing the objects of {volume.name}") as advance:
-            check.compare_listing(settings, advance)
+            check.compare_listing(settings, advance, follows_references=options.only_objects_of is None)
         if options.deep:
             verify = _verifier(volume.name, settings, options.keys, findings)
             with progress(f"reading the objects of {volume.name}") as advance:
@@ -183,8 +183,9 @@ def _check_volume(
         directory = cached_blocks.directory(options.cache, settings, volume.id) if options.cache is not None else None
         files = _files(state, {table.number[fault.row] for fault in faults}) if faults else {}
         for fault in faults:
-            paths = (path for ino in files[table.number[fault.row]] for path in _paths(state, ino))
-            findings.add(fault.number, fault.text, paths)
+            inodes = files[table.number[fault.row]]
+            text = fault.text if inodes else f"{fault.text} (only snapshots or backups need it)"
+            findings.add(fault.number, text, (path for ino in inodes for path in _paths(state, ino)))
             _restore(store, table, fault, directory, options, findings)
         if directory is not None:
             cached_blocks.check(directory, table.names, options.execute, findings)
@@ -211,9 +212,9 @@ def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findi
 
 
 def _files(state: State, slices: set[int]) -> dict[int, list[int]]:
-    """All files that use each of these slices."""
+    """All files that use each of these slices now. A file is intact even if a version in a snapshot is not."""
     found: dict[int, dict[int, None]] = {number: {} for number in slices}
-    for key, value in state.all_chunks():
+    for key, value in state.pairs(keys.CHUNK):
         for one in extents.slices(value):
             if one.slice in found:
                 found[one.slice][keys.number_at(key)] = None

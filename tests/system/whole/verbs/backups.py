@@ -9,6 +9,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
+from keelfs.base.exit_codes import ExitCode
 from tests.kit.real.suspensions import SuspendedTokens
 from tests.system.whole.model import AREAS, VOLUMES, Backup, volume_of
 from tests.system.whole.plan import Kind, verb
@@ -139,8 +140,16 @@ def _restore(step: Step, *options: str) -> str:
     node = cluster.place(step.pick(list(cluster.nodes)))
     step.tell(f"restores the cluster on {node.name}")
     where = ("--data", cluster.data(node.name), "--name", node.name, "--listen", node.listen, "--certs", cluster.plan.certs)
-    step.command("backup", "restore", cluster.store, *where, *options, is_told=False)
+    done = cluster.keelfs("backup", "restore", cluster.store, *where, *options, check=False)
+    # Trash and snapshots may have been freed since. The checks after this step find any loss that stays.
+    lacks_old_data = "--until" in options and done.returncode == ExitCode.PARTIAL and _lacks_only_data(done.stderr)
+    assert not done.returncode or lacks_old_data, f"exit {done.returncode}\n{done.stdout}{done.stderr}"
     return node.name
+
+
+def _lacks_only_data(said: str) -> bool:
+    problems = said.partition("start it with:")[2].splitlines()[1:]
+    return bool(problems) and all("the store lacks data" in problem for problem in problems)
 
 
 def _go_back(step: Step, mark: Callable[[], Callable[[], None]]) -> None:

@@ -11,14 +11,16 @@ import pytest
 
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
-from keelfs.core import reads
+from keelfs.core import keys, reads
+from keelfs.core.entry import SetAttrValid
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreFull
 from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import Harness
 from tests.kit.waiting import let_pass_async, until
-from tests.unit.metaserver.archived import KEY, Bucket, ask, back_up, deletable, flush, remove
+from tests.unit.metaserver.archived import KEY, Bucket, Fault, ask, back_up, deletable, flush, remove
 
 
 @pytest.fixture
@@ -149,6 +151,43 @@ async def test_a_restore_checks_the_data_even_if_the_archive_shows_no_trouble(bu
     bucket.store.delete([info.key for info in bucket.store.list("vol/chunks/")])
     [problem] = (await bucket.restore(tmp_path / "data")).problems
     assert "file-1" in problem
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("limit", ["CHECK_S", "CHECKED_STATE_BYTES_MAX"])
+async def test_a_restore_leaves_a_long_check_to_fsck(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await bucket.write(await site.peer(), 1)
+        await flush(site)
+    monkeypatch.setattr(f"keelfs.admin.backup.cluster_restore.{limit}", 0)
+    listing = Fault(monkeypatch, "list", "/chunks/")
+    done = await bucket.restore(tmp_path / "data")
+    assert (listing.hits, done.problems, "`keelfs fsck URL`" in "".join(done.summary())) == (0, [], True)
+
+
+@pytest.mark.full
+async def test_a_restore_does_not_follow_references_to_other_buckets(bucket: Bucket, tmp_path: Path) -> None:
+    """That takes requests for each imported file, and credentials that the new machine may lack."""
+    async with bucket.served(tmp_path / "lost") as site:
+        await flush(site)
+    with patch("keelfs.admin.fsck.references.followed", side_effect=AssertionError):
+        assert not (await bucket.restore(tmp_path / "data")).problems
+
+
+@pytest.mark.full
+async def test_a_restore_does_not_name_an_intact_file_whose_old_version_is_gone(bucket: Bucket, tmp_path: Path) -> None:
+    """That is usual with --until, because backups have expired since. The user would remove the file."""
+    async with bucket.served(tmp_path / "lost") as site:
+        await bucket.write(peer := await site.peer(), 1)
+        await back_up(site)
+        ino = keys.number_at(next(iter(site.server.store.scan(keys.CHUNK)))[0])
+        assert not (await peer.change(setattr=pb.SetAttr(ino=ino, valid=SetAttrValid.SIZE, size=0))).errno
+        await flush(site)
+    bucket.store.delete([info.key for info in bucket.store.list("vol/chunks/")])
+    [problem] = (await bucket.restore(tmp_path / "data")).problems
+    assert ("file-1" in problem, "snapshots" in problem) == (False, True)
 
 
 @pytest.mark.full
