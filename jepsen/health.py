@@ -31,7 +31,6 @@ LIMIT_S: Final = 120.0
 HEADER: Final = "| fault | what | verdict | seconds to name | seconds to recover |\n|---|---|---|---|---|"
 _LOOK_S: Final = 0.5
 _HARMLESS_S: Final = 5.0
-_SEED: Final = 0  # with this one, some clocks are off by more than what is allowed
 
 
 class Expected(NamedTuple):
@@ -41,6 +40,8 @@ class Expected(NamedTuple):
     kinds: str = ""
     parts: str = r"\bn\d"
     repeats: bool = False
+    may_warn: bool = True  # a warning of these kinds is enough
+    seed: int = 0  # with this one, some clocks are off by more than what is allowed
 
 
 def _rows(faults: str, expected: Expected) -> dict[str, Expected]:
@@ -68,14 +69,17 @@ EXPECTED: Final = {
     ),
     "drift_clocks": Expected("clock-wrong", r"n\d(?= x2)"),
     **_rows("kill_mirror freeze_mirror cut_mirror", Expected("mirror-late", r"m\d")),
-    **_rows("store_refuses store_stalls store_breaks_off", Expected("store-failing", "store")),
+    **_rows("store_refuses store_stalls store_breaks_off", Expected("store-failing", "store", may_warn=False)),
     "store_is_late": Expected("store-slow", "store"),
     **_rows("kill_members freeze_members", Expected("cache-member-failing mount-silent", _MEMBER)),
     **_rows("impostor liar trickler", Expected("cache-member-failing", _MEMBER)),
     "fill_members": Expected("cache-disk-full", _MEMBER),
     **_rows("kill_group freeze_group", Expected("no-answer", r"Raft group \d")),
-    # TCP and checksums make up for these.
-    **_rows("flapping lose_packets delay_packets duplicate_packets flip_cached_bits old_key", Expected()),
+    "flapping": Expected("network-poor", repeats=True),
+    **_rows("lose_packets duplicate_packets", Expected("network-poor", "packets")),
+    "delay_packets": Expected("network-poor", "ms", seed=5),  # 200 ms: the shorter delays are those of a healthy long line
+    "flip_cached_bits": Expected("cache-disk-damaged cache-disk-out", _MEMBER),
+    "old_key": Expected("mount-lacks-key", _MEMBER),
     # Planned changes.
     **_rows("restart_all replace_node add_node swap_node move_volume move_and_abort", Expected()),
 }
@@ -184,12 +188,20 @@ def _pause() -> None:
     time.sleep(_LOOK_S)
 
 
+def _read_through(cluster: Cluster, member: str) -> None:
+    """Read the files on a member's mount. It needs no key to serve its group, so only a program can miss one."""
+    assert cluster.group is not None
+    for path in (cluster.group.home / "mounts" / member).rglob("*"):
+        with contextlib.suppress(OSError):
+            path.read_bytes()
+
+
 def _try(cluster: Cluster, fault: Begin) -> Outcome:
     name, leader = fault.__name__, cluster.await_leader()
     expected = EXPECTED[name]
 
     def begin() -> str:
-        return fault(cluster, leader, random.Random(_SEED)).what
+        return fault(cluster, leader, random.Random(expected.seed)).what
 
     def naming(verdict: HealthVerdict, part: str) -> list[Problem]:
         pattern = rf"\b({part}|{re.escape(cluster.lab.address.get(part, part))})\b"
@@ -197,6 +209,7 @@ def _try(cluster: Cluster, fault: Begin) -> Outcome:
         return [finding for finding in findings if re.search(pattern, finding.text)]
 
     def is_named(verdict: HealthVerdict) -> bool:
+        verdict = verdict if expected.may_warn else verdict._replace(warnings=())
         return bool(parts) and all(naming(verdict, part) for part in parts)
 
     def is_ok(verdict: HealthVerdict) -> bool:
@@ -204,6 +217,8 @@ def _try(cluster: Cluster, fault: Begin) -> Outcome:
 
     with _watching(cluster) as verdicts:
         what = begin()
+        if name == "old_key":
+            _read_through(cluster, what)
         parts = re.findall(expected.parts, what) or re.findall(expected.parts, name)
         if not expected.kinds:
             time.sleep(_HARMLESS_S)

@@ -1,4 +1,4 @@
-"""Measures a node's disk and progress. These are only facts: keelfs/admin/node/health.py judges them.
+"""Measures a node's disk, network and progress. These are only facts: keelfs/admin/node/health.py judges them.
 
 An idle node writes nothing, so it syncs a small file of its own to learn whether its disk works.
 """
@@ -10,13 +10,15 @@ import os
 import statistics
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Sequence
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.protos import admin_pb2
+from keelfs.raft.api import LinkCounts, Replicator
 
 INTERVAL_S: Final = 2.0
 #: The samples that are kept. Together they must last longer than it takes to ask all nodes, of which some may be silent.
@@ -35,20 +37,35 @@ def _time_sync(path: Path) -> float:
         os.close(descriptor)
 
 
+def link_evidence(samples: Sequence[LinkCounts | None]) -> admin_pb2.LinkEvidence:
+    """Sum up the samples of the connections to one node. None: there was no connection."""
+    steps = [(old, new) for old, new in pairwise(samples) if old and new and old.sent <= new.sent]  # a new one counts from 0
+    # TCP also resends what a busy machine acknowledges late. Such a packet arrives twice, so it counts as neither.
+    lost = sum((new.resent - old.resent) - (new.arrived_twice - old.arrived_twice) for old, new in steps)
+    return admin_pb2.LinkEvidence(
+        sent=sum(new.sent - old.sent for old, new in steps),
+        lost=max(lost, 0),
+        duplicated=max(-lost, 0),
+        round_trip_s=min(sample.round_trip_us if sample else 0 for sample in samples) / 1e6,
+    )
+
+
 class Vitals:
     """The recent samples of one node."""
 
     def __init__(self) -> None:
         self._syncs_s = deque([0.0] * _SAMPLES, _SAMPLES)
         self._commit_indexes = deque([0] * _SAMPLES, _SAMPLES)
+        self._links = deque[dict[str, LinkCounts]]([{}] * _SAMPLES, _SAMPLES)
         self._syncing_since_s: float | None = None
         self._disk_error = ""
 
-    async def run(self, data_dir: Path, commit_index: Callable[[], int]) -> None:
+    async def run(self, data_dir: Path, replicator: Replicator) -> None:
         """Take samples until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S)
-            self._commit_indexes.append(commit_index())
+            self._commit_indexes.append(replicator.status().index_committed)
+            self._links.append(replicator.links())
             self._syncing_since_s = time.monotonic()
             try:
                 self._syncs_s.append(await in_daemon_thread(partial(_time_sync, data_dir / "state" / "probe")))
@@ -63,4 +80,5 @@ class Vitals:
             sync_waits_s=0 if self._syncing_since_s is None else time.monotonic() - self._syncing_since_s,
             disk_error=self._disk_error,
             index_due=self._commit_indexes[0],
+            links={name: link_evidence([links.get(name) for links in self._links]) for name in self._links[-1]},
         )

@@ -475,6 +475,8 @@ class Mount(_message.Message):
     CACHE_DISKS_OUT_FIELD_NUMBER: _builtins.int
     CACHE_DISKS_FULL_FIELD_NUMBER: _builtins.int
     FAILING_MEMBERS_FIELD_NUMBER: _builtins.int
+    CACHE_DISKS_DAMAGED_FIELD_NUMBER: _builtins.int
+    LACKS_KEY_FIELD_NUMBER: _builtins.int
     CLAIM_FIELD_NUMBER: _builtins.int
     LONGEST_STORE_WAIT_MS_FIELD_NUMBER: _builtins.int
     session: _builtins.int
@@ -508,6 +510,8 @@ class Mount(_message.Message):
     cache_disks_out: _builtins.int
     cache_disks_full: _builtins.int
     failing_members: _builtins.str
+    cache_disks_damaged: _builtins.int
+    lacks_key: _builtins.bool
     claim: _builtins.str
     """as in Directory, if the top directory of one is mounted"""
     longest_store_wait_ms: _builtins.int
@@ -558,12 +562,14 @@ class Mount(_message.Message):
         cache_disks_out: _builtins.int = ...,
         cache_disks_full: _builtins.int = ...,
         failing_members: _builtins.str = ...,
+        cache_disks_damaged: _builtins.int = ...,
+        lacks_key: _builtins.bool = ...,
         claim: _builtins.str = ...,
         longest_store_wait_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_cache_hit_ratio", b"_cache_hit_ratio", "all", b"all", "cache_hit_ratio", b"cache_hit_ratio", "meta", b"meta", "store", b"store"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cache_hit_ratio", b"_cache_hit_ratio", "all", b"all", "cache_bytes", b"cache_bytes", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hit_ratio", b"cache_hit_ratio", "claim", b"claim", "client", b"client", "connected", b"connected", "cpu_ratio", b"cpu_ratio", "directories_leased", b"directories_leased", "dirty_bytes", b"dirty_bytes", "errors_per_s", b"errors_per_s", "failing_members", b"failing_members", "hints", b"hints", "host", b"host", "identity", b"identity", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "open_files", b"open_files", "operations", b"operations", "read_bytes_per_s", b"read_bytes_per_s", "reports", b"reports", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "session", b"session", "silent_ms", b"silent_ms", "store", b"store", "store_errors_per_s", b"store_errors_per_s", "uptime_ms", b"uptime_ms", "version", b"version", "volume", b"volume", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cache_hit_ratio", b"_cache_hit_ratio", "all", b"all", "cache_bytes", b"cache_bytes", "cache_disks_damaged", b"cache_disks_damaged", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hit_ratio", b"cache_hit_ratio", "claim", b"claim", "client", b"client", "connected", b"connected", "cpu_ratio", b"cpu_ratio", "directories_leased", b"directories_leased", "dirty_bytes", b"dirty_bytes", "errors_per_s", b"errors_per_s", "failing_members", b"failing_members", "hints", b"hints", "host", b"host", "identity", b"identity", "journal_changes", b"journal_changes", "lacks_key", b"lacks_key", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "open_files", b"open_files", "operations", b"operations", "read_bytes_per_s", b"read_bytes_per_s", "reports", b"reports", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "session", b"session", "silent_ms", b"silent_ms", "store", b"store", "store_errors_per_s", b"store_errors_per_s", "uptime_ms", b"uptime_ms", "version", b"version", "volume", b"volume", "written_bytes_per_s", b"written_bytes_per_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cache_hit_ratio: _TypeAlias = _typing.Literal["cache_hit_ratio"]  # noqa: Y015
     _WhichOneofArgType__cache_hit_ratio: _TypeAlias = _typing.Literal["_cache_hit_ratio", b"_cache_hit_ratio"]  # noqa: Y015

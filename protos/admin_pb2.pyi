@@ -1030,6 +1030,27 @@ class Evidence(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LinksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___LinkEvidence: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___LinkEvidence | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SYNC_S_FIELD_NUMBER: _builtins.int
     SYNC_WAITS_S_FIELD_NUMBER: _builtins.int
     DISK_ERROR_FIELD_NUMBER: _builtins.int
@@ -1040,6 +1061,7 @@ class Evidence(_message.Message):
     STORES_FIELD_NUMBER: _builtins.int
     MOUNTS_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """the median time of its last probes of its disk"""
     sync_waits_s: _builtins.float
@@ -1065,6 +1087,10 @@ class Evidence(_message.Message):
     def mirror(self) -> _changelog_pb2.MirrorStatusReply:
         """of a mirror: its lag and its troubles"""
 
+    @_builtins.property
+    def links(self) -> _containers.MessageMap[_builtins.str, Global___LinkEvidence]:
+        """its connections to the other nodes, by name"""
+
     def __init__(
         self,
         *,
@@ -1078,14 +1104,47 @@ class Evidence(_message.Message):
         stores: _abc.Iterable[Global___StoreEvidence] | None = ...,
         mounts: _abc.Iterable[_activity_pb2.Hint] | None = ...,
         mirror: _changelog_pb2.MirrorStatusReply | None = ...,
+        links: _abc.Mapping[_builtins.str, Global___LinkEvidence] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "mirror", b"mirror", "mounts", b"mounts", "stores", b"stores", "sync_s", b"sync_s", "sync_waits_s", b"sync_waits_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "stores", b"stores", "sync_s", b"sync_s", "sync_waits_s", b"sync_waits_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Evidence: _TypeAlias = Evidence  # noqa: Y015
+
+@_typing.final
+class LinkEvidence(_message.Message):
+    """what TCP has recently counted"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SENT_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    DUPLICATED_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_S_FIELD_NUMBER: _builtins.int
+    sent: _builtins.int
+    lost: _builtins.int
+    duplicated: _builtins.int
+    """packets"""
+    round_trip_s: _builtins.float
+    """the shortest of the samples"""
+    def __init__(
+        self,
+        *,
+        sent: _builtins.int = ...,
+        lost: _builtins.int = ...,
+        duplicated: _builtins.int = ...,
+        round_trip_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicated", b"duplicated", "lost", b"lost", "round_trip_s", b"round_trip_s", "sent", b"sent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LinkEvidence: _TypeAlias = LinkEvidence  # noqa: Y015
 
 @_typing.final
 class StoreEvidence(_message.Message):
@@ -1097,6 +1156,8 @@ class StoreEvidence(_message.Message):
     WORKED_BEFORE_FIELD_NUMBER: _builtins.int
     MOUNT_REQUESTS_FIELD_NUMBER: _builtins.int
     MOUNT_ERRORS_FIELD_NUMBER: _builtins.int
+    IS_FULL_FIELD_NUMBER: _builtins.int
+    LACKS_ACCESS_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     error: _builtins.str
     failing_s: _builtins.float
@@ -1106,6 +1167,9 @@ class StoreEvidence(_message.Message):
     mount_requests: _builtins.int
     mount_errors: _builtins.int
     """recently, as the mounts report"""
+    is_full: _builtins.bool
+    lacks_access: _builtins.bool
+    """the error is one that a server without access to the store would get"""
     def __init__(
         self,
         *,
@@ -1115,10 +1179,12 @@ class StoreEvidence(_message.Message):
         worked_before: _builtins.bool = ...,
         mount_requests: _builtins.int = ...,
         mount_errors: _builtins.int = ...,
+        is_full: _builtins.bool = ...,
+        lacks_access: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "failing_s", b"failing_s", "mount_errors", b"mount_errors", "mount_requests", b"mount_requests", "volume", b"volume", "worked_before", b"worked_before"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "failing_s", b"failing_s", "is_full", b"is_full", "lacks_access", b"lacks_access", "mount_errors", b"mount_errors", "mount_requests", b"mount_requests", "volume", b"volume", "worked_before", b"worked_before"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1166,6 +1232,7 @@ class BackupStatus(_message.Message):
     REHEARSAL_ERROR_FIELD_NUMBER: _builtins.int
     REHEARSAL_WARNING_FIELD_NUMBER: _builtins.int
     BELONG_IN_FIELD_NUMBER: _builtins.int
+    IS_FULL_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     store: _builtins.str
     key_id: _builtins.str
@@ -1186,6 +1253,8 @@ class BackupStatus(_message.Message):
     """what was not checked, or may do harm later"""
     belong_in: _builtins.str
     """as in BackupSettings"""
+    is_full: _builtins.bool
+    """the store has refused the last write for lack of space"""
     def __init__(
         self,
         *,
@@ -1200,10 +1269,11 @@ class BackupStatus(_message.Message):
         rehearsal_error: _builtins.str = ...,
         rehearsal_warning: _builtins.str = ...,
         belong_in: _builtins.str = ...,
+        is_full: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "belong_in", b"belong_in", "error", b"error", "has_state", b"has_state", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "belong_in", b"belong_in", "error", b"error", "has_state", b"has_state", "is_full", b"is_full", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -237,6 +237,8 @@ class MountReport(_message.Message):
     CACHE_DISKS_OUT_FIELD_NUMBER: _builtins.int
     CACHE_DISKS_FULL_FIELD_NUMBER: _builtins.int
     FAILING_MEMBERS_FIELD_NUMBER: _builtins.int
+    CACHE_DISKS_DAMAGED_FIELD_NUMBER: _builtins.int
+    LACKS_KEY_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     host: _builtins.str
@@ -278,6 +280,10 @@ class MountReport(_message.Message):
     """that others have filled, so that the cache keeps nothing new there"""
     failing_members: _builtins.str
     """the addresses of a few members of its cache group that it avoids, or did just now"""
+    cache_disks_damaged: _builtins.int
+    """on which it has found a damaged block within a minute"""
+    lacks_key: _builtins.bool
+    """its last attempt to get a new key of the volume has failed"""
     @_builtins.property
     def operations(self) -> _containers.MessageMap[_builtins.str, Global___Latency]:
         """requests of the kernel, by the names of latency.MOUNT_OPERATIONS"""
@@ -340,11 +346,13 @@ class MountReport(_message.Message):
         cache_disks_out: _builtins.int = ...,
         cache_disks_full: _builtins.int = ...,
         failing_members: _builtins.str = ...,
+        cache_disks_damaged: _builtins.int = ...,
+        lacks_key: _builtins.bool = ...,
         users: _abc.Iterable[Global___UserLoad] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_bytes", b"cache_bytes", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "failing_members", b"failing_members", "host", b"host", "journal_changes", b"journal_changes", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "store_hedged", b"store_hedged", "store_retries", b"store_retries", "uptime_ms", b"uptime_ms", "users", b"users", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_bytes", b"cache_bytes", "cache_disks_damaged", b"cache_disks_damaged", "cache_disks_full", b"cache_disks_full", "cache_disks_out", b"cache_disks_out", "cache_hits", b"cache_hits", "cache_misses", b"cache_misses", "connected", b"connected", "cpu_s", b"cpu_s", "dirty_bytes", b"dirty_bytes", "errors", b"errors", "failing_members", b"failing_members", "host", b"host", "journal_changes", b"journal_changes", "lacks_key", b"lacks_key", "longest_store_wait_ms", b"longest_store_wait_ms", "longest_wait_ms", b"longest_wait_ms", "meta", b"meta", "mountpoint", b"mountpoint", "operations", b"operations", "read_bytes", b"read_bytes", "requests_waiting", b"requests_waiting", "rss_bytes", b"rss_bytes", "set_aside", b"set_aside", "set_aside_files", b"set_aside_files", "store", b"store", "store_errors", b"store_errors", "store_hedged", b"store_hedged", "store_retries", b"store_retries", "uptime_ms", b"uptime_ms", "users", b"users", "version", b"version", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from keelfs.raft.answers import Done
 from keelfs.raft.fitness import Wait
@@ -22,6 +22,15 @@ from keelfs.raft.membership import Member, Membership
 
 #: See StateMachine.apply.
 UNFINISHED: Final = object()
+
+
+class LinkCounts(NamedTuple):
+    """What TCP knows about a connection to another node. The counts are of packets, since the connection began."""
+
+    round_trip_us: int
+    resent: int
+    sent: int
+    arrived_twice: int
 
 
 class Capture(Protocol):
@@ -172,6 +181,9 @@ class ClusterControl(Protocol):
 
     def is_stuck(self) -> bool:
         """Whether this node has waited for its disk for so long that another one leads, whatever `on_leading` has said."""
+
+    def links(self) -> dict[str, LinkCounts]:
+        """The open connections to other nodes, by name."""
 
     def record_wait(self, wait: Wait, seconds: float) -> None:
         """Add evidence of this node's fitness to lead that only the owner can measure. Call it about once a second."""

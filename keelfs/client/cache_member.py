@@ -89,6 +89,7 @@ async def _report_disks(meta: MetaClient, cache: BlockCache, settings: CacheSett
     report = MountReport(host=socket.gethostname(), mountpoint=os.fsencode(settings.directories[0]).decode(errors="replace"))
     while True:
         report.cache_bytes, report.cache_disks_out, report.cache_disks_full = cache.used, cache.disks_out, cache.disks_full
+        report.cache_disks_damaged = cache.disks_damaged
         meta.receiver.piggyback(pb.ClientFrame(report=report.SerializeToString()))
         await asyncio.sleep(reports.INTERVAL_S)
 

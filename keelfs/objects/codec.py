@@ -32,6 +32,7 @@ class Codec:
     data_key: Callable[[BlockId], bytes | None] | None = None  # of an encrypted volume; returns None for its plain blocks
     key_by_id: Callable[[str], bytes] | None = None  # the same keys, for inline data
     newest_key_id: str = ""
+    lacks_key: bool = False  # the last attempt to get a new key has failed
 
     @property
     def is_encrypted(self) -> bool:

@@ -68,6 +68,8 @@ class Moment(NamedTuple):
     cache_disks_out: int = 0
     cache_disks_full: int = 0
     failing_members: str = ""
+    cache_disks_damaged: int = 0
+    lacks_key: bool = False
 
 
 class TallySummary(NamedTuple):

@@ -22,6 +22,7 @@ from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import entry as ops
 from keelfs.core import keys, reads
+from keelfs.core.access.grant import Role
 from keelfs.core.cluster import catalog, mirror, moves, succession
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.repair import require_sane
@@ -333,7 +334,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
 
     @answering
     async def Status(self, request: admin_pb2.StatusRequest, call: Call) -> admin_pb2.StatusReply:
-        return await status.reply(self._resources, self._leadership, brief=request.brief or call.is_polling)
+        return await status.reply(
+            self._resources, self._leadership, brief=request.brief or call.is_polling, shows_names=call.role is Role.ADMIN
+        )
 
     @answering
     async def Checkpoint(self, request: admin_pb2.CheckpointRequest, context: object) -> admin_pb2.CheckpointReply:

@@ -177,7 +177,7 @@ def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb
     if settings.store:
         told.archive, told.store, told.key_id = settings.archive, settings.store, key_id(settings.secret)
         told.since_s, told.lag_ms = settings.since_s, int(archiver.lag_s * 1000)
-        told.error = archiver.error or leader_state.audits.error
+        told.error, told.is_full = archiver.error or leader_state.audits.error, archiver.stalled is not None
         told.has_state, told.belong_in = leader_state.audits.has_state, mirror.backups_belong_in(resources.store)
         told.rehearsed_s, told.rehearsal_error = last.at_s, last.error
         told.rehearsal_warning = leader_state.rehearsals.trouble or last.warning

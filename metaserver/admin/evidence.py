@@ -13,6 +13,7 @@ from keelfs.core.cluster import mirror
 from keelfs.core.model import Volume
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import space
+from keelfs.metaserver.data import store_watch
 from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.resources import ServerResources
@@ -20,8 +21,11 @@ from keelfs.protos import admin_pb2, changelog_pb2
 
 _STORES_MAX: Final = 100
 #: The hints that name a faulty part. The others are about load, and about how programs use the cluster.
-_CAUSES: Final = ("mount-blocks", "mount-silent", "store-slow", "cache-disk-out", "cache-disk-full", "cache-member-failing")
-_RULES: Final = [rule for rule in hints.MOUNT_RULES if rule.cause in _CAUSES]
+_RULES: Final = [
+    rule
+    for rule in hints.MOUNT_RULES
+    if rule.cause.startswith("cache-") or rule.cause in ("mount-blocks", "mount-silent", "mount-lacks-key", "store-slow")
+]
 
 
 async def collect(
@@ -70,5 +74,10 @@ async def _add_mounts_and_stores(
         if volume.is_live and ((store := state.stores.evidence(volume)).error or errors[volume.id]):
             store.volume, store.mount_requests, store.mount_errors = volume.name, requests[volume.id], errors[volume.id]
             stores.append(store)
-    stores.sort(key=lambda store: (not store.worked_before, -store.mount_errors / max(store.mount_requests, 1)))
-    evidence.stores.extend(stores[:_STORES_MAX])
+    evidence.stores.extend(sorted(stores, key=_urgency, reverse=True)[:_STORES_MAX])
+
+
+def _urgency(store: admin_pb2.StoreEvidence) -> tuple[float, float]:
+    """The leader's own long failures come first, so that neither probes under way nor reports of tenants displace them."""
+    failing_s = store.failing_s if store.worked_before or not store.lacks_access else 0.0
+    return failing_s // store_watch.INTERVAL_S, store.mount_errors / max(store.mount_requests, 1)

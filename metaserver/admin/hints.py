@@ -122,6 +122,20 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
         "Free space or inodes on the disk, or mount with a lower --cache-free or another --cache-dir.",
     ),
     HintRule(
+        "cache-disk-damaged",
+        lambda it: it.moment.cache_disks_damaged,
+        1,
+        "has found damaged blocks on {value:.0f} of its cache disks, and reads them from the store",
+        "Check the disk that the mount's log names, unless the machine has lost power.",
+    ),
+    HintRule(
+        "mount-lacks-key",
+        lambda it: it.moment.lacks_key,
+        1,
+        "lacks the volume's new key",
+        "Add the key to its key file; the mount reads it again when it next needs the key.",
+    ),
+    HintRule(
         "cache-member-failing",
         lambda it: bool(it.moment.failing_members),
         1,
@@ -220,11 +234,11 @@ LEADER_RULES: Final[tuple[HintRule[Leader], ...]] = (
 
 #: The most important first: what fails, what is slow, what will be a problem.
 CAUSES: Final = (
-    "mount-blocks",
+    *("mount-blocks", "mount-lacks-key"),
     *("store-errors", "io-errors", "volume-nearly-full", "log-disk-slow", "leader-cpu-bound", "store-slow", "metadata-slow"),
     *("request-stuck", "mount-silent", "quota-nearly-full", "contended-directory", "recall-slow", "mount-cpu-bound"),
-    *("cache-disk-out", "cache-disk-full", "cache-member-failing", "sessions-nearly-full", "much-old-data"),
-    *("other-version", "statistics-off"),
+    *("cache-disk-out", "cache-disk-full", "cache-disk-damaged", "cache-member-failing", "sessions-nearly-full"),
+    *("much-old-data", "other-version", "statistics-off"),
 )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import os
 import time
@@ -28,6 +29,7 @@ from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.mirror import known_mirrors
+from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.settings import store_lost
@@ -37,6 +39,7 @@ from keelfs.tls import certificate_expiry
 if TYPE_CHECKING:
     from keelfs.tls.verified import Verified
 
+_PATH_ENTRIES_MAX: Final = 10_000  # read to find the names of directories
 #: The most queue entries counted for a status; a longer queue is reported as at least this.
 _COUNT_MAX: Final = 100_000
 _PAGE: Final = 1000
@@ -116,7 +119,9 @@ def _mirrors(resources: ServerResources, leader_state: ElectedState | None) -> l
         return []
 
 
-async def reply(resources: ServerResources, leadership: Leadership, *, brief: bool) -> admin_pb2.StatusReply:
+async def reply(
+    resources: ServerResources, leadership: Leadership, *, brief: bool, shows_names: bool = False
+) -> admin_pb2.StatusReply:
     """The current status. Data that only the leader has is missing on other nodes."""
     pending = 0 if brief else (await pending_deletion_counts(resources.store)).total()
     store, identity, log = resources.store, resources.replicator.identity, resources.replicator.status()
@@ -172,7 +177,30 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         told.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
     if leader_state is not None:
         await _add_leader(told, resources, leader_state, volumes, brief=brief)
+        await _add_failing_jobs(told, store, leader_state, volumes, shows_names=shows_names)
     return told
+
+
+async def _add_failing_jobs(
+    told: admin_pb2.StatusReply, txn: ReadTxn, leader_state: ElectedState, volumes: Sequence[Volume], *, shows_names: bool
+) -> None:
+    """Describe one failing schedule of snapshots and one failing policy of each volume."""
+    paths = DirectoryPaths(txn, entries_max=_PATH_ENTRIES_MAX)
+
+    async def sentence(job: str, volume: Volume, ino: int, count: int, why: str) -> str:
+        place = f"the directory with inode {ino}"
+        with contextlib.suppress(CorruptState):
+            if shows_names and (path := (await paths.of([ino]))[ino]):
+                place = repr(path.decode(errors="replace"))
+        return f"the {job} of {place} in volume {volume.name} fails{f', like {count - 1} more' * (count > 1)}: {why}"
+
+    for volume in volumes:
+        if overdue := leader_state.overdue_schedules.get(volume.id):
+            ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
+            told.schedules_overdue.append(await sentence("snapshot schedule", volume, ino, len(overdue), first.why))
+        if failing := leader_state.failing_policies(volume.id):
+            ino, why = min(failing.items())
+            told.policies_failing.append(await sentence("policy", volume, ino, len(failing), why))
 
 
 async def _add_leader(
@@ -184,13 +212,6 @@ async def _add_leader(
     brief: bool,
 ) -> None:
     told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
-    for volume in volumes:
-        if overdue := leader_state.overdue_schedules.get(volume.id):
-            ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
-            told.schedules_overdue.append(f"{len(overdue)} in volume {volume.name}, such as that of inode {ino}: {first.why}")
-        if failing := leader_state.failing_policies(volume.id):
-            ino, why = min(failing.items())
-            told.policies_failing.append(f"{len(failing)} in volume {volume.name}, such as that of inode {ino}: {why}")
     told.overheads.extend(() if brief else leader_state.overhead_survey.overheads[:_OVERHEADS_MAX])
     told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
     for quota in told.soft_exceeded:

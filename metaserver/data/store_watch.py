@@ -4,7 +4,7 @@ Rules
  - The leader reads the ownership records of each volume that has a session. A foreign record goes into the volume's settings
    (`store_lost`), so the next leader knows it too. An adoption removes the setting, as does a record that names the volume.
  - A store that does not answer, or has no record, changes nothing, but is evidence for the cluster's health. For that, stores
-   without sessions are read too, less often.
+   without sessions are read too, less often. If a mount reports errors, the leader also tries to write, until that works.
  - The servers may lack the store's keys, so mounts read the record too. A mount's report bars only its own session.
  - Changes that a mount has made under a lease are accepted, because its programs have seen them succeed. Leases are recalled.
 """
@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import itertools
 import json
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
@@ -41,6 +42,7 @@ from keelfs.raft.errors import ReplicationError
 INTERVAL_S: Final = 10.0
 _IDLE_ROUNDS: Final = 6
 _NO_ANSWER: Final = "it does not answer"
+_FULL: Final = "it is full"
 _ID_MAX: Final = 64
 
 _log = get_logger(__name__)
@@ -60,6 +62,14 @@ def _store_of(volume: Volume) -> str:
         return ""
 
 
+class _Failure(NamedTuple):
+    """Since when no probe has succeeded, and why. `lacks_access`: a server without access to the store would fare the same."""
+
+    since_s: float
+    error: str
+    lacks_access: bool = False
+
+
 class StoreWatch:
     """Watches who owns the volumes' objects, during one leadership."""
 
@@ -71,7 +81,9 @@ class StoreWatch:
         self._confirmed: set[int] = set()  # volumes whose own record the last look has found
         self._answered_s: dict[str, float] = {}  # by store
         self._ever_read: set[int] = set()
-        self._failing: dict[int, tuple[float, str]] = {}  # since when no probe has succeeded, and why, by volume
+        self._failing: dict[int, _Failure] = {}  # by volume
+        self._suspected: set[int] = set()  # volumes whose mounts report errors of the store
+        self._write_tests: dict[str, int] = {}  # by store, the one volume whose probes write
 
     @property
     def handlers(self) -> Handlers:
@@ -101,11 +113,17 @@ class StoreWatch:
         """What the probes of a volume's store have shown; empty if the last one has succeeded."""
         if volume.id not in self._failing:
             return admin_pb2.StoreEvidence()
-        since_s, error = self._failing[volume.id]
+        since_s, error, lacks_access = self._failing[volume.id]
         if error == _NO_ANSWER:  # the probe may only be waiting behind those of thousands of other volumes
             since_s = max(since_s, self._answered_s.get(_store_of(volume), since_s))
         failing_s = self._resources.clock() - since_s
-        return admin_pb2.StoreEvidence(error=error, failing_s=failing_s, worked_before=volume.id in self._ever_read)
+        return admin_pb2.StoreEvidence(
+            error=error,
+            failing_s=failing_s,
+            worked_before=volume.id in self._ever_read,
+            is_full=error == _FULL,
+            lacks_access=lacks_access,
+        )
 
     def report(self, session: LiveSession, record: pb.StoreOwner) -> None:
         """Record that a mount has found this foreign ownership record. An empty record withdraws its report."""
@@ -136,8 +154,11 @@ class StoreWatch:
                 await asyncio.sleep(INTERVAL_S)
                 looking = {number: task for number, task in looking.items() if not task.done()}
                 used = {*self._lost, *(one.volume for one in sessions)}
-                idle = set() if turn % _IDLE_ROUNDS else await self._one_per_idle_store(used)
-                for number in {*used, *idle, *self._failing} - looking.keys():
+                now_s = self._resources.clock()
+                self._suspected = {session.volume for session in sessions if session.reports.recent(now_s).store_errors}
+                self._write_tests = {store: number for store, number in self._write_tests.items() if number in self._failing}
+                idle = set() if turn % _IDLE_ROUNDS else {*await self._one_per_idle_store(used), *self._failing}
+                for number in {*used, *idle, *(self._failing.keys() & self._ever_read)} - looking.keys():
                     looking[number] = group.create_task(self._look(buckets, writes, number))
                     await asyncio.sleep(0)
 
@@ -153,19 +174,26 @@ class StoreWatch:
         """Read a volume's ownership records, and note how that went. Raises FsError."""
         cluster = moves.owner_id(self._txn, volume.id, self._resources.cluster_id())
         objects = buckets.of_volume(volume.name, volume.settings_json, cluster)
-        since_s, _ = self._failing.setdefault(volume.id, (self._resources.clock(), _NO_ANSWER))
+        since_s = self._failing.setdefault(volume.id, _Failure(self._resources.clock(), _NO_ANSWER)).since_s
+        store = _store_of(volume)
         try:
-            if records := await objects.owners():
-                self._ever_read.add(volume.id)
-                self._answered_s[_store_of(volume)] = self._resources.clock()
-            if records and await objects.lacks_space():
-                self._failing[volume.id] = since_s, "it is full"
-            elif not records and volume.id in self._ever_read:
-                self._failing[volume.id] = since_s, "the volume's ownership record has disappeared from it"
+            if not (records := await objects.owners()):
+                why = "the volume's ownership record has disappeared from it"
+                if volume.id not in self._ever_read:
+                    why = "it has no credentials for it, or finds no ownership record there"
+                self._failing[volume.id] = _Failure(since_s, why, lacks_access=True)
+                return records
+            self._ever_read.add(volume.id)
+            self._answered_s[store] = self._resources.clock()
+            if volume.id in self._suspected:
+                self._write_tests.setdefault(store, volume.id)
+            # A write that fails must not hide a foreign record.
+            if await objects.lacks_space(writing=self._write_tests.get(store) == volume.id and not any(records)):
+                self._failing[volume.id] = _Failure(since_s, _FULL)
             else:
                 del self._failing[volume.id]
         except FsError as error:
-            self._failing[volume.id] = since_s, str(error)
+            self._failing[volume.id] = _Failure(since_s, error.detail, lacks_access=error.errno != errno.EAGAIN)
             raise
         return records
 

@@ -314,7 +314,7 @@ groups:
         expr: |
           max by (cluster, group, kind) (
             cluster:keelfs_health_finding:max{kind=~"no-answer|unconfirmed|node-unseen|node-moved|node-wrong-data|node-without-vote"}
-            or cluster:keelfs_health_finding:max{kind=~"clock-wrong|changelog-cut|mount-blocks"}
+            or cluster:keelfs_health_finding:max{kind=~"clock-wrong|changelog-cut|mount-blocks|store-unseen|policy-failing"}
           )
           unless on (cluster, group) ALERTS{alertname="KeelFSNoLeader", alertstate="firing"}
         for: 10m

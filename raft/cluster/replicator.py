@@ -27,7 +27,7 @@ from typing import Any, Final
 
 from keelfs.base.log import get_logger
 from keelfs.raft.answers import Done, settle
-from keelfs.raft.api import PeerProgress, ReplicatorStatus, StateMachine
+from keelfs.raft.api import LinkCounts, PeerProgress, ReplicatorStatus, StateMachine
 from keelfs.raft.cluster.calls import PendingCall, PendingCalls
 from keelfs.raft.cluster.driver import NodeDriver
 from keelfs.raft.cluster.events import EventHandler
@@ -339,6 +339,9 @@ class ClusterReplicator:
 
     def is_stuck(self) -> bool:
         return self._calls.stopped is None and self._driver.is_stuck()
+
+    def links(self) -> dict[str, LinkCounts]:
+        return self._transport.links()
 
     def record_wait(self, wait: Wait, seconds: float) -> None:
         self._node.examination.vitals.record(wait, seconds)

@@ -21,10 +21,12 @@ import contextlib
 import enum
 import socket
 import ssl
+import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol, cast
 
+from keelfs.raft.api import LinkCounts
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.peer.peer_admission import Reason
 from keelfs.raft.peer.peer_wire import (
@@ -45,6 +47,7 @@ from keelfs.raft.peer.tls_session import TlsFailed, TlsSession
 from keelfs.tls.verified import Verified
 
 LINGER_BYTES_MAX: Final = 64 << 10
+_TCP_INFO: Final = struct.Struct("68xI28xI52xI56xI")  # tcpi_rtt, tcpi_total_retrans, tcpi_data_segs_out, tcpi_dsack_dups
 
 
 class ConnectionState(enum.Enum):
@@ -146,6 +149,16 @@ class PeerConnection(asyncio.Protocol):
             self.abort(f"{transport.get_write_buffer_size()} bytes wait to be sent and are not taken")
             return False
         return self._write(data)
+
+    def counts(self) -> LinkCounts | None:
+        """TCP's counters; None if the connection is closing, or if the kernel lacks them."""
+        if self._transport is None or self._transport.is_closing():
+            return None
+        try:
+            info = self._transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            return LinkCounts(*_TCP_INFO.unpack(info))
+        except (OSError, struct.error):
+            return None
 
     def ping(self, number: int) -> None:
         self.pinged_at = self._clock()

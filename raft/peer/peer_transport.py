@@ -32,6 +32,7 @@ from typing import Final, Protocol
 from keelfs.base.clock import Alarm
 from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
+from keelfs.raft.api import LinkCounts
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.consensus.notices import Notices
@@ -152,6 +153,9 @@ class PeerTransport:
 
     def connected(self) -> frozenset[str]:
         return frozenset(self._open)
+
+    def links(self) -> dict[str, LinkCounts]:
+        return {name: counts for name, connection in self._open.items() if (counts := connection.counts())}
 
     def state_format(self, name: str) -> int:
         """What a connected node has said in its Hello; otherwise 0."""

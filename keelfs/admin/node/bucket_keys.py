@@ -34,7 +34,7 @@ from keelfs.objects import ownership
 from keelfs.objects.block import object_bytes, object_bytes_max
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.key_source import KeySource, KeyUnusable
-from keelfs.objects.object_store import Availability, ObjectArchived, ObjectMissing, ObjectState, ObjectStoreError
+from keelfs.objects.object_store import Availability, ObjectArchived, ObjectMissing, ObjectState, ObjectStoreError, is_full
 from keelfs.objects.slices import SliceExtent
 from keelfs.objects.stores import is_local, open_store, open_volume
 from keelfs.objects.volume_settings import VolumeSettings
@@ -62,6 +62,7 @@ _CLASS_THREADS: Final = 16
 _DELETE_THREADS: Final = 32
 _LOOKS_MAX: Final = 4
 _MEMORY_BYTES: Final = 32 << 20  # for blocks that the server reads for the mounts of one volume
+_TEST_BYTES: Final = 64 << 10
 _ABSENT: Final = "probe-absent"
 
 
@@ -129,6 +130,18 @@ class _Bucket:
                 return []
             self._keyless_until_s = time.monotonic() + _FRESH_S
         return ownership.owners(self.store(), prefixes, owner_id)
+
+    def is_full(self) -> bool:
+        """Write a test object. Blocks, and raises ObjectStoreError unless the server may simply lack the right to write."""
+        try:
+            if not is_local(self._url):
+                return is_full(self.store(), _TEST_BYTES)
+            with contextlib.closing(open_store(self._url, create=False)) as store:
+                return is_full(store, _TEST_BYTES)
+        except ObjectStoreError as error:
+            if error.transient:
+                raise
+            return False
 
     def store(self) -> CloudStore:
         from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
@@ -283,7 +296,10 @@ class _Volume:
         with _errors():
             return await self._primary.owners(self._names.owned(), self._owner_id)
 
-    async def lacks_space(self) -> bool:
+    async def lacks_space(self, *, writing: bool) -> bool:
+        with _errors():
+            if writing and await in_daemon_thread(self._primary.is_full):
+                return True
         if not is_local(url := self._settings.store_url):
             return False
         with _errors():

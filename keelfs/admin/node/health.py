@@ -24,6 +24,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.succession import REPLACED
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
+from keelfs.raft.fitness import Wait
 
 CATALOG_LAG_MAX_MS: Final = 10_000  # longer than an election in the first group
 SYNC_SLOW_S: Final = 0.25
@@ -32,6 +33,8 @@ STORE_FAILING_S: Final = 15.0  # two probes in a row
 #: A busy S3 service always refuses some requests.
 _STORE_ERRORS_MIN: Final = 3
 _STORE_ERRORS_SHARE: Final = 0.05
+_BAD_PACKETS_MIN: Final = 5
+_BAD_PACKETS_SHARE: Final = 0.02
 _LEADER_SILENT_MAX_S: Final = 2.0  # the longest election timeout
 #: Every Raft group on a machine meets these, each in its own words.
 _OF_MACHINE: Final = (
@@ -115,8 +118,12 @@ def _of_group(view: ClusterView) -> Iterator[Problem]:
         advice = "check that the first Raft group has a leader, and that the other nodes reach its admin port"
         yield Problem(ProblemKind.CATALOG_BEHIND, "", text, advice)
     leader = view.status_of(view.leader)
-    for store in leader.evidence.stores:
-        yield from _of_store(store)
+    yield from _of_stores(leader.evidence.stores)
+    yield from _of_links(view)
+    for text in leader.policies_failing:  # warnings, because a tenant can make its own fail
+        yield Problem(ProblemKind.POLICY_FAILING, "", text, "see the details with `keelfs policy list`", Level.OK)
+    for text in leader.schedules_overdue:
+        yield Problem(ProblemKind.SCHEDULE_OVERDUE, "", text, "the leader keeps trying", Level.OK)
     if view.backups is not None:
         yield from protection.problems(view.backups)
         yield from mirror_health.at_source(view.mirrors)
@@ -293,6 +300,21 @@ def _of_disk(name: str, evidence: admin_pb2.Evidence) -> Iterator[Problem]:
         yield Problem(ProblemKind.CHANGELOG_CUT, name, text, advice, Level.OK)
 
 
+def _of_links(view: ClusterView) -> Iterator[Problem]:
+    """Warn of a poor network between the leader and a voter. TCP makes up for it, but changes take longer."""
+    links = view.status_of(view.leader).evidence.links
+    for name in [node.name for node in view.voters if node.name in links]:
+        link = links[name]
+        if (count := link.lost or link.duplicated) >= max(_BAD_PACKETS_MIN, _BAD_PACKETS_SHARE * link.sent):
+            fault = f"has {'lost' if link.lost else 'duplicated'} {count} of the last {link.sent} packets"
+        elif link.round_trip_s > Wait.MAJORITY.tolerated_s:
+            fault = f"is slow: a round trip takes {duration_text(link.round_trip_s)}"
+        else:
+            continue
+        text = f"the network between {view.leader} and {name} {fault}"
+        yield Problem(ProblemKind.NETWORK_POOR, name, text, "check its load, and the interfaces of both nodes", Level.OK)
+
+
 def _without_vote(name: str) -> Problem:
     advice = f"make it a voter with `keelfs cluster promote {name}`"
     return Problem(ProblemKind.NODE_WITHOUT_VOTE, name, f"{name} has caught up but has no vote", advice)
@@ -313,17 +335,28 @@ def _of_volumes(view: ClusterView) -> Iterator[Problem]:
         yield Problem(ProblemKind.STORE_LOST, "", why, "first find out whether the other cluster still runs")
 
 
-def _of_store(store: admin_pb2.StoreEvidence) -> Iterator[Problem]:
-    name, is_failing = f"the store of volume {store.volume}", store.failing_s > STORE_FAILING_S
-    advice = "check the store, its free space, its credentials and the network to it"
-    if is_failing and store.worked_before:
-        yield Problem(ProblemKind.STORE_FAILING, store.volume, f"{name} fails: {store.error}", advice)
-    elif store.mount_errors >= max(_STORE_ERRORS_MIN, _STORE_ERRORS_SHARE * store.mount_requests):
-        text = f"{name} fails: {store.mount_errors} of the last {store.mount_requests} requests of its mounts got errors"
-        yield Problem(ProblemKind.STORE_FAILING, store.volume, text, f"{advice}. `keelfs top --sort errors` shows the mounts")
-    elif is_failing:  # servers need no access to a volume's store
-        text = f"the leader cannot check {name}: {store.error}"
-        yield Problem(ProblemKind.STORE_UNSEEN, store.volume, text, "run `keelfs doctor` on a mount's machine", Level.OK)
+def _of_stores(stores: Iterable[admin_pb2.StoreEvidence]) -> Iterator[Problem]:
+    """Judge stores. Only the leader's own probes change the level, because a mount can report whatever it likes."""
+    check, inaccessible = "check the store, its free space, its credentials and the network to it", []
+    for store in stores:
+        name, is_failing = f"the store of volume {store.volume}", store.failing_s > STORE_FAILING_S
+        if is_failing and store.worked_before:
+            advice = protection.FREE_SPACE if store.is_full else check
+            yield Problem(ProblemKind.STORE_FAILING, store.volume, f"{name} fails: {store.error}", advice)
+            continue
+        if is_failing and store.lacks_access:
+            inaccessible.append(store)
+        elif is_failing:
+            text = f"the leader has not reached {name} since its election: {store.error}"
+            yield Problem(ProblemKind.STORE_UNSEEN, store.volume, text, "check the store and the network to it", Level.UNKNOWN)
+        if store.mount_errors >= max(_STORE_ERRORS_MIN, _STORE_ERRORS_SHARE * store.mount_requests):
+            text = f"mounts report that {store.mount_errors} of their last {store.mount_requests} requests to {name} failed"
+            advice = protection.FREE_SPACE if store.is_full else f"{check}. `keelfs top --sort errors` shows the mounts"
+            yield Problem(ProblemKind.STORE_FAILING, store.volume, text, advice, Level.OK)
+    if inaccessible:  # servers need no access to a volume's store
+        store, others = inaccessible[0], " and of others" * (len(inaccessible) > 1)
+        text = f"the leader cannot check the store of volume {store.volume}{others}: {store.error}"
+        yield Problem(ProblemKind.STORE_UNCHECKED, store.volume, text, "run `keelfs doctor` on a mount's machine", Level.OK)
 
 
 def _of_mount(hint: activity_pb2.Hint) -> Problem:

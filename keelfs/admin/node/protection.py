@@ -24,6 +24,7 @@ from keelfs.protos import admin_pb2, changelog_pb2
 LAG_MAX_S: Final = 60
 #: Leaders rehearse every day.
 UNREHEARSED_MAX_S: Final = 7 * 86400
+FREE_SPACE: Final = "enlarge the store, or free space in it: `keelfs usage --bucket` shows what takes it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,12 +138,12 @@ def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
         why = status.error or f"{status.store} is too slow, or does not answer"
         advice = (
             "the leader keeps trying, and meanwhile deletes data only from stores that are full. Every server needs the "
-            "store and its credentials (under systemd: in /etc/keelfs/meta-NAME.env)"
+            "store, free space in it, and its credentials (under systemd: in /etc/keelfs/meta-NAME.env)"
         )
         what = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
         text = f"{what if status.has_state else 'the backups lack a current state'}: {why}"
         kind = ProblemKind.BACKUP_FAILING if status.has_state else ProblemKind.BACKUP_MISSING
-        yield status.error or "the backups are behind", Problem(kind, "", text, advice)
+        yield status.error or "the backups are behind", Problem(kind, "", text, FREE_SPACE if status.is_full else advice)
     elif not status.store and group.volumes:
         which = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
         text = f"no backup protects {which} against the loss of the servers"

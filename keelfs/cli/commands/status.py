@@ -326,9 +326,7 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
 
 
 def _troubles(reply: admin_pb2.StatusReply) -> list[tuple[str, str]]:
-    overdue = [("schedules overdue", why) for why in reply.schedules_overdue]
-    overdue += [("policies failing", why) for why in reply.policies_failing]
-    return overdue + [("store adopted", why) for why in reply.stores_lost]
+    return [("store adopted", why) for why in reply.stores_lost]
 
 
 def _show_lists(reply: admin_pb2.StatusReply) -> None:

@@ -74,6 +74,10 @@ class BlockCache:
         return sum(drive.is_out for drive in self._drives)
 
     @property
+    def disks_damaged(self) -> int:
+        return sum(disk.health.has_recent_damage for disk in self.disks)
+
+    @property
     def disks_full(self) -> int:
         """The number of disks that keep nothing new, because others have filled them."""
         return sum(disk.space.is_full for disk in self.disks)

@@ -108,6 +108,7 @@ class Keyring:
             except KeyUnusable as error:
                 self._retry_s, self._why = self._clock() + _RETRY_S, str(error)
                 _log.error("a block's key is missing", why=self._why)
+            self.codec.lacks_key = wanted not in self._opened
 
 
 async def unlocked_keyring(meta: MetaClient, source: KeySource | None) -> Keyring:

@@ -22,6 +22,7 @@ from keelfs.client.data.readahead import ReadAhead
 from keelfs.client.data.uploader import Encoded, Uploader
 from keelfs.objects.durations import Waits
 from keelfs.objects.object_store import ObjectStore
+from keelfs.protos.report_pb2 import MountReport
 
 if TYPE_CHECKING:
     from keelfs.client.group.cache_group import CacheGroup
@@ -49,6 +50,7 @@ class Transfers:
         shares: Transfers | None = None,
     ) -> None:
         self._cache, self._group, self._block_bytes = cache, group, settings.block_bytes
+        self._codec = settings.codec
         self._requests: list[StoreRequests] = []
         down, up = FairPace(settings.store.download_bytes_per_s, clock), FairPace(settings.store.upload_bytes_per_s, clock)
         memory, dirty_bytes_max = BlockMemory(settings.buffer_bytes), settings.dirty_bytes_max
@@ -104,8 +106,13 @@ class Transfers:
         for requests in self._requests:
             requests.workers.close()
 
-    def failing_members(self) -> str:
-        return self._group.peers.failing_members() if self._group else ""
+    def faults(self) -> MountReport:
+        """The fields of a mount's report that name faults, and are not among the `stats`."""
+        return MountReport(
+            failing_members=self._group.peers.failing_members() if self._group else "",
+            cache_disks_damaged=self._cache.disks_damaged if self._cache else 0,
+            lacks_key=self._codec.lacks_key,
+        )
 
     def stats(self) -> dict[str, int]:
         """Counters and gauges, for users and for metrics."""

@@ -66,7 +66,7 @@ class Statistics:
         report.store_retries, report.store_hedged = data["store_retries"], data["store_hedged"]
         report.cache_bytes = data["cache_bytes"]
         report.cache_disks_out, report.cache_disks_full = data["cache_disks_out"], data["cache_disks_full"]
-        report.failing_members = self._data.transfers.failing_members()
+        report.MergeFrom(self._data.transfers.faults())
         report.dirty_bytes = data["dirty_bytes"]
         if isinstance(self.meta.router, Router):
             journal = self.meta.router.journal

@@ -85,7 +85,7 @@ async def test_the_errors_of_a_session_include_those_of_its_store(cluster, admin
 
 
 @pytest.mark.full
-async def test_only_a_hint_about_a_problem_makes_the_overview_degraded(home):
+async def test_only_a_hint_about_a_problem_is_a_warning_in_the_overview(home):
     async def overview_after(report, text):
         loop, frame = asyncio.get_running_loop(), pb.ClientFrame(report=report.SerializeToString())
 

@@ -171,6 +171,9 @@ class FakeReplicator:
     def is_stuck(self):
         return False
 
+    def links(self):
+        return {}
+
     def record_wait(self, wait, seconds): ...
 
     def abstain(self):

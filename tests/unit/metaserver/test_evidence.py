@@ -7,15 +7,20 @@ import os
 import shutil
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from keelfs.admin.node import cluster_view, health
+from keelfs.admin.node import bucket_keys, cluster_view, health
 from keelfs.admin.node.bucket_keys import BucketKeys
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import admin
 from keelfs.metaserver import vitals
+from keelfs.metaserver.activity.mount_reports import MountReports, TallySummary
 from keelfs.metaserver.data import store_watch
+from keelfs.objects import ownership
+from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
+from keelfs.raft.api import LinkCounts
 from tests.kit.servers.stream_peer import Harness, serving
 from tests.kit.waiting import until, wait_for
 
@@ -31,9 +36,16 @@ def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
 async def await_verdict(site: Harness, words: str, *, present: bool = True) -> None:
     def text() -> str:
         verdict = health.judge(cluster_view.look([site.admin], admin))
-        return "\n".join(finding.text for finding in (*verdict.problems, *verdict.warnings))
+        return "\n".join(str(finding) for finding in (*verdict.problems, *verdict.warnings))
 
     await asyncio.to_thread(wait_for, lambda: (words in text()) == present, words, every_s=0.05)
+
+
+async def make_owned_volume(site: Harness, objects: Path) -> None:
+    await asyncio.to_thread(objects.mkdir)
+    await site.make_volume(store=f"file://{objects}")
+    with admin(site.admin) as client:
+        await asyncio.to_thread(lambda: store_owner.take_ownership_at(client, client.volume("vol"), store_owner.Effort.FORCED))
 
 
 async def test_a_disk_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,13 +61,8 @@ async def test_a_disk_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 async def test_a_store_that_is_full_or_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (objects := tmp_path / "objects").mkdir()
     async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
-        await site.make_volume(store=f"file://{objects}")
-        with admin(site.admin) as client:
-            await asyncio.to_thread(
-                lambda: store_owner.take_ownership_at(client, client.volume("vol"), store_owner.Effort.FORCED)
-            )
+        await make_owned_volume(site, objects := tmp_path / "objects")
         with monkeypatch.context() as patch:
             usage = shutil.disk_usage(objects)
             patch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=0) if path == str(objects) else usage)
@@ -66,3 +73,37 @@ async def test_a_store_that_is_full_or_gone(tmp_path: Path, monkeypatch: pytest.
         await await_verdict(site, "ownership record has disappeared")
         (tmp_path / "unmounted").replace(objects)
         await await_verdict(site, "the store of", present=False)
+
+
+async def test_the_leader_checks_reported_store_errors_with_a_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket_keys, "is_full", write := Mock(side_effect=ObjectDenied("the servers may only read")))
+    monkeypatch.setattr(MountReports, "recent", lambda *_: TallySummary(store=9, store_errors=9))
+    async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
+        await make_owned_volume(site, tmp_path / "objects")
+        await site.peer()
+        await until(lambda: write.call_count > 10)
+        await await_verdict(site, "mounts report that 9 of")
+        write.side_effect = lambda *_: True
+        await await_verdict(site, "fails: it is full; enlarge the store")
+        monkeypatch.setattr(MountReports, "recent", lambda *_: TallySummary())  # the programs give up
+        write.side_effect = ObjectStoreError("503", transient=True)
+        await await_verdict(site, "fails: on the metadata server: 503")
+        write.side_effect = lambda *_: False
+        await await_verdict(site, "the store of", present=False)
+
+
+async def test_a_store_that_this_leader_has_never_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A failover or a restart made a failing store look healthy."""
+    monkeypatch.setattr(ownership, "owners", read := Mock(return_value=[]))
+    async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
+        await site.make_volume(store=f"file://{tmp_path}")
+        await await_verdict(site, "finds no ownership record")
+        read.side_effect = ObjectStoreError("503", transient=True)
+        await await_verdict(site, "since its election: on the metadata server: 503")
+
+
+@pytest.mark.parametrize(("resent", "arrived_twice", "counts"), [(9, 0, (9, 0)), (0, 9, (0, 9)), (9, 9, (0, 0))])
+def test_only_the_networks_own_faults_count(resent: int, arrived_twice: int, counts: tuple[int, int]) -> None:
+    former_connection = LinkCounts(50, 70, 5000, 0)
+    link = vitals.link_evidence([None, former_connection, LinkCounts(50, 0, 1, 0), LinkCounts(50, resent, 101, arrived_twice)])
+    assert (link.sent, link.lost, link.duplicated) == (100, *counts)

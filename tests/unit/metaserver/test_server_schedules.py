@@ -117,7 +117,7 @@ async def test_a_failing_schedule_warns_and_waits_while_others_go_on(scene: Scen
     assert caplog.text.count("snapshot schedules failed") == 1
     server = scene.harness.server
     (told,) = (await status.reply(server.resources, server._leadership, brief=True)).schedules_overdue  # noqa: SLF001
-    assert f"inode {scene.peer.root}: " in told
+    assert f"inode {scene.peer.root} in volume" in told
     assert ".snapshots" in told
     await scene.later()
     scene.leader.writes._clock_ns = lambda: scene.now_ns  # noqa: SLF001

@@ -22,7 +22,7 @@ from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.disk import files, policy
 from keelfs.client.blocks.disk.files import OPEN_FLAGS, PIECES, TEMPORARY
-from keelfs.client.blocks.disk.health import DAMAGE, ERROR, DiskHealth
+from keelfs.client.blocks.disk.health import ERROR, DiskHealth
 from keelfs.client.blocks.disk.policy import BlockUse, OfferReason
 from keelfs.client.blocks.disk.private_directory import PrivateDirectory
 from keelfs.client.blocks.disk.space import CacheSpace
@@ -196,7 +196,7 @@ class CacheDisk:
         """Remove a damaged file."""
         _log.warning("a cached block is damaged; reading it from the store", path=f"{self._root}/{key}")
         if not key.endswith(UNVERIFIED):  # or any member could have the disk taken out
-            self.health.blame(DAMAGE, "many of its files are damaged")
+            self.health.note_damage()
         self.remove(key)
 
     def remove(self, key: str) -> None:

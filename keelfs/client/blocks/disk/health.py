@@ -18,6 +18,7 @@ TIMEOUT_TICKS: Final = 5
 #: What an event adds to a disk's score. A power failure damages the files that were written last, so damage counts little.
 ERROR: Final = 24
 DAMAGE: Final = 4
+_DAMAGE_REPORTED_TICKS: Final = 60
 _SCORE_MAX: Final = 64  # each tick takes 1 off
 
 
@@ -27,6 +28,11 @@ class DiskHealth:
         self._calls: dict[int, int] = {}  # thread -> the tick of its last progress
         self._score = 0
         self._fault = ""
+        self._damaged_until = 0
+
+    @property
+    def has_recent_damage(self) -> bool:
+        return self.ticks < self._damaged_until
 
     @property
     def is_idle(self) -> bool:
@@ -58,6 +64,10 @@ class DiskHealth:
     def blame(self, score: int, fault: str) -> None:
         self._score += score
         self._fault = fault
+
+    def note_damage(self) -> None:
+        self._damaged_until = self.ticks + _DAMAGE_REPORTED_TICKS
+        self.blame(DAMAGE, "many of its files are damaged")
 
     def forgive(self) -> None:
         self._score = 0

@@ -150,6 +150,7 @@ def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
         ({"error": "no credentials"}, "", "do not work: no credentials"),
         ({"lag_ms": 7200_000}, "", "lack the last 2 hours: s3://b is too slow"),
         ({"error": "denied", "has_state": False}, "", "lack a current state: denied"),
+        ({"error": "no space", "is_full": True}, "", "no space; enlarge the store, or free space"),
         ({}, "it is full", "volume v gets no earlier backups: it is full"),
         ({"rehearsal_error": "a gap"}, "", "rehearsal of a restore has failed: a gap"),
         ({"since_s": 1}, "", "no restore was rehearsed for"),
@@ -161,7 +162,7 @@ def test_a_backup_that_should_be_there_and_is_not_degrades(status: dict[str, Any
     backups = GroupBackups(told, (admin_pb2.VolumeBackup(volume="v", error=error),), 10**6)
     level, problems, *_ = judge(replace(seen(three()), backups=backups))
     assert level is (Level.DEGRADED if says else Level.OK)
-    assert says in "".join(one.text for one in problems)
+    assert says in "".join(map(str, problems))
 
 
 def test_a_node_of_another_cluster_at_a_members_address_does_not_count() -> None:
@@ -212,9 +213,12 @@ def mirror(**fields: Any) -> dict[str, Any]:
         (at_leader(mounts=[{"cause": "mount-blocks", "session": 4}]), "ok", 0, "mount-blocks session 4"),
         (store(error="it is full", failing_s=20, worked_before=True), "degraded", 3, "store-failing v"),
         (store(error="503", failing_s=9, worked_before=True), "ok", 0, ""),
-        (store(error="no route", failing_s=20), "ok", 0, "store-unseen v"),
+        (store(error="no route", failing_s=20), "unknown", 3, "store-unseen v"),
+        (store(error="denied", failing_s=20, lacks_access=True), "ok", 0, "store-unchecked v"),
+        (at_leader(links={"n2": {"sent": 100, "lost": 9}, "n3": {"sent": 9000, "lost": 9}}), "ok", 0, "network-poor n2"),
+        (at_leader(links={"n2": {"round_trip_s": 0.04}, "n3": {"round_trip_s": 0.2}}), "ok", 0, "network-poor n3"),
         (store(mount_requests=1000, mount_errors=10), "ok", 0, ""),
-        (store(mount_requests=1000, mount_errors=500), "degraded", 3, "store-failing v"),
+        (store(mount_requests=1000, mount_errors=500), "ok", 0, "store-failing v"),
         (mirror(lag_ms=50_000, data_lag_ms=3000_000), "ok", 0, ""),
         (mirror(data_lag_ms=4000_000), "degraded", 3, "mirror-lacks-data"),
         (mirror(data_index=0), "degraded", 3, "mirror-lacks-data"),

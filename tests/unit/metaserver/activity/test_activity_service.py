@@ -288,6 +288,8 @@ TROUBLES = {
     "mount-cpu-bound": {"recent": HEALTHY._replace(cpu_s=19)},
     "cache-disk-out": {"moment": Moment(cache_disks_out=1)},
     "cache-disk-full": {"moment": Moment(cache_disks_full=1)},
+    "cache-disk-damaged": {"moment": Moment(cache_disks_damaged=1)},
+    "mount-lacks-key": {"moment": Moment(lacks_key=True)},
     "cache-member-failing": {"moment": Moment(failing_members="h:1")},
     "other-version": {"moment": Moment(version="{0.1}")},
     "log-disk-slow": {"load": ProcessLoad(20, 5, 100, 10)},

@@ -8,7 +8,10 @@ import os
 
 import pytest
 
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.health import judge
 from keelfs.admin.volume import relocation
+from keelfs.admin_client import admin
 from keelfs.base import paced
 from keelfs.core import entry as ops
 from keelfs.core import invariants, keys, reads
@@ -175,7 +178,9 @@ async def test_a_refusal_shows_in_the_preview_the_last_pass_and_the_status(both)
     async with line(both.harness) as call:
         pages = await outcome_of(call.start("Admin.PreviewPolicy", volume="vol", policy=KEEP))
     assert [entry.path for entry in (*info.last_pass.refused, *pages[-1].refused)] == [b"/d/c1"] * 2
-    assert "whole checkpoints" in (await ask(both.harness, "Status")).policies_failing[0]
+    verdict = judge(await asyncio.to_thread(cluster_view.look, [both.harness.admin], admin))
+    (text,) = [warning.text for warning in verdict.warnings if warning.kind == "policy-failing"]
+    assert text.startswith("the policy of '/' in volume vol fails: entries stay")
 
 
 @pytest.mark.parametrize("only_deep_inside", [False, True])
