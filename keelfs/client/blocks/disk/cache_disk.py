@@ -22,7 +22,7 @@ from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.disk import files, policy
 from keelfs.client.blocks.disk.files import OPEN_FLAGS, PIECES, TEMPORARY
-from keelfs.client.blocks.disk.health import ERROR, DiskHealth
+from keelfs.client.blocks.disk.health import DAMAGE, ERROR, DiskHealth
 from keelfs.client.blocks.disk.policy import BlockUse, OfferReason
 from keelfs.client.blocks.disk.private_directory import PrivateDirectory
 from keelfs.client.blocks.disk.space import CacheSpace
@@ -195,8 +195,9 @@ class CacheDisk:
     def drop(self, key: str) -> None:
         """Remove a damaged file."""
         _log.warning("a cached block is damaged; reading it from the store", path=f"{self._root}/{key}")
+        self.health.note_damage()
         if not key.endswith(UNVERIFIED):  # or any member could have the disk taken out
-            self.health.note_damage()
+            self.health.blame(DAMAGE, "many of its files are damaged")
         self.remove(key)
 
     def remove(self, key: str) -> None:

@@ -67,7 +67,6 @@ class DiskHealth:
 
     def note_damage(self) -> None:
         self._damaged_until = self.ticks + _DAMAGE_REPORTED_TICKS
-        self.blame(DAMAGE, "many of its files are damaged")
 
     def forgive(self) -> None:
         self._score = 0
