@@ -69,7 +69,8 @@ EXPECTED: Final = {
     ),
     "drift_clocks": Expected("clock-wrong", r"n\d(?= x2)"),
     **_rows("kill_mirror freeze_mirror cut_mirror", Expected("mirror-late", r"m\d")),
-    **_rows("store_refuses store_stalls store_breaks_off", Expected("store-failing", "store", may_warn=False)),
+    **_rows("store_refuses store_breaks_off", Expected("store-failing", "store")),  # only some requests: retries succeed
+    "store_stalls": Expected("store-failing", "store", may_warn=False),
     "store_is_late": Expected("store-slow", "store"),
     **_rows("kill_members freeze_members", Expected("cache-member-failing mount-silent", _MEMBER)),
     **_rows("impostor liar trickler", Expected("cache-member-failing", _MEMBER)),

@@ -281,7 +281,7 @@ class MountReport(_message.Message):
     failing_members: _builtins.str
     """the addresses of a few members of its cache group that it avoids, or did just now"""
     cache_disks_damaged: _builtins.int
-    """on which it has found a damaged block within a minute"""
+    """on which it has just found a damaged block"""
     lacks_key: _builtins.bool
     """its last attempt to get a new key of the volume has failed"""
     @_builtins.property

@@ -18,7 +18,7 @@ TIMEOUT_TICKS: Final = 5
 #: What an event adds to a disk's score. A power failure damages the files that were written last, so damage counts little.
 ERROR: Final = 24
 DAMAGE: Final = 4
-_DAMAGE_REPORTED_TICKS: Final = 60
+_DAMAGE_REPORTED_TICKS: Final = 15  # longer than the time between two reports to the leader
 _SCORE_MAX: Final = 64  # each tick takes 1 off
 
 
