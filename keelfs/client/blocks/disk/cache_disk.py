@@ -195,6 +195,7 @@ class CacheDisk:
     def drop(self, key: str) -> None:
         """Remove a damaged file."""
         _log.warning("a cached block is damaged; reading it from the store", path=f"{self._root}/{key}")
+        self.health.note_damage()
         if not key.endswith(UNVERIFIED):  # or any member could have the disk taken out
             self.health.blame(DAMAGE, "many of its files are damaged")
         self.remove(key)
