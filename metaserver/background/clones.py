@@ -49,7 +49,7 @@ from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.replica.background_share import BACKLOG_FULL, BackgroundShare
 from keelfs.metaserver.replica.writes import Done, VolumeFrozen, Writes
 from keelfs.metaserver.session.sessions import LiveSession
-from keelfs.protos import meta_pb2 as pb
+from keelfs.protocol import wire
 from keelfs.raft.answers import settle
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 
@@ -284,7 +284,7 @@ class Clones:
 
     async def _place(self, clone: _Clone, op: ops.Clone) -> Result:
         """Log the client's operation. It has the losses, so that a repeated request learns them from any leader."""
-        request = pb.Request.FromString(clone.request)
+        request = wire.decode_request(clone.request)
         request.clone.losses = op.losses
         answer: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self._writes.submit(clone.item._replace(op=op), request.SerializeToString(), partial(settle, answer), clone.volume)
