@@ -18,7 +18,7 @@ from typing import Final
 
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.protos import admin_pb2
-from keelfs.raft.api import LinkCounts, Replicator
+from keelfs.raft.api import ClusterControl, LinkCounts, Replicator
 
 INTERVAL_S: Final = 2.0
 #: The samples that are kept. Together they must last longer than it takes to ask all nodes, of which some may be silent.
@@ -60,12 +60,12 @@ class Vitals:
         self._syncing_since_s: float | None = None
         self._disk_error = ""
 
-    async def run(self, data_dir: Path, replicator: Replicator) -> None:
+    async def run(self, data_dir: Path, replicator: Replicator, cluster: ClusterControl) -> None:
         """Take samples until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S)
             self._commit_indexes.append(replicator.status().index_committed)
-            self._links.append(replicator.links())
+            self._links.append(cluster.links())
             self._syncing_since_s = time.monotonic()
             try:
                 self._syncs_s.append(await in_daemon_thread(partial(_time_sync, data_dir / "state" / "probe")))
