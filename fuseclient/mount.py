@@ -57,7 +57,6 @@ from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.terms import Terms
 from keelfs.client.snapshot_calls import SnapshotCalls
 from keelfs.client.squash import Squash
@@ -497,7 +496,7 @@ def _passthrough(
     read_bytes = config.passthrough_bytes if is_near else config.cache.limit_bytes
     limits = CopyLimits(config.passthrough_bytes, read_bytes, lambda: not data.codec.is_encrypted, config.cache.free_share)
     wrap = operations.wrap if isinstance(operations, Junctions) else driver.wrap
-    return passing_through(files, driver, wrap, MetaSliceService(meta), limits, config.cache.directories[0], config.worker)
+    return passing_through(files, driver, wrap, meta, limits, config.cache.directories[0], config.worker)
 
 
 async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.KernelMount) -> None:

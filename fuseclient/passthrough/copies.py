@@ -83,8 +83,8 @@ class Copies:
         self._removals: set[asyncio.Future[None]] = set()
 
     async def start(self, *, has_lost_session: bool) -> None:
-        """Take over the copies of earlier workers, and start the background work. If their session is lost, so are their
-        writers, including mappings."""
+        """Take over the copies of earlier workers, and start the background work. If their session was lost because the
+        state has gone back, their mappings are fenced."""
         for ino, record in self._parts.records.copies().items():
             try:
                 await self._inherit(ino, record, has_lost_session)
@@ -104,7 +104,8 @@ class Copies:
         path = self._directory.path / str(ino)
         local = await self._parts.in_thread(partial(CopyFile, path, is_new=False, is_exposed=record.is_exposed))
         copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=True)
-        if has_lost_session and record.is_exposed:
+        has_gone_back = record.cluster != self._parts.cluster or self._parts.meta.connector.was_told_gone_back
+        if has_lost_session and has_gone_back and record.is_exposed:
             copy.note(is_fenced=True)
         if self.handles.backing(ino) or record.is_exposed or local.has_users():
             try:
@@ -127,7 +128,7 @@ class Copies:
             copy.rest()
             copy.local.close()
         await asyncio.to_thread(self._directory.remove)
-        return all(stored)
+        return all(stored) and not self._parts.records.has_lost
 
     # making and removing
 

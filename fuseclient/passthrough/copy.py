@@ -14,7 +14,7 @@ Rounds and all other work on the local file take turns. Each runs in a task of i
     current   is_in_use, is_current  it is opened, or a round succeeds    the copy
     behind    is_in_use              the file changes, or may have        the copy after a round; direct I/O if that fails
     exposed   local.is_exposed       it is opened with O_RDWR in use      as for current or behind, which it also is
-    fenced    is_fenced              it is exposed, and writers lose data as for exposed; changes of mappings are undone
+    fenced    is_fenced              the state goes back while exposed    as for exposed; changes of mappings are undone
     closed    _is_closed             Copies drops it                      no backing file
 
 Copies drops a filling or resting copy whose file has changed, and a resting one for its space. A copy that is behind gets a
@@ -27,6 +27,7 @@ import asyncio
 import contextlib
 import contextvars
 import errno
+import zlib
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
@@ -41,6 +42,7 @@ from keelfs.client.files.file_io import FileIo
 from keelfs.client.files.file_table import FileTable
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import OpenFile
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.fuseclient.passthrough.copy_file import CopyFile
 from keelfs.fuseclient.passthrough.layout import FileLayout, Range, differences, merged, read_layout
@@ -64,6 +66,7 @@ class _NoSpace(FsError):
 class Parts:
     """The parts of a mount that all its copies use."""
 
+    meta: MetaClient
     cache: MetadataCache
     io: FileIo
     table: FileTable
@@ -71,6 +74,11 @@ class Parts:
     records: PassthroughNotes
     threads: Executor
     tasks: BackgroundTasks = field(default_factory=partial(BackgroundTasks, awaited=True))
+
+    @property
+    def cluster(self) -> int:
+        """A checksum of the id of the cluster that has the session. A restore, a recovery and a promotion change it."""
+        return zlib.crc32(self.meta.attachment.session_cluster.encode())
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task in its own context, so the takeover records do not take its writes for those of a request."""
@@ -130,8 +138,9 @@ class LocalCopy:
 
     @property
     def is_fenced(self) -> bool:
-        """Whether mappings may build on data that the file has lost. That lasts until the exposure ends."""
-        return self.local.is_exposed and (self.record.is_fenced or self._has_fenced_handle)
+        """Whether mappings may build on data that was lost when the state went back. That lasts until the exposure ends."""
+        has_gone_back = self.is_in_use and self._parts.cache.handles.files[self._fh].has_gone_back
+        return self.local.is_exposed and (self.record.is_fenced or has_gone_back)
 
     @property
     def _has_fenced_handle(self) -> bool:
@@ -167,7 +176,7 @@ class LocalCopy:
 
     def _update_fence(self) -> None:
         """Record the fence for the next worker. Without an exposure it concerns no mapping, so take a new handle."""
-        self.note(is_fenced=self.is_fenced)
+        self.note(is_fenced=self.is_fenced, cluster=self._parts.cluster)
         if self._has_fenced_handle and not self.local.is_exposed:
             fenced, self._fh = self._fh, self._parts.table.share(self._file)
             self._parts.table.release(self.ino, fenced)
@@ -383,6 +392,7 @@ class LocalCopy:
                     return
                 if self.is_fenced:
                     self._complain("discarding data that was written through a mapping", FENCED)
+                    self._parts.records.note_loss()
                     self._lacks([(base, base + len(data))])
                     self.local.accept(base, segment)  # so that the next round overwrites it
                     continue

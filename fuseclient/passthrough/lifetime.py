@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.base.log import get_logger
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import Operations
+from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.passthrough.backing import KernelRegistrar, Registrar
@@ -34,7 +35,7 @@ async def passing_through(
     files: FileSystem,
     driver: KernelDriver,
     wrap: Callable[[Callable[[Operations], Operations]], None],
-    slices: MetaSliceService,
+    meta: MetaClient,
     limits: CopyLimits,
     cache_dir: Path,
     worker: Worker | None,
@@ -46,7 +47,8 @@ async def passing_through(
     if directory is None:
         yield
         return
-    parts = Parts(files.cache, files.io, files.table, slices, records, ThreadPoolExecutor(_THREADS, thread_name_prefix="copy"))
+    threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="copy")
+    parts = Parts(meta, files.cache, files.io, files.table, MetaSliceService(meta), records, threads)
     copies = files.copies = Copies(parts, directory, _registrar(driver, worker), limits)
     wrap(lambda inner: PassthroughCalls(inner, files, copies))
     await copies.start(has_lost_session=files.reopening.has_lost_session)

@@ -13,10 +13,11 @@ from typing import Final, NamedTuple
 from keelfs.fuseclient.takeover.notes import WorkerNotes
 
 _DIRECTORY: Final = b"passthrough"
+_LOSS: Final = b"pl"
 _COPY: Final = b"pc"  # then the inode
 _HANDLE: Final = b"ph"  # then the handle
 _NUMBER: Final = struct.Struct("<Q")
-_COPY_VALUE: Final = struct.Struct("<i??32s?")
+_COPY_VALUE: Final = struct.Struct("<i??32s?I")
 _HANDLE_VALUE: Final = struct.Struct("<Qi")  # inode, backing file
 
 #: In place of a digest: the contents are not those of any layout.
@@ -24,13 +25,15 @@ CHANGING: Final = bytes(32)
 
 
 class CopyRecord(NamedTuple):
-    """A copy's takeover note. `backing`: the kernel's number. `digest`: of the layout whose bytes the copy has."""
+    """A copy's takeover note. `backing`: the kernel's number. `digest`: of the layout whose bytes the copy has.
+    `cluster`: `Parts.cluster` when `is_fenced` was decided."""
 
     backing: int
     is_warmed: bool
     is_exposed: bool = False
     digest: bytes = CHANGING
     is_fenced: bool = False
+    cluster: int = 0
 
 
 class PassthroughNotes:
@@ -39,6 +42,7 @@ class PassthroughNotes:
     def __init__(self, notes: WorkerNotes | None) -> None:
         self._notes = notes
         self._inherited = {} if notes is None else notes.inherited
+        self.has_lost = _LOSS in self._inherited
 
     def directory(self) -> Path | None:
         """The directory in which earlier workers kept their copies, if any."""
@@ -58,6 +62,12 @@ class PassthroughNotes:
 
     def set_copy(self, ino: int, record: CopyRecord | None) -> None:
         self._set(_COPY + _NUMBER.pack(ino), None if record is None else _COPY_VALUE.pack(*record))
+
+    def note_loss(self) -> None:
+        """Record that changes of a mapping were discarded, so that the unmount reports it."""
+        if not self.has_lost:
+            self.has_lost = True
+            self._set(_LOSS, b"1")
 
     def opened(self, fh: int, ino: int, backing: int) -> None:
         self._set(_HANDLE + _NUMBER.pack(fh), _HANDLE_VALUE.pack(ino, backing))

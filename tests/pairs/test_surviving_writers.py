@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.base.exit_codes import ExitCode
 from tests.kit.outcomes import errno_of
 from tests.kit.real.backed import SIZE, open_backed, require_kernel
 from tests.kit.real.cluster import Cluster
@@ -48,6 +49,16 @@ def stored(mount: Held) -> bytes:
     return (mount.cluster.mount("other") / "model").read_bytes()[:4]
 
 
+def restore(cluster: Cluster) -> None:
+    with cluster.admin() as client:
+        store = client.backup_settings().store
+        client.flush_backups()
+    cluster.kill(*cluster.nodes)
+    shutil.rmtree(cluster.data())
+    cluster.keelfs("backup", "restore", store, "--data", cluster.data())
+    cluster.server.start()
+
+
 def test_writers_go_on_when_access_is_back(mount: Held) -> None:
     cluster = mount.cluster
     with mapped(mount) as (fd, mapping):
@@ -63,17 +74,32 @@ def test_writers_go_on_when_access_is_back(mount: Held) -> None:
     assert stored(mount) == b"abco"
 
 
-def test_nothing_that_they_write_after_a_restore_is_stored(mount: Held) -> None:
+@pytest.mark.parametrize("during_takeover", [False, True])
+def test_a_mapping_outlives_its_session_if_the_state_has_not_gone_back(mount: Held, during_takeover: bool) -> None:
     cluster = mount.cluster
     with mapped(mount) as (fd, mapping):
         os.fsync(fd)
-        with cluster.admin() as client:
-            store = client.backup_settings().store
-            client.flush_backups()
-        cluster.kill(*cluster.nodes)
-        shutil.rmtree(cluster.data())
-        cluster.keelfs("backup", "restore", store, "--data", cluster.data())
-        cluster.server.start()
+        with mount.pause() if during_takeover else contextlib.nullcontext():
+            if not during_takeover:
+                os.pwrite(fd, b"dirty", SIZE // 2)
+            cluster.keelfs("grant", "revoke", "team", cluster.url)
+            wait_for(lambda: during_takeover or errno_of(os.listdir, mount.path) == errno.EACCES, "the revocation")
+            mapping[0:1] = b"a"
+            cluster.keelfs("grant", "add", "team", cluster.url)
+        wait_for(lambda: not errno_of(os.listdir, mount.path), "the new session")
+        mapping[1:2] = b"b"
+        errno_of(os.fsync, fd)  # it reports what the descriptor may have lost
+        os.fsync(fd)
+    assert stored(mount) == b"aboo"
+
+
+@pytest.mark.parametrize("during_takeover", [False, True])
+def test_nothing_that_they_write_after_a_restore_is_stored(mount: Held, during_takeover: bool) -> None:
+    cluster = mount.cluster
+    with mapped(mount) as (fd, mapping):
+        os.fsync(fd)
+        with mount.pause() if during_takeover else contextlib.nullcontext():
+            restore(cluster)
         wait_for(lambda: not errno_of((mount.path / "new").touch), "the new session")
         for offset, event in enumerate((lambda: None, mount.kill_worker)):
             event()
@@ -85,3 +111,5 @@ def test_nothing_that_they_write_after_a_restore_is_stored(mount: Held) -> None:
         mapping[2:3] = b"n"
         os.fsync(fd)
     assert stored(mount) == b"oono"
+    mount.crash()  # the next worker must know of the loss too
+    mount.exit_code = ExitCode.PARTIAL

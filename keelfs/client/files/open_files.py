@@ -183,15 +183,16 @@ def _modes_of(flags: int) -> tuple[bool, bool, bool, bool]:
 
 class Handle:
     """An open file. `losses`: how many of the file's losses this handle has reported. `fenced`: a lock or data of this
-    handle may be lost, so writes are refused. `is_reader`: it counts in the file's `readers`."""
+    handle may be lost, so writes are refused. `has_gone_back`: the reason is that the cluster's state has gone back.
+    `is_reader`: it counts in the file's `readers`."""
 
-    __slots__ = ("append", "fenced", "file", "is_reader", "losses", "only_appends", "sync", "writable")
+    __slots__ = ("append", "fenced", "file", "has_gone_back", "is_reader", "losses", "only_appends", "sync", "writable")
 
     def __init__(self, file: OpenFile, flags: int) -> None:
         self.file = file
         self.append, self.only_appends, self.sync, self.writable = _modes_of(flags)
         self.losses = file.losses
-        self.fenced = False
+        self.fenced = self.has_gone_back = False
         self.is_reader = not self.writable
         file.readers += self.is_reader
 

@@ -54,6 +54,7 @@ class Reopening:
         for fh, handle in self._handles.files.items():
             if handle.writable:
                 self._table.lose(fh)
+                handle.has_gone_back = True
 
     def _newest_files(self) -> list[pb.SeenFile]:
         """The open files with the highest versions, except for versions that this mount has made under a lease."""
@@ -87,7 +88,7 @@ class Reopening:
         """Fence the writers that lose unstored data, and have `_open` decide on the others."""
         for fh, handle in self._handles.files.items():
             file = handle.file
-            if handle.writable and file.dirty and file.data.written_ns and not handle.append:
+            if not handle.is_reader and file.dirty and file.data.written_ns and not handle.append:
                 self._table.fence(fh)
             elif handle.writable:
                 file.doubted_writers = {fh: file.version, **(file.doubted_writers or {})}
@@ -100,6 +101,7 @@ class Reopening:
                 continue
             if version < seen:
                 self._table.lose(fh)
+                handle.has_gone_back = version >> VERSION_SHIFT < seen >> VERSION_SHIFT  # the low bits count local changes
             else:
                 self.on_kept(fh)
 

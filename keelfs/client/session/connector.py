@@ -81,6 +81,7 @@ class Connector:
         self._complained_s = float("-inf")
         self._needs_session = False
         self._has_gone_back = False  # the server has said so since the last stream
+        self.was_told_gone_back = False  # at any time
         self._task: asyncio.Task[None] | None = None  # None until the first stream has attached
 
     async def start(self) -> None:
@@ -262,6 +263,7 @@ class Connector:
             await self._clock.sleep(AFTER_DENIAL.first_s)
         elif verdict is not None and had_session:  # whatever the reason: first try to wake the session, then begin a new one
             self._has_gone_back |= verdict.reason == "gone-back"
+            self.was_told_gone_back |= self._has_gone_back
             (self._expire if self._session.is_dormant else self._become_dormant)(str(verdict))
         elif verdict is not None and verdict.end is not StreamEnd.SESSION_OVER:
             raise self._refusal(failed) from None

@@ -301,12 +301,12 @@ class Cluster:
         self.mounts[name] = process
         return path
 
-    def unmount(self, name: str) -> None:
+    def unmount(self, name: str, exit_code: int = 0) -> None:
         """Cleanly, waiting for the last upload."""
         process = self.mounts[name]
-        keelfs("umount", self.home / name)
+        done = keelfs("umount", self.home / name, check=not exit_code)
         del self.mounts[name]
-        assert process.wait() == 0, self.log(name)[-2000:]
+        assert (done.returncode, process.wait()) == (exit_code, exit_code), self.log(name)[-2000:]
 
     def kill_mount(self, name: str) -> None:
         """The client crashes; the dead mountpoint is taken away."""

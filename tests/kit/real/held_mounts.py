@@ -41,6 +41,7 @@ class Held:
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.path, self.state = cluster.home / name, cluster.home / f"{name}.state"
+        self.exit_code = 0  # that `end` expects
 
     @property
     def status(self) -> HolderStatus:
@@ -91,7 +92,7 @@ class Held:
     def end(self) -> None:
         """Unmount cleanly. The holder may be another process than the one that the cluster has started."""
         self.serves()
-        self.cluster.unmount(self.name)
+        self.cluster.unmount(self.name, self.exit_code)
         wait_for(lambda: self.status.state is HolderState.ENDED, "the holder to end")  # `keelfs umount` waits for the worker
         assert "Traceback" not in self.cluster.log(self.name), self.cluster.log(self.name)[-4000:]
 
