@@ -1062,6 +1062,7 @@ class Evidence(_message.Message):
     MOUNTS_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
+    RIVAL_FIELD_NUMBER: _builtins.int
     sync_s: _builtins.float
     """the median time of its last probes of its disk"""
     sync_waits_s: _builtins.float
@@ -1075,6 +1076,8 @@ class Evidence(_message.Message):
     """since it last heard from a leader"""
     changelog_cut_at: _builtins.int
     """the last record that it has removed for lack of space within an hour; 0 = none"""
+    rival: _builtins.str
+    """after a promotion: why the former source knows another owner"""
     @_builtins.property
     def stores(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreEvidence]:
         """At the leader:
@@ -1105,10 +1108,11 @@ class Evidence(_message.Message):
         mounts: _abc.Iterable[_activity_pb2.Hint] | None = ...,
         mirror: _changelog_pb2.MirrorStatusReply | None = ...,
         links: _abc.Mapping[_builtins.str, Global___LinkEvidence] | None = ...,
+        rival: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "stores", b"stores", "sync_s", b"sync_s", "sync_waits_s", b"sync_waits_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changelog_cut_at", b"changelog_cut_at", "disk_error", b"disk_error", "disk_full", b"disk_full", "index_due", b"index_due", "leader_silent_s", b"leader_silent_s", "links", b"links", "mirror", b"mirror", "mounts", b"mounts", "rival", b"rival", "stores", b"stores", "sync_s", b"sync_s", "sync_waits_s", b"sync_waits_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,6 +16,7 @@ from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import space
 from keelfs.metaserver.data import store_watch
 from keelfs.metaserver.leader.elected_state import ElectedState
+from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.mirror import switchover
 from keelfs.metaserver.resources import ServerResources
@@ -46,6 +47,9 @@ async def collect(
         if leader_state is not None and (is_paused or leader_state.owns_data()):
             unfinished = switchover.unfinished(resources.store)
             evidence.mirror.CopyFrom(changelog_pb2.MirrorStatusReply(hands_over=is_paused, unfinished=unfinished))
+        predecessor = leader_state.predecessor if isinstance(leader_state, LeaderState) and leader_state.owns_data() else None
+        if predecessor is not None and predecessor.knows_rival:
+            evidence.rival = predecessor.trouble
     if leader_state is not None:
         await _add_mounts_and_stores(evidence, leader_state, volumes, resources.clock())
     return evidence

@@ -145,6 +145,7 @@ class Predecessor:
         self._resources = resources
         self._turn = turn
         self.fenced = False
+        self.knows_rival = False  # it answers that another cluster owns the data
         self.trouble = "it has not been reached yet"
 
     async def run(self) -> None:
@@ -156,6 +157,7 @@ class Predecessor:
                     await other.call("Replace", request)
                     _log.info("the replaced cluster accepts no writes now", cluster=turn.cluster, at=turn.source)
                 except CallFailed as error:
+                    self.knows_rival = error.reason == "refused"
                     if error.reason != "is-mirror":  # otherwise it was never promoted, or follows another cluster by now
                         self._note(str(error))
                         if turn.former_store and error.reason:  # it may have taken its data back while this one took over
@@ -163,7 +165,7 @@ class Predecessor:
                                 await fence_if_replaced(self._resources)
                         await asyncio.sleep(_REFUSED_S if error.reason in ("refused", "other-cluster") else TELL_S)
                         continue
-                self.fenced, self.trouble = True, ""
+                self.fenced, self.knows_rival, self.trouble = True, False, ""
 
     def _note(self, trouble: str) -> None:
         if trouble != self.trouble:

@@ -128,6 +128,10 @@ def _of_group(view: ClusterView) -> Iterator[Problem]:
         if not (view.backups.status.belong_in and leader.evidence.mirror.unfinished):  # the switchover's finding covers them
             yield from protection.problems(view.backups)
         yield from mirror_health.at_source(view.mirrors)
+    if leader.evidence.rival:
+        text = f"another cluster may accept writes too, because the former source answers: {leader.evidence.rival}"
+        advice = "choose the cluster that stays, and run `keelfs mirror demote` at the others and at the former source"
+        yield Problem(ProblemKind.TWO_OWNERS, "", text, advice)
     yield from mirror_health.at_mirror(leader.evidence.mirror)
     yield from _as_warnings(map(protection.held_deletions, leader.deletions_held))
     yield from [_of_mount(hint) for hint in leader.evidence.mounts if hint.cause in list(ProblemKind)]  # not of a later release

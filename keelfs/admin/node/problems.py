@@ -62,6 +62,7 @@ class ProblemKind(enum.StrEnum):
     MIRROR_LATE = "mirror-late"
     MIRROR_LAPSED = "mirror-lapsed"
     SITE_AT_RISK = "site-at-risk"
+    TWO_OWNERS = "two-owners"
     SWITCHOVER_UNFINISHED = "switchover-unfinished"
     MOUNT_BLOCKS = "mount-blocks"
     MOUNT_SILENT = "mount-silent"

@@ -158,6 +158,18 @@ async def test_a_takeover_that_is_logged_after_the_source_has_taken_its_data_bac
         await until(lambda: succession.fence(west.server.store), "only one site to accept writes")
 
 
+async def test_the_second_of_two_promoted_mirrors_is_not_healthy(tmp_path, monkeypatch):
+    may_notify = hold(monkeypatch, promotion.Predecessor, "run")
+    async with sites(tmp_path, "west") as (east, west), mirror_stub(east) as stub:
+        await fill(west)
+        third = changelog_pb2.StandingReply(epoch=1, cluster="third", source="127.0.0.1:1")
+        await promote(west, force=True)
+        await stub.Replace(changelog_pb2.ReplaceRequest(cluster=east.server.cluster_id, owner=third))
+        may_notify.set()
+        await until(lambda: "promoted before" in west.server.leader_state.predecessor.trouble)
+        assert (await problems(west))["two-owners"].level == "degraded"
+
+
 async def test_a_third_site_that_was_promoted_meanwhile_learns_of_the_other_owner(tmp_path, monkeypatch):
     may_take_over = hold(monkeypatch, switchover, "take_over")
     async with sites(tmp_path, "west") as (east, west), mirror_stub(east) as stub:
