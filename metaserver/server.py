@@ -29,6 +29,7 @@ from typing import Final
 import uvloop
 
 from keelfs.base import descriptor_limit
+from keelfs.base.buffers import use_one_arena
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.events import wait_at_most
@@ -480,5 +481,6 @@ def serve(
     """Run a server in this process, which must do nothing else. Raises ServerError."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(*GC_THRESHOLDS)
+    use_one_arena()
     with WATCHDOG.watching():
         return uvloop.run(run_server(config, ready, metrics))

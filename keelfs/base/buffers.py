@@ -89,11 +89,20 @@ def pool_freed_buffers(limit_bytes: int) -> None:
     the kernel, which then spends a quarter of a transfer on clearing new pages.
 
     This changes the whole process, so commands call it and the library does not. Call it before threads start."""
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has none
-    if mallopt is not None:
-        mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD_MAX)
-        mallopt(_M_TRIM_THRESHOLD, min(limit_bytes, _INT_MAX))
+    use_one_arena()
+    _mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD_MAX)
+    _mallopt(_M_TRIM_THRESHOLD, min(limit_bytes, _INT_MAX))
+
+
+def use_one_arena() -> None:
+    """Let all threads allocate from one arena. By default, glibc has up to eight for each core, and each keeps megabytes that
+    its threads have freed. Call it before threads start."""
+    _mallopt(_M_ARENA_MAX, 1)
+
+
+def _mallopt(parameter: int, value: int) -> None:
+    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:  # musl has none
+        mallopt(parameter, value)
 
 
 def _address(view: memoryview) -> int:
