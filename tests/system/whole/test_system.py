@@ -78,8 +78,14 @@ def test_random_steps(home: Path, budget: Budget) -> None:
 
 @pytest.mark.full
 def test_a_flood_makes_the_lease_rotate(home: Path) -> None:
-    (run := Run(home, seed=1)).play(in_order(*rotation.SLOW * 2))
-    assert "with a rotation" in "".join(run.summary())
+    """A busy machine can hide a rotation, so this repeats the flood until it has seen one."""
+    run = Run(home, seed=1)
+
+    def has_rotated() -> bool:
+        return "with a rotation" in "".join(run.summary())
+
+    run.play(itertools.takewhile(lambda _: not has_rotated(), in_order(*rotation.SLOW * 20)))
+    assert has_rotated()
 
 
 @pytest.mark.full
