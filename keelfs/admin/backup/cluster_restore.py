@@ -32,7 +32,7 @@ from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, LogEndsEarl
 from keelfs.admin.backup.source import OpenedArchive, last_writer, why_outdated
 from keelfs.admin.backup.volume_restore import moved_store
 from keelfs.admin.fsck.findings import Findings
-from keelfs.admin.fsck.run import FsckOptions
+from keelfs.admin.fsck.run import FsckOptions, OutOfTime
 from keelfs.admin.node import group_directory, node_directory, revoking
 from keelfs.admin.node.node_directory import explained
 from keelfs.admin.node.node_settings import NodeSettings
@@ -198,7 +198,7 @@ def _check_data(replay: ArchiveReplay, data: Sequence[_Data], progress: Progress
     limited = partial(_progress_until, time.monotonic() + CHECK_S, progress)
     try:
         findings = run_fsck(replay.store, None, limited, FsckOptions(only_objects_of=reachable))
-    except (ClientError, OSError, CorruptState) as error:  # the check must not prevent the restore
+    except (ClientError, OSError, CorruptState, OutOfTime) as error:  # the check must not prevent the restore
         findings = Findings(trouble=[str(error)])
     for why in findings.trouble[:1]:
         if _UNCHECKED in why:
@@ -217,7 +217,7 @@ def _check_data(replay: ArchiveReplay, data: Sequence[_Data], progress: Progress
 
 @contextlib.contextmanager
 def _progress_until(deadline_s: float, progress: Progress, title: str) -> Iterator[Callable[[int, int], None]]:
-    """Show the progress of a listing, and end it at a deadline. After an ObjectStoreError, fsck keeps its earlier findings."""
+    """Show the progress of a listing, and end it at a deadline."""
 
     def advance(count: int, total: int) -> None:
         require_time()
@@ -225,7 +225,7 @@ def _progress_until(deadline_s: float, progress: Progress, title: str) -> Iterat
 
     def require_time() -> None:
         if time.monotonic() >= deadline_s:
-            raise ObjectStoreError(_UNCHECKED, transient=False)
+            raise OutOfTime(_UNCHECKED)
 
     require_time()
     with progress(title) as show:

@@ -124,6 +124,10 @@ def _concerns(state: State, violation: Violation, name: str) -> bool:
 # --- objects ----------------------------------------------------------------------------------------------------------
 
 
+class OutOfTime(Exception):
+    """A caller's `progress` raises this to end the check of objects. The findings so far are kept."""
+
+
 def _check_objects(source: StateSource, state: State, options: FsckOptions, findings: Findings, progress: Progress) -> None:
     findings.inodes = len(state.inodes)
     volumes = [one for one in state.volumes.values() if not one.destroyed and options.volume in ("", one.name)]
@@ -142,6 +146,9 @@ def _check_objects(source: StateSource, state: State, options: FsckOptions, find
     for volume in volumes:
         try:
             _check_volume(source, state, volume, SliceTable(state, volume, slices), options, findings, progress)
+        except OutOfTime as error:
+            findings.trouble.append(str(error))
+            break
         except (ObjectStoreError, KeyUnusable, ValueError) as error:
             findings.trouble.append(f"the objects of volume {volume.name!r} could not be checked: {error}")
     if count := findings.unread if options.deep else findings.archived:
