@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from jepsen import worker
 from jepsen.cluster import Cluster
 from jepsen.equipment import Equipment
+from jepsen.errors import HarnessError
 from jepsen.faults.fault import Begin
 from jepsen.mending import mend
 from jepsen.nemeses import NEMESES
@@ -35,12 +36,12 @@ _HARMLESS_S: Final = 5.0
 
 class Expected(NamedTuple):
     """Findings of these `kinds` must name every part that the pattern `parts` finds in the fault's description. Without
-    `kinds`, no part stays faulty, and the cluster must be ok in spite of the fault. `repeats`: the fault ends by itself."""
+    `kinds`, no part stays faulty, and the cluster must become ok without mending. `repeats`: the fault ends by itself."""
 
     kinds: str = ""
     parts: str = r"\bn\d"
     repeats: bool = False
-    may_warn: bool = True  # a warning of these kinds is enough
+    may_warn: bool = False  # a warning of these kinds is enough
     seed: int = 0  # with this one, some clocks are off by more than what is allowed
 
 
@@ -57,8 +58,8 @@ EXPECTED: Final = {
     **_rows("kill_all lose_power_of_all lose_cluster", Expected("no-answer")),
     **_rows("cut_leader cut_leader_with_client cut_follower one_way", Expected("node-disconnected", r"^n\d")),
     "cut_link": Expected("node-disconnected", r"n\d$"),
-    **_rows("deafen_client abort_client cut_client kill_client", Expected("mount-silent", _CLIENT)),
-    **_rows("cut_mount_for_long freeze_mount_for_long", Expected("mount-silent", _CLIENT)),
+    **_rows("deafen_client abort_client cut_client kill_client", Expected("mount-silent", _CLIENT, may_warn=True)),
+    **_rows("cut_mount_for_long freeze_mount_for_long", Expected("mount-silent", _CLIENT, may_warn=True)),
     **_rows("stall_leader_disk stall_disks", Expected("disk-slow", repeats=True)),
     # A node stops if its log fails, and falls silent if its event loop waits for the disk.
     **_rows("hang_leader_disk hang_follower_disk fail_leader_disk fail_follower_disk", Expected("disk-failing node-silent")),
@@ -68,19 +69,21 @@ EXPECTED: Final = {
         Expected("clock-wrong", r"n\d(?= [+-]\d{3})"),
     ),
     "drift_clocks": Expected("clock-wrong", r"n\d(?= x2)"),
-    **_rows("kill_mirror freeze_mirror cut_mirror", Expected("mirror-late", r"m\d")),
-    **_rows("store_refuses store_breaks_off", Expected("store-failing", "store")),  # only some requests: retries succeed
-    "store_stalls": Expected("store-failing", "store", may_warn=False),
-    "store_is_late": Expected("store-slow", "store"),
-    **_rows("kill_members freeze_members", Expected("cache-member-failing mount-silent", _MEMBER)),
-    **_rows("impostor liar trickler", Expected("cache-member-failing", _MEMBER)),
-    "fill_members": Expected("cache-disk-full", _MEMBER),
+    **_rows("kill_mirror freeze_mirror cut_mirror", Expected("mirror-late", r"m\d", may_warn=True)),
+    # Only some requests fail, and retries succeed.
+    **_rows("store_refuses store_breaks_off", Expected("store-failing", "store", may_warn=True)),
+    "store_stalls": Expected("store-failing", "store"),
+    "store_is_late": Expected("store-slow", "store", may_warn=True),
+    **_rows("kill_members freeze_members", Expected("cache-member-failing mount-silent", _MEMBER, may_warn=True)),
+    **_rows("impostor liar trickler", Expected("cache-member-failing", _MEMBER, may_warn=True)),
+    "fill_members": Expected("cache-disk-full", _MEMBER, may_warn=True),
     **_rows("kill_group freeze_group", Expected("no-answer", r"Raft group \d")),
-    "flapping": Expected("network-poor", repeats=True),
-    **_rows("lose_packets duplicate_packets", Expected("network-poor", "packets")),
-    "delay_packets": Expected("network-poor", "ms", seed=5),  # 200 ms: the shorter delays are those of a healthy long line
-    "flip_cached_bits": Expected("cache-disk-damaged cache-disk-out", _MEMBER),
-    "old_key": Expected("mount-lacks-key", _MEMBER),
+    "flapping": Expected("network-poor", repeats=True, may_warn=True),
+    **_rows("lose_packets duplicate_packets", Expected("network-poor", "packets", may_warn=True)),
+    # 200 ms: the shorter delays are those of a healthy long line.
+    "delay_packets": Expected("network-poor", "ms", seed=5, may_warn=True),
+    "flip_cached_bits": Expected("cache-disk-damaged cache-disk-out", _MEMBER, may_warn=True),
+    "old_key": Expected("mount-lacks-key", _MEMBER, may_warn=True),
     # Planned changes.
     **_rows("restart_all replace_node add_node swap_node move_volume move_and_abort", Expected()),
 }
@@ -177,11 +180,15 @@ def _watching(cluster: Cluster) -> Iterator[list[tuple[float, HealthVerdict]]]:
 def _first(
     verdicts: list[tuple[float, HealthVerdict]], is_wanted: Callable[[HealthVerdict], object], meanwhile: Callable[[], object]
 ) -> tuple[float | None, HealthVerdict]:
-    """Wait for a wanted verdict, and return its time. After the limit, return None and the last verdict."""
+    """Wait for a wanted verdict, and return its time. After the limit, return None and the last verdict. Raises
+    HarnessError if the verdicts stop coming."""
+    deadline_s = time.monotonic() + 2 * LIMIT_S
     while True:
         for at_s, verdict in verdicts[:]:
             if at_s > LIMIT_S or is_wanted(verdict):
                 return (at_s if at_s <= LIMIT_S else None), verdict
+        if time.monotonic() > deadline_s:
+            raise HarnessError("the thread that collects verdicts has died or hangs; look for its traceback above")
         meanwhile()
 
 

@@ -247,7 +247,7 @@ def probe(store: ObjectStore, reading: str) -> None:
 
 def is_full(store: ObjectStore, size: int) -> bool:
     """Find out whether the store lacks the space for an object of this size, by writing one. Raises ObjectStoreError."""
-    key = f"probe-{secrets.token_hex(8)}"
+    key = f"probe-{size:x}"  # not random, or the objects would pile up where deletion is denied
     try:
         store.put(key, [secrets.token_bytes(size)])  # a file system may compress zeros
     except ObjectStoreFull:

@@ -42,6 +42,7 @@ from keelfs.raft.errors import ReplicationError
 INTERVAL_S: Final = 10.0
 _IDLE_ROUNDS: Final = 6
 _NO_ANSWER: Final = "it does not answer"
+_WRITE_HANGS: Final = "it does not answer a write"
 _FULL: Final = "it is full"
 _ID_MAX: Final = 64
 
@@ -156,11 +157,18 @@ class StoreWatch:
                 used = {*self._lost, *(one.volume for one in sessions)}
                 now_s = self._resources.clock()
                 self._suspected = {session.volume for session in sessions if session.reports.recent(now_s).store_errors}
-                self._write_tests = {store: number for store, number in self._write_tests.items() if number in self._failing}
+                self._write_tests = {store: number for store, number in self._write_tests.items() if self._still_fails(number)}
                 idle = set() if turn % _IDLE_ROUNDS else {*await self._one_per_idle_store(used), *self._failing}
                 for number in {*used, *idle, *(self._failing.keys() & self._ever_read)} - looking.keys():
                     looking[number] = group.create_task(self._look(buckets, writes, number))
                     await asyncio.sleep(0)
+
+    def _still_fails(self, number: int) -> bool:
+        """Whether the volume fails and is still live. A probe that hangs would not notice that it was destroyed or moved."""
+        try:
+            return number in self._failing and reads.volume(self._txn, number).is_live
+        except (FsError, CorruptState):
+            return False
 
     async def _one_per_idle_store(self, used: set[int]) -> set[int]:
         by_store: dict[str, int] = {}
@@ -188,7 +196,10 @@ class StoreWatch:
             if volume.id in self._suspected:
                 self._write_tests.setdefault(store, volume.id)
             # A write that fails must not hide a foreign record.
-            if await objects.lacks_space(writing=self._write_tests.get(store) == volume.id and not any(records)):
+            writing = self._write_tests.get(store) == volume.id and not any(records)
+            if writing and self._failing[volume.id].error == _NO_ANSWER:  # answers to other volumes' reads do not excuse it
+                self._failing[volume.id] = _Failure(self._resources.clock(), _WRITE_HANGS)
+            if await objects.lacks_space(writing=writing):
                 self._failing[volume.id] = _Failure(since_s, _FULL)
             else:
                 del self._failing[volume.id]
@@ -208,6 +219,7 @@ class StoreWatch:
                     return
                 if (await writes.call(ops.SetVolume(number, json.dumps({"store_lost": owner})))).errno:
                     return
+            self._failing.pop(number, None)
         except (FsError, CorruptState, ReplicationError):
             self._confirmed.discard(number)
             if self._txn.get(keys.volume(number)) is None:

@@ -34,7 +34,15 @@ from keelfs.objects import ownership
 from keelfs.objects.block import object_bytes, object_bytes_max
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.key_source import KeySource, KeyUnusable
-from keelfs.objects.object_store import Availability, ObjectArchived, ObjectMissing, ObjectState, ObjectStoreError, is_full
+from keelfs.objects.object_store import (
+    Availability,
+    ObjectArchived,
+    ObjectDenied,
+    ObjectMissing,
+    ObjectState,
+    ObjectStoreError,
+    is_full,
+)
 from keelfs.objects.slices import SliceExtent
 from keelfs.objects.stores import is_local, open_store, open_volume
 from keelfs.objects.volume_settings import VolumeSettings
@@ -138,8 +146,8 @@ class _Bucket:
                 return is_full(self.store(), _TEST_BYTES)
             with contextlib.closing(open_store(self._url, create=False)) as store:
                 return is_full(store, _TEST_BYTES)
-        except ObjectStoreError as error:
-            if error.transient:
+        except ObjectDenied as error:
+            if isinstance(error.__cause__, OSError) and not isinstance(error.__cause__, PermissionError):  # such as EROFS
                 raise
             return False
 

@@ -6,10 +6,12 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from jepsen.health import EXPECTED
+from jepsen.errors import HarnessError
+from jepsen.health import EXPECTED, _first
 from jepsen.nemeses import NEMESES
 from keelfs.admin.node.problems import ProblemKind
 
@@ -17,6 +19,17 @@ from keelfs.admin.node.problems import ProblemKind
 def test_every_fault_has_an_expected_verdict() -> None:
     assert {fault.__name__ for nemesis in NEMESES.values() for fault in nemesis.faults} == EXPECTED.keys()
     assert {kind for expected in EXPECTED.values() for kind in expected.kinds.split()} <= set(ProblemKind)
+
+
+def test_a_warning_is_not_enough_for_faults_of_nodes() -> None:
+    kinds = {kind for expected in EXPECTED.values() if expected.may_warn for kind in expected.kinds.split()}
+    assert not [kind for kind in kinds if kind.startswith(("node-", "disk-", "clock-", "no-answer"))]
+
+
+def test_the_wait_ends_if_no_verdicts_come(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jepsen.health.time", Mock(monotonic=Mock(side_effect=range(0, 1000, 100))))
+    with pytest.raises(HarnessError, match="has died"):
+        _first([], bool, Mock(side_effect=[None] * 10))
 
 
 @pytest.mark.full

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shutil
 import threading
@@ -12,13 +13,16 @@ from unittest.mock import Mock
 import pytest
 
 from keelfs.admin.node import bucket_keys, cluster_view, health
-from keelfs.admin.node.bucket_keys import BucketKeys
+from keelfs.admin.node.bucket_keys import BucketKeys, _Bucket
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import admin
+from keelfs.core import reads
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import vitals
 from keelfs.metaserver.activity.mount_reports import MountReports, TallySummary
 from keelfs.metaserver.data import store_watch
 from keelfs.objects import ownership
+from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
 from keelfs.raft.api import LinkCounts
 from tests.kit.servers.stream_peer import Harness, serving
@@ -41,11 +45,11 @@ async def await_verdict(site: Harness, words: str, *, present: bool = True) -> N
     await asyncio.to_thread(wait_for, lambda: (words in text()) == present, words, every_s=0.05)
 
 
-async def make_owned_volume(site: Harness, objects: Path) -> None:
-    await asyncio.to_thread(objects.mkdir)
-    await site.make_volume(store=f"file://{objects}")
+async def make_owned_volume(site: Harness, objects: Path, name: str = "vol") -> None:
+    await asyncio.to_thread(objects.mkdir, exist_ok=True)
+    await site.make_volume(name, store=f"file://{objects}")
     with admin(site.admin) as client:
-        await asyncio.to_thread(lambda: store_owner.take_ownership_at(client, client.volume("vol"), store_owner.Effort.FORCED))
+        await asyncio.to_thread(lambda: store_owner.take_ownership_at(client, client.volume(name), store_owner.Effort.FORCED))
 
 
 async def test_a_disk_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,6 +94,48 @@ async def test_the_leader_checks_reported_store_errors_with_a_write(tmp_path: Pa
         await await_verdict(site, "fails: on the metadata server: 503")
         write.side_effect = lambda *_: False
         await await_verdict(site, "the store of", present=False)
+
+
+@pytest.mark.parametrize("code", [errno.EROFS, errno.EIO])
+def test_a_write_probe_excuses_only_a_lack_of_rights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
+    monkeypatch.setattr(LocalDir, "_write", Mock(side_effect=[OSError(errno.EACCES, "denied"), OSError(code, "broken")]))
+    bucket = _Bucket(f"file://{tmp_path}")
+    assert not bucket.is_full()
+    with pytest.raises(ObjectStoreError, match="broken"):
+        bucket.is_full()
+
+
+def test_write_probes_do_not_pile_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LocalDir, "delete", Mock(side_effect=ObjectDenied("the servers may not delete")))
+    for _ in range(3):
+        assert not _Bucket(f"file://{tmp_path}").is_full()
+    assert len(list(tmp_path.glob("probe-*"))) == 1
+
+
+@pytest.mark.parametrize("moves_away", [False, True])
+async def test_a_write_hangs_in_a_shared_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moves_away: bool) -> None:
+    """The other volume's reads must not hide it, and that volume takes over the probes if the first one leaves."""
+    mended, read_volume = threading.Event(), reads.volume
+    monkeypatch.setattr(health, "STORE_FAILING_S", 0.5)
+    monkeypatch.setattr(bucket_keys, "is_full", write := Mock(side_effect=lambda *_: not mended.wait(120)))
+    monkeypatch.setattr(MountReports, "recent", lambda *_: TallySummary(store=9, store_errors=9))
+
+    def after_move(txn: ReadTxn, number: int) -> object:
+        volume = read_volume(txn, number)
+        return Mock(is_live=False) if volume.name == "vol" else volume
+
+    async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
+        for name in ("vol", "other"):
+            await make_owned_volume(site, tmp_path / "objects", name)
+        try:
+            await site.peer()
+            await until(lambda: write.called)
+            await site.peer(volume="other")
+            if moves_away:
+                monkeypatch.setattr(store_watch, "reads", Mock(volume=after_move, volumes=reads.volumes))
+            await await_verdict(site, f"volume {'other' if moves_away else 'vol'} fails: it does not answer")
+        finally:
+            mended.set()
 
 
 async def test_a_store_that_this_leader_has_never_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
