@@ -247,22 +247,29 @@ class _Walk:
             above = [] if old_parent is None else [(old_parent, await tree.getattr(parent))]
             for depth, (name, old) in enumerate(zip(names[:-1], way, strict=False), 1):
                 if (live := await self._tree.lookup(parent, name)) is None:
+                    await self._find_barriers(old, above)
+                    above.clear()  # the new directory protects everything below it
                     made = pb.MkDir(parent=parent, name=name, mode=stat.S_IRWXU, cred=self._cred)
                     live = parse((await self._change(pb.Request(mkdir=made))).attr)
                     # The servers protect a clone according to the permissions that its directories have at that moment.
-                    wanted = self._settable(await tree.permissions(old), present := await tree.permissions(live))
+                    wanted = self._settable(await self._confined(old), present := await tree.permissions(live))
                     writable = wanted.with_entries(acl.with_mode(wanted.entries(), wanted.mode | stat.S_IRWXU))
                     await self._set_permissions(live.ino, present, writable)
                     self._steps.append(partial(self._attributes, old, live.ino, b"/".join(names[:depth]), is_new=True))
                 elif not _is_directory(live):
                     raise _not_a_directory(name)
-                above.append((old, live))
+                else:
+                    above.append((old, live))
                 parent = live.ino
             if _is_directory(way[-1]):
-                pairs = [(await tree.permissions(old), await tree.permissions(live)) for old, live in above]
-                left, entered = ([pair[side] for pair in pairs if pair[0] != pair[1]] for side in (0, 1))
-                self._barriers[way[-1].ino] = protection.barriers_left(left, entered, self._cred.uid)
+                await self._find_barriers(way[-1], above)
             self._plan(way[-1], await self._tree.lookup(parent, names[-1]), parent, names[-1], path)
+
+    async def _find_barriers(self, directory: Attr, above: list[tuple[Attr, Attr]]) -> None:
+        """Record what no longer protects a directory of the snapshot. `above`: its ancestors, each then and now."""
+        pairs = [(await self._tree.permissions(old), await self._tree.permissions(live)) for old, live in above]
+        left, entered = ([pair[side] for pair in pairs if pair[0] != pair[1]] for side in (0, 1))
+        self._barriers[directory.ino] = protection.barriers_left(left, entered, self._cred.uid)
 
     async def merge(self, old: Attr, ino: int, path: bytes) -> None:
         with self._about(path):

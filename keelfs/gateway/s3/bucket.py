@@ -177,7 +177,13 @@ class Bucket:
         except FsError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
+            losses = await self.tree.protector.own_protection(directory)
             await self.tree.set_attribute(directory, ATTRIBUTE, _mark(directory))
+            if losses:
+                path = b"/".join(names).decode()
+                _log.warning(
+                    "a directory and its protection will be removed with its last key", path=path, has=names_of(losses)
+                )
             await self._prune(names)
         else:
             await self._prune(names[:-1])

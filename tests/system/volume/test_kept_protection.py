@@ -289,7 +289,8 @@ PLACES = {
     "snapshot-recreated": Place(snapshot_restore(recreate), loses="quota policy"),
     "snapshot-parents": Place(snapshot_restore(shutil.rmtree, "guarded/open/file"), loses="quota policy"),
     "snapshot-into-open": Place(snapshot_restore(recreate, "guarded/open"), "guarded/open", loses="mode"),
-    "snapshot-below-open": Place(snapshot_restore(recreate, "guarded/open/file"), "guarded/open/file", loses="mode"),
+    "snapshot-below-open": Place(snapshot_restore(recreate, "guarded/open/file"), "guarded/open/file"),
+    "snapshot-parent-in-open": Place(snapshot_restore(recreate, "guarded/open/file"), "guarded/open", loses="mode"),
     "snapshot-swapped": Place(snapshot_restore(swap_protection, "guarded/open"), "guarded/open", loses="mode"),
     "snapshot-out": Place(snapshot_restore(shutil.rmtree, "guarded/open", "--to={top}/copy"), "guarded/open", "copy", "mode"),
     **copies("api-clone", api_clone, users=ROOT),
@@ -364,6 +365,17 @@ def test_an_empty_prefix_vanishes_whoever_created_it_unless_it_was_given_away(si
     for key in keys:
         scene.s3("delete_object", key)
     assert sorted(os.listdir(scene.top)) == ["given", "guarded", "secret"]
+
+
+def test_deleting_a_directorys_key_before_its_objects_logs_the_loss_of_its_owners(site: Site) -> None:
+    scene = planted(site)
+    scene.s3("put_object", "out/file", Body=b"new")
+    os.chown(scene.top / "out", BOB.uid, TEAM)
+    old_lines = site.logs()
+    for key in ("out/", "out/file"):
+        scene.s3("delete_object", key)
+    assert "owner, group" in " ".join(site.logs() - old_lines)
+    assert not (scene.top / "out").exists()
 
 
 @pytest.mark.parametrize(("mode", "stays"), [(0o755, False), (0o775, False), (0o750, True), (0o2775, True)])

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from keelfs.core.inode.protection import Permissions, barriers_left
-from tests.kit.acl_text import ACCESS
+from tests.kit.acl_text import ACCESS, to_text
 from tests.system.whole.model import Place
 from tests.system.whole.step import ROOT, Step
 from tests.system.whole.tree import Tree
@@ -26,10 +26,21 @@ def confine(step: Step, tree: Tree, source: str, target: Place) -> None:
     entered = [_permissions(step.model.top / directory) for directory in target.parents[:-1]]
     allowed = {_permissions(model).copied_by(ROOT, barriers) for barriers in _barriers(tree, source, entered)}
     assert real in allowed, f"{target} has {real}, not one of {allowed}"
+    _require_no_gain(target, real, _permissions(model))
     os.chown(model, real.uid, real.gid)
     if real.access:
         os.setxattr(model, ACCESS, real.access)
     model.chmod(stat.S_IMODE(real.mode))
+
+
+def _require_no_gain(target: Place, copy: Permissions, source: Permissions) -> None:
+    """Require, without the production code's rule, that a copy gains no permission and that its owner loses none."""
+    may_lose = 0o077 if copy.uid == source.uid else 0o077 | stat.S_ISUID | stat.S_ISGID
+    assert (copy.mode | may_lose, copy.mode & source.mode) == (source.mode | may_lose, copy.mode), target
+    assert bool(copy.access) == bool(source.access), target
+    if source.access:
+        for entry, before in zip(to_text(copy.access).split(","), to_text(source.access).split(","), strict=True):
+            assert entry in (before, before[:-3] + "---"), target
 
 
 def _barriers(tree: Tree, source: str, entered: list[Permissions]) -> Iterator[list[Permissions]]:
