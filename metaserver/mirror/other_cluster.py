@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ssl
 import time
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -26,8 +27,9 @@ if TYPE_CHECKING:
 #: Records come in batches of 1 MiB, but a single one may be as large as an entry of the log.
 _BATCH_BYTES_MAX: Final = 96 << 20
 _HOPS_MAX: Final = 3
+_FOLLOWERS_MAX: Final = 4
 _NODE_S: Final = 2.0
-_DIRECT_S: Final = 1.0  # for connecting to the leader, if a follower could serve instead
+_DIRECT_S: Final = 0.3  # the leader's head start over its followers; a whole attach may have only a second
 #: Why a node was not reached, by a part of gRPC's text. The first match counts.
 _UNREACHED: Final = {
     "Connection refused": "no server listens there",
@@ -98,6 +100,33 @@ def open_channel(address: str, pem: PemBytes | None, more_options: Sequence[tupl
     return grpc.aio.secure_channel(address, credentials, options=options)
 
 
+async def _connect(leader: str, followers: Sequence[str], tls: ssl.SSLContext | None) -> tuple[ClientStream, bool]:
+    """Connect to the client port that answers first. Returns the stream, and whether it leads directly to the leader.
+    The attempt at the leader continues after its head start: the link may only be slow, and the followers unreachable."""
+
+    async def connect(address: str) -> ClientStream:
+        return await ClientStream.connect(*split_address("source", address), tls)
+
+    async def connect_later(address: str) -> ClientStream:
+        await asyncio.wait([direct], timeout=_DIRECT_S)
+        return direct.result() if direct.done() and not direct.exception() else await connect(address)
+
+    direct, stream = asyncio.create_task(connect(leader)), None
+    attempts = [direct, *(asyncio.create_task(connect_later(address)) for address in followers)]
+    try:
+        pending = set(attempts)
+        while pending:
+            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in attempts:
+                if attempt.done() and not attempt.exception():
+                    return (stream := attempt.result()), attempt is direct
+        return direct.result(), True  # raises the leader's error
+    finally:
+        for attempt in attempts:
+            if not attempt.cancel() and not attempt.cancelled() and not attempt.exception() and attempt.result() is not stream:
+                attempt.result().abort()
+
+
 class OtherCluster:
     """A client for another cluster. `source`: its nodes' admin addresses, comma-separated. `stub`: of the service that it
     calls. Call `aclose` in any case."""
@@ -162,7 +191,7 @@ class OtherCluster:
             raise CallFailed(error) from error
 
     async def attach(self, node: str, attach: meta_pb2.Attach) -> tuple[ClientStream, meta_pb2.Attached]:
-        """Attach a session at the client port of the leader that `node` names, or else through a tunnel at `node`.
+        """Attach a session at the client port of the leader that `node` names, or else through a tunnel at a follower.
         Raises CallFailed, Disconnected, TimeoutError."""
         admin = admin_pb2_grpc.AdminStub(self._to(node))
         try:
@@ -179,13 +208,9 @@ class OtherCluster:
             tls = contexts_of(self._tls).client()
         asked = next((member for member in members.members if member.name == members.name), leader)
         self.leader = node
-        try:
-            async with asyncio.timeout(None if asked == leader else _DIRECT_S):
-                stream = await ClientStream.connect(*split_address("source", leader.client), tls)
-        except (Disconnected, TimeoutError):
-            if asked == leader:
-                raise
-            stream = await ClientStream.connect(*split_address("source", asked.client), tls)
+        followers = [member for member in members.members if member != leader] if asked == leader else [asked]
+        stream, is_direct = await _connect(leader.client, [member.client for member in followers[:_FOLLOWERS_MAX]], tls)
+        if not is_direct:
             detour = meta_pb2.Attach(detour=True)
             detour.MergeFrom(attach)
             return stream, await stream.attach(detour)

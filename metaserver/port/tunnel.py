@@ -98,4 +98,4 @@ class _Side(asyncio.Protocol):
         self._on_gone()
         if not self._other.is_closing():
             self._other.close()
-            asyncio.get_running_loop().call_later(LINGER_S, self._other.abort)
+        asyncio.get_running_loop().call_later(LINGER_S, self._other.abort)  # closing waits for a peer that may never read

@@ -8,6 +8,7 @@ import errno
 import json
 import socket
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -19,7 +20,8 @@ from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_strea
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.metaserver.admin import gate, relay
 from keelfs.metaserver.leader.leadership import Leadership
-from keelfs.metaserver.mirror import other_cluster
+from keelfs.metaserver.mirror import forwarded_sessions, other_cluster
+from keelfs.metaserver.port import tunnel
 from keelfs.protocol import wire
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc, link_pb2
@@ -163,15 +165,35 @@ async def test_a_tunnel_has_the_clients_identity_and_ends_with_its_followers_mem
     await until(lambda: session.stream is None and not port._accepted, "the tunnel to end")  # noqa: SLF001
 
 
-async def test_a_mirror_forwards_a_session_through_a_follower_of_its_source(site: Site, monkeypatch) -> None:
-    follower, leader, connect = site.followers[0], site.leader.listen, ClientStream.connect
-    monkeypatch.setattr(
-        ClientStream, "connect", lambda host, port, tls: connect(host, 1 if leader == f"{host}:{port}" else port, tls)
-    )
+async def test_a_tunnel_aborts_a_side_that_is_stuck_in_closing(monkeypatch) -> None:
+    monkeypatch.setattr(tunnel, "LINGER_S", 0)
+    stuck = Mock(is_closing=lambda: True)
+    tunnel._Side(Mock(), stuck).connection_lost(None)  # noqa: SLF001
+    await until(lambda: stuck.abort.called, "the abort")
+
+
+@pytest.mark.parametrize(
+    ("asked", "fault"), [("follower", "refuses"), ("follower", "drops"), ("leader", "drops"), ("leader", "slow")]
+)
+async def test_a_mirror_forwards_a_session_despite_a_fault_of_the_leaders_port(site: Site, monkeypatch, asked, fault) -> None:
+    node, connect, answers = site.leader if asked == "leader" else site.followers[0], ClientStream.connect, asyncio.Event()
+
+    async def faulty_connect(host, port, tls):
+        is_leader = site.leader.listen == f"{host}:{port}"
+        if fault == ("refuses" if is_leader else "slow"):  # a slow leader answers after its followers have refused
+            answers.set()
+            port = 1
+        elif is_leader:
+            await answers.wait()
+        return await connect(host, port, tls)
+
+    assert other_cluster._DIRECT_S < forwarded_sessions._ATTACH_S / 3 / 2, "no time is left for a tunnel"  # noqa: SLF001
+    monkeypatch.setattr(ClientStream, "connect", faulty_connect)
+    monkeypatch.setattr(other_cluster, "open_channel", relay.open_channel)  # all admin ports answer
     attach = pb.Attach(volume=site.volume, acknowledges=True, relayed=True, protocol=wire.PROTOCOL)
     attach.on_behalf.identity, attach.on_behalf.address = "admin", "127.0.0.1"
     attach.on_behalf.grant_json = json.dumps({"name": "admin", "role": "mount", "volume": site.volume})
-    async with contextlib.aclosing(other_cluster.OtherCluster(follower.admin, follower.server.config.tls)) as source:
-        stream, attached = await source.attach(follower.admin, attach)
+    async with contextlib.aclosing(other_cluster.OtherCluster(node.admin, node.server.config.tls)) as source:
+        stream, attached = await asyncio.wait_for(source.attach(node.admin, attach), DEADLINE_S)
         stream.abort()
     assert attached.session
