@@ -22,6 +22,7 @@ _VARYING: Final = {
     "duration": r"(?:(?<=\bin )|(?<=^took ))[\d.]+ m?s\b|\b[\d.]+ m?s(?= ago\b)",
     "changes that the backups lack": r"(?<= )(?:nothing|the last \d+ s)(?= everything, if )",
     "id": r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b(?:[0-9a-f]{16}){1,4}\b|(?<=KeelFS CA )[0-9a-f]{8}\b",
+    "size of trailers": r"(?<=^trailers )[\d.]+ KiB",  # a slow writer makes more slices
     "log index": r"(?<=\bindex )\d+",
     "term, index and lag": r"(?:(?<= leader )|(?<= follower )|(?<= learner ))\d+ \d+ \d+",
     "port": r"(?<=127\.0\.0\.1:)\d{5}\b",  # a free one; those that the pages choose have four digits
