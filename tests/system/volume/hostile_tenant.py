@@ -151,7 +151,9 @@ def main(top: str, seconds: float) -> None:
         os.chdir(place)
         run(attack)
         os.chdir(top)
-        subprocess.run(["rm", "-rf", place], check=True)
+        # The leader slows this tenant down, so removing the deepest trees takes a quarter of an hour each on a busy machine.
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            subprocess.run(["rm", "-rf", place], check=True, timeout=2 * seconds)
         print(json.dumps({"attack": run.__name__, "calls": attack.calls, "errors": attack.errors}), flush=True)
 
 

@@ -36,7 +36,7 @@ def term(cluster: Cluster) -> int:
 
 
 @pytest.mark.budget(full_s=45)
-@pytest.mark.timeout(1800)  # building and removing the deepest trees takes a quarter of an hour on a busy machine
+@pytest.mark.timeout(1800)  # the deepest trees are built completely, however busy the machine is
 def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home: Path, budget: Budget) -> None:
     with Cluster(home, 3) as cluster:
         cluster.start("--trash-days", 1, "--capacity", "100GiB")
