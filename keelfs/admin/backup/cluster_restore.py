@@ -198,7 +198,7 @@ def _check_data(replay: ArchiveReplay, data: Sequence[_Data], progress: Progress
     limited = partial(_progress_until, time.monotonic() + CHECK_S, progress)
     try:
         findings = run_fsck(replay.store, None, limited, FsckOptions(only_objects_of=reachable))
-    except (ClientError, OSError, CorruptState, OutOfTime) as error:  # the check must not prevent the restore
+    except (ClientError, OSError, CorruptState) as error:  # the check must not prevent the restore
         findings = Findings(trouble=[str(error)])
     for why in findings.trouble[:1]:
         if _UNCHECKED in why:

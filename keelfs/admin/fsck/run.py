@@ -124,7 +124,7 @@ def _concerns(state: State, violation: Violation, name: str) -> bool:
 # --- objects ----------------------------------------------------------------------------------------------------------
 
 
-class OutOfTime(Exception):
+class OutOfTime(ClientError):
     """A caller's `progress` raises this to end the check of objects. The findings so far are kept."""
 
 
