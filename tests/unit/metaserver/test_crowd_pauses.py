@@ -49,7 +49,8 @@ async def test_a_crowd_waits_longer_on_open_connections_before_it_dials(
     """A dead node's mounts need up to 15 s to attach. When they dialed after 12 s, they needed 33 s."""
     node = parse_address("n1:7420")
     placement = Placement(AUTO, nodes=(node,), round_trips_s={node: 0.001})
-    dialer = Dialer([node], pb.Attach, Mock(token=None, refusal=lambda address: None), Timeouts(), placement)
+    addresses = [node, parse_address("n2:7420")]
+    dialer = Dialer(addresses, pb.Attach, Mock(token=None, note=None, refusal=lambda address: None), Timeouts(), placement)
     dialer._use(Mock(address=node, attached=pb.Attached(session=1, sessions=10_000, ttl_ms=1000 * ttl_s, leader=str(node))))
     monkeypatch.setattr(Standby, "address", node if connection == "standby" else None)
     monkeypatch.setattr(dialer, "_outcome", outcome := AsyncMock())

@@ -52,7 +52,8 @@ class Context:
 
 def service(log: Log, renew: Any) -> AdminService:
     nothing: Any = None
-    resources: Any = SimpleNamespace(store=MemoryStore(), replicator=None)
+    config = SimpleNamespace(data_dir=None, reserve_bytes=0)
+    resources: Any = SimpleNamespace(store=MemoryStore(), replicator=SimpleNamespace(is_stuck=lambda: False), config=config)
     leadership: Any = SimpleNamespace(opened_s=0.0, leader=None, leader_state=log, renew=renew)
     return AdminService(resources, leadership, nothing)
 

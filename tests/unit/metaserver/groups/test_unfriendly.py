@@ -91,7 +91,7 @@ def test_a_command_gets_past_a_node_that_refers_from_an_old_catalog(
     election, must not use up the time for trying the other nodes."""
     clock = Mock(**{"monotonic.return_value": 0})
 
-    def at(client: AdminClient, node: str, *arguments: Any, reads: bool) -> admin_pb2.Volume:
+    def at(client: AdminClient, node: str, *arguments: Any, **options: bool) -> admin_pb2.Volume:
         clock.monotonic.return_value = first_answer_s
         if node == "current:4":
             return admin_pb2.Volume(name="new")
