@@ -191,6 +191,8 @@ class StoreWatch:
                     why = "it has no credentials for it, or finds no ownership record there"
                 self._failing[volume.id] = _Failure(since_s, why, lacks_access=True)
                 return records
+            if volume.id not in self._ever_read:  # an earlier lack of access would hide a write that hangs
+                self._failing[volume.id] = _Failure(since_s := self._resources.clock(), _NO_ANSWER)
             self._ever_read.add(volume.id)
             self._answered_s[store] = self._resources.clock()
             if volume.id in self._suspected:

@@ -48,6 +48,10 @@ async def await_verdict(site: Harness, words: str, *, present: bool = True) -> N
 async def make_owned_volume(site: Harness, objects: Path, name: str = "vol") -> None:
     await asyncio.to_thread(objects.mkdir, exist_ok=True)
     await site.make_volume(name, store=f"file://{objects}")
+    await take_ownership(site, name)
+
+
+async def take_ownership(site: Harness, name: str) -> None:
     with admin(site.admin) as client:
         await asyncio.to_thread(lambda: store_owner.take_ownership_at(client, client.volume(name), store_owner.Effort.FORCED))
 
@@ -125,10 +129,13 @@ async def test_a_write_hangs_in_a_shared_store(tmp_path: Path, monkeypatch: pyte
         return Mock(is_live=False) if volume.name == "vol" else volume
 
     async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
-        for name in ("vol", "other"):
-            await make_owned_volume(site, tmp_path / "objects", name)
         try:
+            await asyncio.to_thread((tmp_path / "objects").mkdir)
+            await site.make_volume("vol", store=f"file://{tmp_path}/objects")
             await site.peer()
+            await await_verdict(site, "no ownership record")  # this old error must not hide it either
+            await take_ownership(site, "vol")
+            await make_owned_volume(site, tmp_path / "objects", "other")
             await until(lambda: write.called)
             await site.peer(volume="other")
             if moves_away:
