@@ -78,6 +78,7 @@ class Copies:
         self._waiting: set[int] = set()  # files that were read, and get their copies one after the other
         self._one_at_a_time = asyncio.Lock()
         self._is_possible = True
+        self._is_closing = False
         self._free_bytes = 0  # as last measured
         self._measuring: asyncio.Future[None] | None = None
         self._removals: set[asyncio.Future[None]] = set()
@@ -119,8 +120,19 @@ class Copies:
         elif record.digest == CHANGING:
             self.drop(copy)
 
+    @property
+    def has_lost(self) -> bool:
+        """Whether changes of a mapping were discarded."""
+        return self._parts.records.has_lost
+
+    async def write_back(self) -> int:
+        """Write the changes of all mappings to their files. Returns the number of files for which that failed."""
+        exposed = [] if self._is_closing else [copy for copy in self.in_use.values() if copy.local.is_exposed]
+        return (await asyncio.gather(*[copy.write_back(partial(self._is_unmapped, copy)) for copy in exposed])).count(False)
+
     async def close(self) -> bool:
         """Write back and remove all copies at the mount's end. Returns whether all changes of mappings could be stored."""
+        self._is_closing = True
         stored = [await copy.write_back(lambda: True) for copy in list(self.in_use.values())]
         await self._parts.tasks.close()
         await asyncio.to_thread(self._parts.threads.shutdown)  # before any descriptor is closed
@@ -128,7 +140,7 @@ class Copies:
             copy.rest()
             copy.local.close()
         await asyncio.to_thread(self._directory.remove)
-        return all(stored) and not self._parts.records.has_lost
+        return all(stored) and not self.has_lost
 
     # making and removing
 

@@ -19,6 +19,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
+from keelfs.admin.mounting import unmounting
 from keelfs.client.warmup.requests import CacheAction, name_of
 from tests.kit.real.backed import MIB, SIZE, contents, copies_of, is_backed, open_backed, read_bytes
 from tests.kit.real.file_calls import KEEP_SIZE, PUNCH_HOLE, fallocate
@@ -410,3 +411,12 @@ def test_a_worker_dies_at_each_step_of_opens_and_writes(cluster, model: Model):
             if not mortal.spare():
                 break
         assert steps > 20
+
+
+@pytest.mark.full
+def test_umount_hears_that_all_is_stored_only_when_mapped_writes_are(model: Model):
+    model.backed()
+    with only_mapped(os.open(model.here, os.O_RDWR), mmap.PROT_READ | mmap.PROT_WRITE) as mapping:
+        mapping[:6] = b"mapped"
+        assert list(unmounting._statuses(model.mount.path))[-1].stored  # noqa: SLF001
+        assert model.there.read_bytes()[:6] == b"mapped"
