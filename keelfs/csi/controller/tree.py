@@ -26,7 +26,8 @@ from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.snapshots import Snapshots
 from keelfs.config.target import admin_address
 from keelfs.core.entry import RENAME_NOREPLACE, XATTR_CREATE, SetAttrValid
-from keelfs.core.inode.protection import Loss, Losses
+from keelfs.core.inode import acl
+from keelfs.core.inode.protection import Loss, Losses, Permissions
 from keelfs.csi.serving import CsiError
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -92,6 +93,21 @@ class ControllerTree:
                 return 0
             ino = found.ino
         return ino
+
+    async def permissions(self, directory: AttrFields) -> Permissions:
+        request = pb.Request(getxattr=pb.GetXattr(ino=directory.ino, name=acl.ACCESS, cred=_ROOT))
+        access = await self._ask(request, errno.ENODATA, errno.EOPNOTSUPP, *GONE)
+        return Permissions(directory.uid, directory.gid, directory.mode, access.data if access else b"")
+
+    async def permissions_above(self, path: str) -> list[Permissions]:
+        """The permissions of the existing directories between the top and a path."""
+        ino, above = self.root, []
+        for name in self.names(path)[:-1]:
+            if (directory := await self.child(ino, name)) is None or not stat.S_ISDIR(directory.mode):
+                break
+            ino = directory.ino
+            above.append(await self.permissions(directory))
+        return above
 
     async def first_names(self, ino: int) -> set[bytes]:
         """The first few names in a directory: enough to tell whether it is almost empty."""

@@ -18,13 +18,15 @@ from grpc import StatusCode
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
+from keelfs.core.inode.protection import barriers_left
 from keelfs.core.model import implied_inodes
 from keelfs.csi import names
 from keelfs.csi.controller import catalog
 from keelfs.csi.controller.catalog import DATA, MADE, CatalogEntry, CatalogRecord
 from keelfs.csi.controller.handles import HandleKind, joined
 from keelfs.csi.controller.tree import ControllerTree, opened
-from keelfs.csi.parameters import PLACEHOLDER, PLAIN_NAME
+from keelfs.csi.parameters import PLACEHOLDER, PLAIN_NAME, SNAPSHOTS
 from keelfs.csi.serving import CsiError
 from keelfs.metaserver.activity.claims import CLAIM_NAME, MARK
 
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
     from keelfs.csi.controller.handles import CsiHandle
     from keelfs.csi.parameters import ClassParameters
     from keelfs.csi.secret import Secret
+
+_log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,6 +204,14 @@ async def _copy(tree: ControllerTree, source: CsiHandle, entry: CatalogEntry, ca
     await tree.clone(original, entry.ino, DATA)
     if (made := await tree.child(entry.ino, DATA)) is None:
         raise catalog.not_found(str(source), source.kind)
+    own, claim = await tree.permissions(made), found.path.partition(f"/{SNAPSHOTS}/")[0]
+    barriers = barriers_left(await tree.permissions_above(claim), await tree.permissions_above(entry.path), 0)
+    if own.copied_by(0, barriers) != own:  # it is not reduced, because its pods need the permissions
+        _log.warning(
+            "the copy of a claim may admit more users than its source; restrict the directory of its class",
+            source=claim,
+            copy=entry.path,
+        )
     return made.ino
 
 

@@ -121,6 +121,8 @@ async def test_a_claim_from_a_private_directory_keeps_the_permissions_that_its_p
     await scene.change(mkdir=pb.MkDir(**await scene.place("k8s/private"), mode=0o700))
     claim = (await scene.create("pvc-b", {"directory": "k8s/private", "uid": "7", "gid": "8", "mode": "2775"})).volume_id
     snapshot = (await cut(scene, "s", claim)).snapshot_id
+    await scene.create("pvc-e", {"directory": "k8s/private"}, **source(claim))
+    assert "more users" not in caplog.text
     await scene.create("pvc-c", **source(claim))
     await scene.call("DeleteVolume", volume_id=claim)
     await scene.create("pvc-d", **source(snapshot))
@@ -128,3 +130,4 @@ async def test_a_claim_from_a_private_directory_keeps_the_permissions_that_its_p
         assert (copy := await scene.stat(path)) is not None
         assert (copy.uid, copy.gid, copy.mode & 0o7777, (await scene.quotas())[path]) == (7, 8, 0o2775, MIB)
     assert "not kept" not in caplog.text
+    assert caplog.text.count("may admit more users") == 2
