@@ -3,8 +3,7 @@
 A copy must admit nobody whom its source kept out. Equal modes and ACLs are not enough for that: the copy may have another
 group, or lie outside a directory that protected the source. Such a directory is called a *barrier* here.
 
-Nobody here knows who is in which group, so a doubtful permission is removed. Only an owner counts as a member of its inode's
-group, or a team's members would lose their own files in every copy.
+Nobody here knows who is in which group, so a doubtful permission is removed. Even an owner may have left its inode's group.
 """
 
 from __future__ import annotations
@@ -136,15 +135,15 @@ class Permissions(NamedTuple):
         return narrowed
 
     def copied_by(self, uid: int, barriers: Sequence[Permissions]) -> Permissions:
-        """Like `behind`, but the user who copies becomes the owner if a barrier keeps the owner out."""
-        keeps_owner = stat.S_ISLNK(self.mode) or all(barrier.admits(self.uid, self.gid) for barrier in barriers)
+        """Like `behind`, but the user who copies becomes the owner if a barrier may keep the owner out."""
+        keeps_owner = stat.S_ISLNK(self.mode) or all(barrier.admits(self.uid) for barrier in barriers)
         return self.owned_by(self.uid if keeps_owner else uid, self.gid).behind(barriers)
 
-    def admits(self, uid: int, gid: int) -> bool:
-        """Whether a user in this group can enter (or read) the inode, whatever its other groups are."""
+    def admits(self, uid: int) -> bool:
+        """Whether a user can enter (or read) the inode, whatever its groups are."""
         passes = _rights(self, EXEC if stat.S_ISDIR(self.mode) else READ)
         any_group_passes = all(may for (tag, _), may in passes.items() if tag != USER)
-        return uid in (0, self.uid) or passes.get((USER, uid), passes.get((GROUP, gid), any_group_passes))
+        return uid in (0, self.uid) or passes.get((USER, uid), any_group_passes)
 
     def admitted_beyond(self, barrier: Permissions, wanted: int = EXEC) -> set[tuple[int, int]]:
         """Those who have any of the `wanted` permissions here, and may be unable to enter (or read) the barrier."""

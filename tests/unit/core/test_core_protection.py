@@ -45,7 +45,7 @@ def test_nobody_gains_access() -> None:
         source, left, entered = (any_directory(rng) for _ in range(3))
         copy = source.owned_by(rng.choice(IDS), rng.choice(IDS)).copied_by(0, barriers_left([left], [entered], 0))
         for person in PEOPLE:
-            if person[0] == copy.uid and copy.gid in person[1] and rights(entered, *person) & 1:
+            if person[0] == copy.uid and rights(entered, *person) & 1:
                 assert rights(left, *person) & 1, (left, entered, copy, person)
             if person[0] not in (source.uid, copy.uid) and rights(entered, *person) & 1:
                 before = rights(source, *person) if rights(left, *person) & 1 else 0
@@ -54,7 +54,8 @@ def test_nobody_gains_access() -> None:
 
 def test_a_team_keeps_its_access() -> None:
     team, below = Permissions(0, 7, stat.S_IFDIR | 0o2770), Permissions(1, 7, stat.S_IFDIR | 0o2775)
-    assert below.copied_by(0, [team]) == below._replace(mode=team.mode)
+    assert below.copied_by(0, [team]) == team  # the owner may have left the team
+    assert below.copied_by(1, [team]) == below._replace(mode=team.mode)
     assert team.behind([below]) == team
     assert not barriers_left([team], [team], 1)
 
