@@ -17,7 +17,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Self
 
@@ -130,6 +130,7 @@ class Changes:
         done: bool = False,
         once: bool = False,
         patience_s: float = PATIENCE_S,
+        before_retry: Callable[[], None] = lambda: None,
     ) -> None:
         """`after` None: start now. `done`: only changes that took effect. `once`: end at the present. `patience_s`: how long
         all nodes may be silent before ClientError is raised. Closing this also closes the client."""
@@ -137,6 +138,7 @@ class Changes:
         self._wanted: Final = changelog_pb2.WatchRequest(volume=volume, path=path, done=done, once=once)
         self._digest = b""
         self._patience_s = patience_s
+        self._before_retry = before_retry
         self._source = self._all()
         self.position = after
 
@@ -173,6 +175,7 @@ class Changes:
                 if not passes or time.monotonic() > last_contact_s + self._patience_s:
                     raise
                 time.sleep(_AGAIN_S)
+                self._before_retry()
             else:
                 return
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Self
 from keelfs.api.errors import OsErrors
 from keelfs.api.runner import in_daemon_thread, on_loop, runner
 from keelfs.base.errors import FsError
+from keelfs.client.volume_url import parse_address
 
 if TYPE_CHECKING:
     from keelfs import changes
@@ -56,17 +57,25 @@ class Change:
     details: dict[str, Any]
 
 
+def _addresses(config: Config) -> tuple[str, ...]:
+    """The admin addresses, starting with those of the nodes that the volume's session knows now."""
+    from keelfs.config.target import admin_address
+
+    if config.admin:
+        return tuple(config.admin.split(","))
+    noted = config.access.note.read().for_commands if config.access.note else ()
+    return tuple(dict.fromkeys(map(admin_address, (*map(parse_address, noted), *config.url.addresses))))
+
+
 def _connect(config: Config) -> AdminClient:
     global _grpc_process
     if _grpc_process not in (0, os.getpid()):
         raise FsError(errno.EOPNOTSUPP, "gRPC does not work after a fork; make this call in the parent, or use spawn")
     _grpc_process = os.getpid()
     from keelfs.admin_client import AdminClient
-    from keelfs.config.target import admin_address
 
-    addresses = config.admin.split(",") if config.admin else [admin_address(one) for one in config.url.addresses]
     tls = config.access.tls
-    return AdminClient(addresses, tls=None if tls is None else tls.files, insecure=config.access.insecure)
+    return AdminClient(_addresses(config), tls=None if tls is None else tls.files, insecure=config.access.insecure)
 
 
 def set_quota(config: Config, ino: int, limits: dict[str, int]) -> None:
@@ -107,6 +116,9 @@ class Watch:
         client = self._client = _connect(config)
         from keelfs.changes import Changes, Position
 
+        def follow_nodes() -> None:
+            client.addresses = _addresses(config)
+
         try:
             now = Changes(client, volume=config.url.volume, path=path, once=True, patience_s=0.0)
             for _ in now:  # it checks the grant, and finds the position of this moment
@@ -115,7 +127,9 @@ class Watch:
             if self._is_closed:
                 client.close()
         position = now.position if after is None else Position.parse(after)
-        self._source = Changes(client, volume=config.url.volume, path=path, after=position, done=True)
+        self._source = Changes(
+            client, volume=config.url.volume, path=path, after=position, done=True, before_retry=follow_nodes
+        )
 
     def __iter__(self) -> Self:
         return self

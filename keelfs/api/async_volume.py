@@ -611,7 +611,7 @@ class AsyncVolume:
             paths.require_writable()
             await paths.files.syncfs()
             _, home, ino = await paths.files.volumes.reach(attr.ino)
-            config = replace(self._connection.config, url=home.meta.url)
+            config = replace(paths.client.config, url=home.meta.url)
             await runner().run_delaying_forks(in_daemon_thread(partial(admin.set_quota, config, ino, limits)))
 
     @on_loop
@@ -619,7 +619,7 @@ class AsyncVolume:
         """The changes below a directory, from now on or `after` the position of an earlier change. Close it when done. It
         needs a certificate whose grant names no users, and access to the admin port."""
         with OsErrors(path):
-            paths, config = await self._paths(), self._connection.config
+            paths = await self._paths()
             place = await paths.place(path, follow=True)
             await paths.require(place._replace(needs_directory=True).existing(), os.R_OK)
             await paths.files.syncfs()
@@ -627,7 +627,7 @@ class AsyncVolume:
             top, way = await paths.last_volume(whole)
             url = (await paths.files.volumes.reach(top))[1].meta.url
             inside, junction = b"/".join(filter(None, [url.subdir, *way])), b"/".join(whole[: len(whole) - len(way)])
-            return await Watch.start(replace(config, url=url), path, inside, after, junction)
+            return await Watch.start(replace(paths.client.config, url=url), path, inside, after, junction)
 
 
 async def _in_volume(paths: PathResolver, path: bytes) -> tuple[VolumeUrl, bytes]:

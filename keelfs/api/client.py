@@ -34,8 +34,9 @@ from keelfs.client.junctions.volumes import VolumeClient
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Caller
 from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.node_note import shared_note
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.volume_url import BelowJunction, following
+from keelfs.client.volume_url import BelowJunction, VolumeUrl, following
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.protos import meta_pb2 as pb
 
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
 
     from keelfs.api.options import Config
     from keelfs.client.assembly import DataParts
-    from keelfs.client.volume_url import VolumeUrl
 
 _PERMITTED_MAX: Final = 10_000
 
@@ -82,7 +82,7 @@ class Client:
         async with contextlib.AsyncExitStack() as stack:
             meta = await following(config.url, partial(_attach, config))
             keep_session(meta, config.access, stack)
-            config = replace(config, url=meta.url)
+            config = replace(config, url=meta.url, access=meta.dialer.access)
             read_only = config.read_only or meta.terms.read_only
             parts = await start_data_path(config, meta, stack, f"process {os.getpid()}", read_only=read_only)
             client = cls(config, meta, parts, stack, refusal)
@@ -102,7 +102,8 @@ class Client:
         """A session for changes that bypass the caches. The leader invalidates them only for the changes of other sessions."""
         name = f"{socket.gethostname()}: Python (process {os.getpid()})"
         timeouts = Timeouts(full_s=0.0, close_s=1.0)
-        meta = await MetaClient.connect(url, name, access=self.config.access, timeouts=timeouts)
+        url = replace(url, addresses=tuple(dict.fromkeys((*self.meta.dialer.placement.nodes, *url.addresses))))
+        meta = await MetaClient.connect(url, name, access=replace(self.config.access, note=None), timeouts=timeouts)
         async with meta:
             yield meta
 
@@ -127,8 +128,9 @@ async def _attach(config: Config, url: VolumeUrl) -> MetaClient:
     leases = config.leases and not config.read_only
     # Transient, for a gateway: `keelfs gc` need not spare the objects of its unfinished uploads after a crash.
     options = pb.Attach(consistency=CONSISTENCY[config.consistency], transient=config.transient and not leases)
+    access = replace(config.access, note=shared_note(VolumeUrl(url.addresses, url.volume)))
     return await MetaClient.connect(
-        url, name, access=config.access, options=options, router=Router if leases else None, node=config.node
+        url, name, access=access, options=options, router=Router if leases else None, node=config.node
     )
 
 

@@ -366,7 +366,7 @@ class Connector:
         """Log what has to be fixed before a connection is possible: only when it changes, and not too often."""
         if failed.end is StreamEnd.LOST:
             _log.debug("no node accepts the session", url=str(self._url), why=str(failed))
-            if (note := self._dialer.access.note) is not None and not failed.may_pass and self._complaint != _MOVED:
+            if (note := self._dialer.access.note) and note.path and not failed.may_pass and self._complaint != _MOVED:
                 self._complaint = _MOVED
                 _log.info(_MOVED, file=str(note.path))
             return

@@ -3,7 +3,7 @@
    search():  the address that worked last ──refused, with a hint──> the hint ──> attached
               no answer yet, after stagger_s, or refused ──────────> the next address beside it
 
-- If no node serves, a mount tries the addresses in its note (node_note.py). There only the cluster that it has used answers.
+- If no node serves, a client tries the addresses in its note (node_note.py). There only the cluster that it has used answers.
 - If the leader cannot be reached, the nodes that have named it are asked again, for a *detour*: as a proxy or a tunnel.
 - A client that spreads tries the nodes in the order of their rank. After a failure, it tries its standby's node first.
 - Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;

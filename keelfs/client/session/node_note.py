@@ -5,6 +5,8 @@
 The mount writes it when the nodes change, and reads it whenever no other address answers (dialer.py). So it finds its cluster
 after all nodes in its URL have been replaced, and an operator can give a running mount new addresses by editing the file.
 Commands that get a path on the mount use `for_commands` in place of the URL's addresses.
+
+Gateways and the Python API keep the same note in memory, for the sessions that they open later.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import json
 import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.directory_syncs import make_directory
@@ -60,13 +63,34 @@ def _is_numeric(host: str) -> bool:
     return ":" in host or host.replace(".", "").isdigit()
 
 
-class NodeNote:
+class MemoryNote:
+    """Where the sessions of this process have last seen the cluster of `url`."""
+
+    path: Path | None = None
+
+    def __init__(self, url: VolumeUrl) -> None:
+        self.url: Final = url
+        self._kept = Whereabouts()
+
+    def read(self) -> Whereabouts:
+        return self._kept
+
+    def keep(self, now: Whereabouts) -> None:
+        self._kept = now
+
+
+@lru_cache(1024)
+def shared_note(volume: VolumeUrl) -> MemoryNote:
+    """The note for all of this process's clients of a volume. A forked child inherits it."""
+    return MemoryNote(volume)
+
+
+class NodeNote(MemoryNote):
     """The note of the mount of `url`."""
 
     def __init__(self, path: Path, url: VolumeUrl) -> None:
-        self.path: Final = path
-        self.url: Final = url
-        self._kept = Whereabouts()
+        super().__init__(url)
+        self.path: Path = path
         self._complaint = ""
         self._writer = ThreadPoolExecutor(1, "note")  # one, so that the newest list is written last
 

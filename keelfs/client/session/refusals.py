@@ -27,7 +27,7 @@ _WHAT_NEXT: Final = {
     StreamEnd.FULL: "",
     StreamEnd.STALLED: "",
     StreamEnd.LOST: "Is the server running (`keelfs status {url}`), and are the addresses right? "
-    "If nodes were replaced or have moved, name the present ones.",
+    "If nodes were replaced or have moved, name the present ones in a URL, also in place of a path on another user's mount.",
     StreamEnd.DENIED: "Check the credentials: --tls-cert and --tls-ca must belong to this cluster, and to its current CA.",
     StreamEnd.INCOMPATIBLE: "Use the same release of keelfs on both sides, and the server's client port in the URL.",
 }

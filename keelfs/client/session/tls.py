@@ -24,7 +24,7 @@ from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import Address
 
 if TYPE_CHECKING:
-    from keelfs.client.session.node_note import NodeNote
+    from keelfs.client.session.node_note import MemoryNote
 
 log = get_logger(__name__)
 
@@ -122,8 +122,8 @@ class ConnectionSecurity:
     tls: TlsContext | None = None
     insecure: bool = False  # allow plain text beyond loopback addresses
     token: TokenSource | None = None
-    note: NodeNote | None = None  # of a mount
-    owns_note: bool = True  # False for its attached volumes, which may be in other Raft groups
+    note: MemoryNote | None = None
+    owns_note: bool = True  # False for attached volumes, which may be in other Raft groups
 
     def __post_init__(self) -> None:
         if self.token is not None and self.tls is None:

@@ -29,7 +29,8 @@ class Node:
         self.config = config
         self.name = name
         self.data = root / name
-        self.listen, self.admin, self.peer = (f"127.0.0.1:{port}" for port in free_ports(3, 1))
+        [first] = free_ports(1, 3)
+        self.listen, self.admin, self.peer = (f"127.0.0.1:{first + step}" for step in range(3))
         make_node(certs, name, ["127.0.0.1"])
         self.tls = TlsFiles.of(certs, name)
         self.server: Server | None = None

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -14,7 +15,10 @@ from keelfs.admin.node import cluster_view, reconnecting
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.health import judge
 from keelfs.admin.node.problems import ProblemKind
+from keelfs.admin.stores.store_owner import take_ownership_at
 from keelfs.admin_client import AdminClient
+from keelfs.api.async_volume import AsyncVolume
+from keelfs.api.options import config_of
 from keelfs.base.errors import ClientError
 from keelfs.base.mount_table import FS_TYPE, MountedAt
 from keelfs.client.session.meta_client import MetaClient
@@ -23,14 +27,19 @@ from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl, parse_address
 from keelfs.config import mounted, target
+from keelfs.config.settings import Settings
 from keelfs.core.cluster import mirror
+from keelfs.gateway import running as gateway
+from keelfs.gateway.keys import AccessKey
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.raft import membership
+from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.membership import Addresses, Member
+from keelfs.raft.offline.founding import join_cluster
 from tests.kit.servers.mirrored import copied, equal, mirror_stub
 from tests.kit.servers.stream_peer import serving
 from tests.kit.waiting import until
-from tests.unit.metaserver.raft_nodes import digests, grown
+from tests.unit.metaserver.raft_nodes import Node, digests, grown, take_in
 
 pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
@@ -114,6 +123,43 @@ async def test_a_mount_and_a_mirror_outlive_all_nodes_that_they_were_given(tmp_p
         assert not (await (await new.harness.peer()).create(b"new")).errno
         await until(lambda: mirror.find(copy.server.store).source == new.admin, "the mirror forgets the old node")
         await equal(new.harness, copy)
+
+
+@pytest.mark.full
+async def test_a_gateway_and_a_python_program_outlive_all_nodes_of_their_url(tmp_path, monkeypatch):
+    files = files_of_admin(tmp_path)
+    options = {"tls_ca": files.ca, "tls_cert": files.cert, "tls_key": files.key, "cache_size": 0}
+    monkeypatch.setattr(gateway, "settings", lambda: Settings(tls_ca=str(files.ca)))
+    async with grown(tmp_path, ("n1",)) as nodes, contextlib.AsyncExitStack() as stack:
+        old, new = nodes[0], Node(tmp_path, tmp_path / "certs", "n2")
+        nodes.append(new)
+        (tmp_path / "objects").mkdir()
+        made = await old.harness.make_volume("real", uid=os.geteuid(), store=f"file://{tmp_path}/objects")
+        with contextlib.closing(AdminClient(old.admin, tls=files)) as admin:
+            await asyncio.to_thread(take_ownership_at, admin, made)
+        url = f"keel://{old.listen}/real"
+        volume = await stack.enter_async_context(AsyncVolume(url, **options))
+        watch = await stack.enter_async_context(await volume.watch())
+        join_cluster(RealDisk(), str(new.data), old.server.cluster_id)
+        await new.start()
+        await take_in(old, new)
+        client = await volume.run(AsyncMock(side_effect=lambda client: client))
+        await until(lambda: len(client.meta.dialer.placement.nodes) == 2, "the session knows both nodes")
+        async with old.harness.admin_stub() as stub:
+            await stub.RemoveMember(admin_pb2.MemberRequest(name="n1"))
+        await old.stop()
+
+        await volume.mkdir("after")
+        await volume.set_quota("after", inodes=9)
+        while (await anext(watch)).path != "/after":
+            pass
+        async with client.second_session(client.meta.url):
+            pass
+        async with AsyncVolume(f"{url}/after", **options) as later:
+            await later.mkdir("deeper")
+        key = AccessKey("new", "secret", "after", tls_cert=str(files.cert), tls_key=str(files.key))
+        tree = await gateway._connect(await asyncio.to_thread(config_of, url, options), key, stack)  # noqa: SLF001
+        assert await tree.find((b"deeper",))
 
 
 async def test_a_running_mount_takes_new_addresses_from_its_note_but_never_another_cluster(tmp_path):
