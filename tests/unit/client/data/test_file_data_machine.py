@@ -114,6 +114,14 @@ class FileMachine(RuleBasedStateMachine):
         self.size = max(self.size, offset + len(data))
 
     def _read(self, offset: int, size: int) -> bytes:
+        try:
+            return self.loop.run_until_complete(read(self.file, offset, size, self.threads))
+        except FsError as error:
+            # After another client's append, only a commit tells where our appended data lies, so the read fails with it.
+            assert self.file._is_displaced  # noqa: SLF001
+            _expect(error, errno.ENOSPC, errno.EDQUOT)
+        self._settle()
+        self._flush()
         return self.loop.run_until_complete(read(self.file, offset, size, self.threads))
 
     def _settle(self) -> None:
@@ -434,3 +442,12 @@ class FileMachine(RuleBasedStateMachine):
 @pytest.mark.budget(full_s=40)
 def test_random_file_operations_match_the_model(budget: Budget) -> None:
     budget.run_machine(FileMachine, steps=60, examples=8)
+
+
+def test_a_displaced_append_is_readable_once_the_store_has_room() -> None:
+    machine = FileMachine()
+    machine.append_wherever_the_end_is([5000], fill=1, rounds=0)
+    machine.another_client_appends(5)
+    machine.trouble("full", times=1)
+    machine.read(0, 6000)
+    machine.teardown()
