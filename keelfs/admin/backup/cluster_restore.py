@@ -6,7 +6,7 @@
     4. Log what makes each state a new cluster's: skip the numbers that the old one may have used, and follow a store that has
        another address. The server applies these entries at its first start, so its changelog continues the archive's.
     5. Record the new cluster as the owner of the archive, and of each volume's objects.
-    6. Check that the stores have the data of all files, unless that takes long.
+    6. Check that the stores have the data of all files. If that takes too long, report it as a problem.
 
 A file marks the directory until the end, and no server starts on it. After an interruption, the same command starts over.
 """
@@ -67,7 +67,6 @@ from keelfs.raft.cluster.replicator import running_alone
 CHECK_S: Final = 60.0
 CHECKED_STATE_BYTES_MAX: Final = 256 << 20
 
-_UNCHECKED: Final = "warning: checking that all data exists would take too long; run `keelfs fsck URL` after the start"
 _INSTEAD: Final = (
     "Stop it for good first. To rehearse, use `keelfs backup verify`; to get files back, restore one volume into a running "
     "cluster. --force goes on anyway, and makes the other cluster read-only"
@@ -190,21 +189,20 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
 
 
 def _check_data(replay: ArchiveReplay, data: Sequence[_Data], progress: Progress, done: RestoredCluster) -> None:
-    """Check that the objects of the restored volumes exist, unless that takes long."""
-    if replay.store.stat().used_bytes > CHECKED_STATE_BYTES_MAX:
-        done.remarks.append(_UNCHECKED)
-        return
+    """Check that the objects of the restored volumes exist. An incomplete check is a problem too, because nothing else shows
+    whether the old cluster has deleted data from a full store."""
     reachable = frozenset(place.volume.id for place in data if not place.trouble)  # the others are reported anyway
     limited = partial(_progress_until, time.monotonic() + CHECK_S, progress)
     try:
+        if replay.store.stat().used_bytes > CHECKED_STATE_BYTES_MAX:
+            raise OutOfTime("it would take too long")
         findings = run_fsck(replay.store, None, limited, FsckOptions(only_objects_of=reachable))
     except (ClientError, OSError, CorruptState) as error:  # the check must not prevent the restore
         findings = Findings(trouble=[str(error)])
     for why in findings.trouble[:1]:
-        if _UNCHECKED in why:
-            done.remarks.append(_UNCHECKED)
-        else:
-            done.problems.append(f"files may lack their data, and the check has failed: {why}; run `keelfs fsck`")
+        done.problems.append(
+            f"files may lack their data, and the check is incomplete: {why}. Run `keelfs fsck URL` after the start"
+        )
     if findings.counts:
         paths = sorted({path for finding in findings.found for path in finding.paths})[:_NAMED_MAX]
         files = f"These files give EIO, so remove them, or take them from an earlier backup: {', '.join(paths)}"
@@ -225,7 +223,7 @@ def _progress_until(deadline_s: float, progress: Progress, title: str) -> Iterat
 
     def require_time() -> None:
         if time.monotonic() >= deadline_s:
-            raise OutOfTime(_UNCHECKED)
+            raise OutOfTime(f"it was stopped after {CHECK_S:.0f} s")
 
     require_time()
     with progress(title) as show:

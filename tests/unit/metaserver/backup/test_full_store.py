@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -15,7 +17,7 @@ from keelfs.core import keys, reads
 from keelfs.core.entry import SetAttrValid
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects.local_dir import LocalDir
-from keelfs.objects.object_store import ObjectStoreFull
+from keelfs.objects.object_store import ObjectInfo, ObjectStoreFull
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.kit.servers.stream_peer import Harness
@@ -163,8 +165,30 @@ async def test_a_restore_leaves_a_long_check_to_fsck(
         await flush(site)
     monkeypatch.setattr(f"keelfs.admin.backup.cluster_restore.{limit}", 0)
     listing = Fault(monkeypatch, "list", "/chunks/")
-    done = await bucket.restore(tmp_path / "data")
-    assert (listing.hits, done.problems, "`keelfs fsck URL`" in "".join(done.summary())) == (0, [], True)
+    [problem] = (await bucket.restore(tmp_path / "data")).problems
+    assert (listing.hits, "the check is incomplete" in problem) == (0, True)
+
+
+@pytest.mark.full
+async def test_a_restore_reports_a_check_that_expires_during_the_listing(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await bucket.write(await site.peer(), 1)
+        await flush(site)
+    clock, list_objects = Mock(wraps=time), LocalDir.list
+    clock.monotonic.return_value = 0
+
+    def list_slowly(store: LocalDir, prefix: str) -> Iterator[ObjectInfo]:
+        for second in range(5000 if prefix == "vol/chunks/" else 0):
+            clock.monotonic.return_value = second
+            yield ObjectInfo(f"{prefix}stray-{second}", 1, 0)
+        yield from list_objects(store, prefix)
+
+    monkeypatch.setattr("keelfs.admin.backup.cluster_restore.time", clock)
+    monkeypatch.setattr(LocalDir, "list", list_slowly)
+    [problem] = (await bucket.restore(tmp_path / "data")).problems
+    assert ("the check is incomplete" in problem, 0 < clock.monotonic() < 2000) == (True, True)
 
 
 @pytest.mark.full
