@@ -19,6 +19,7 @@ from keelfs.admin.dump.volume_load import Loaded
 from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin.volume.formatting import find_volume
 from keelfs.admin_client import AdminClient
+from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
 from keelfs.core import codec, keys, reads
@@ -83,7 +84,7 @@ def restore(
                         yield Frame(dump_frames.BATCH, message)
                     yield Frame(dump_frames.END, walk.end.SerializeToString())
 
-                store = _store_with_data(source, backup, state, volume, client)
+                store = _store_with_data(source, backup, until_ns, state, volume, client)
                 return RestoredVolume(volume_load.load(client, frames(), name, store, adopt=False), replay.wall_ns, is_filtered)
         except (CorruptState, FsError) as error:
             why = f"the volume was damaged when this backup was made ({error})"
@@ -100,15 +101,21 @@ def moved_store(source: OpenedArchive, txn: ReadTxn, volume: Volume) -> str:
     return source.url if owner is not None and owner.volume == settings.uuid else ""
 
 
-def _store_with_data(source: OpenedArchive, backup: Backup, txn: ReadTxn, volume: Volume, client: AdminClient) -> str:
+def _store_with_data(
+    source: OpenedArchive, backup: Backup, until_ns: int, txn: ReadTxn, volume: Volume, client: AdminClient
+) -> str:
     """The store that has a backup's data. The volume may have moved since, or got a mirror's store. But such a store has only
-    the data of its own cluster's history, and not that of changes which a promotion or a restore has lost."""
-    present = ""
+    the data of its own cluster's history, and not that of changes which a promotion or a restore has lost. Raises ClientError
+    if the data is spread over two stores, because a copy has only one."""
+    settings, present = VolumeSettings.parse(volume.settings_json), ""
     if (live := _live(client, backup)) is not None:
-        present = store_owner.store_urls(live)[-1]
+        present = (stores := store_owner.store_urls(live))[-1]
         if live.archive == source.archive.id and not backup.about.ends_timeline:
+            if len(stores) > 1 and (settings.previous_store or settings.store_url != present):
+                raise _still_moving(live.name, stores[0])
             return present
-    settings = VolumeSettings.parse(volume.settings_json)
+    elif settings.previous_store and isinstance(backup.entry, Latest) and not until_ns:
+        raise _still_moving(volume.name, settings.store_url)
     then = moved_store(source, txn, volume) or settings.store_url
     with suppress(ObjectStoreError), closing(open_store(then, create=False)) as store:
         prefix = settings.objects(volume.name).prefix
@@ -119,6 +126,14 @@ def _store_with_data(source: OpenedArchive, backup: Backup, txn: ReadTxn, volume
             return then
     latest = [one.about.store for one in backups_of(source.archive, settings.uuid) if isinstance(one.entry, Latest)]
     return present or next(filter(None, latest), then)
+
+
+def _still_moving(name: str, store: str) -> ClientError:
+    finish = command("volume", "set", f"keel://SERVER/{name}", "--store", store)
+    return ClientError(
+        f"volume {name} is moving to another store, so a copy would lack some of its data. Choose the last backup from before "
+        f"the move with --backup, or finish the move first (if its cluster is lost, after restoring that): {finish}"
+    )
 
 
 def _live(client: AdminClient, backup: Backup) -> admin_pb2.Volume | None:

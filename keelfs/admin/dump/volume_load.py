@@ -48,7 +48,7 @@ def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *,
         if begun is None:
             begun = _begin(client, frame, name, store, adopt, force)
             client = client.of_volume(name)
-            warnings = [*Header.FromString(frame.message).warnings]
+            warnings = _warnings(Header.FromString(frame.message))
         elif frame.kind == dump_frames.BATCH:
             message = frame.message if adopt else _without_junctions(frame.message, detached)
             if batch >= begun.batches:
@@ -59,6 +59,17 @@ def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *,
             finish = functools.partial(client.finish_load, begun.volume_id, batch, end.nodes)
             return Loaded(patiently(finish, PATIENCE_S), end.nodes, begun.batches, detached, warnings)
     raise ClientError("the dump has no end")  # the source of the frames reports this first
+
+
+def _warnings(header: Header) -> list[str]:
+    """What the new volume may lack."""
+    warnings = [*header.warnings]
+    if previous := VolumeSettings.parse(header.settings_json).previous_store:
+        warnings.append(
+            f"the data of volume {header.volume} was being moved from {previous} at that time. The new volume reads only one "
+            "store, so it lacks data unless that move has finished; check it with `keelfs fsck URL`"
+        )
+    return warnings
 
 
 def _without_junctions(message: bytes, targets: list[str]) -> bytes:

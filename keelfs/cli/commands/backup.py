@@ -309,6 +309,8 @@ def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: i
     say(f"volume {name} is a copy of {found.about.volume} as of {when} UTC: {what}, no snapshots")
     if done.is_filtered:
         say("an earlier backup has no trash, and no directories that were marked with `chattr +d`")
+    for line in done.loaded.warnings:
+        say(f"warning: {line}")
     tell_detached(done.loaded.detached)
     warn_of_old_access()
     say(f"mount it with: {command('mount', url)} MOUNTPOINT")

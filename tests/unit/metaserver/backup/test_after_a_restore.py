@@ -210,3 +210,23 @@ async def test_another_cluster_finds_the_data_of_an_earlier_backup_after_a_move(
     shutil.rmtree(bucket.path / "vol")  # as the move has allowed
     async with serving(tmp_path / "other", volume=False) as site:
         assert await store_of_copy(site, bucket, name) == "new"
+
+
+@pytest.mark.full
+async def test_a_copy_is_refused_while_its_data_is_in_two_stores(bucket: Bucket, tmp_path: Path) -> None:
+    new = Bucket(tmp_path / "new").store.url
+    async with bucket.served(tmp_path / "data") as site, serving(tmp_path / "other", volume=False) as other:
+        before = await back_up(site)
+        with mock.patch.object(moving, "_finish", side_effect=ClientError("interrupted")), pytest.raises(ClientError):
+            await ask(site, lambda client: moving.move(client, "vol", new, print))
+        during = await back_up(site)
+        for target, backup in ((site, "latest"), (site, during), (other, "latest")):
+            with pytest.raises(ClientError, match="is moving to another store"):
+                await store_of_copy(target, bucket, backup)
+        assert await store_of_copy(site, bucket, before) == bucket.path.name
+        await ask(site, lambda client: moving.move(client, "vol", new, print, settle_s=0))
+        opened = source.OpenedArchive(bucket.archive, bucket.store.url)
+        chosen = source.chosen(opened, "vol", during)
+        done = await ask(site, lambda client: volume_restore.restore(opened, chosen, 0, client, "second", silent))
+        assert store_owner.store_urls(done.loaded.volume) == [new]
+        assert "unless that move has finished" in done.loaded.warnings[0]
