@@ -3,6 +3,7 @@
     _backups/clusters/ID                                    exists as long as the archive
     _backups/ID/timelines/GROUP/TIMELINE                    a timeline has begun. These are never deleted
     _backups/ID/writers/GROUP/TIMELINE                      names the leadership that has last begun or continued it
+    _backups/ID/damaged/GROUP                               lists the objects that audits have found damaged
     _backups/ID/ended/TIMELINE                              the cluster of this timeline no longer writes here, and why
     _backups/ID/bases/GROUP/TIMELINE/INDEX_NONCE            describes a base: a state image. Written after its parts
     _backups/ID/parts/GROUP/TIMELINE/INDEX_NONCE/NUMBER     the chunks of that image
@@ -22,6 +23,7 @@ store's keys can therefore delete objects, but can neither read, forge nor excha
 from __future__ import annotations
 
 import hmac
+import json
 import re
 import secrets
 import time
@@ -41,7 +43,15 @@ from keelfs.base.errors import ClientError
 from keelfs.objects import cipher
 from keelfs.objects.compression import Compression, compress, decompress
 from keelfs.objects.key_source import key_id
-from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, ObjectStoreFull, Seekable
+from keelfs.objects.object_store import (
+    ObjectArchived,
+    ObjectInfo,
+    ObjectMissing,
+    ObjectStore,
+    ObjectStoreError,
+    ObjectStoreFull,
+    Seekable,
+)
 from keelfs.protos import admin_pb2, changelog_pb2
 
 _M = TypeVar("_M", bound=Message)
@@ -379,6 +389,17 @@ class Archive:
     def require_intact(self, key: str) -> None:
         """Read an object of any kind. Raises ArchiveDamaged unless it is what the cluster wrote."""
         self._get(key, Empty)
+
+    def save_damaged(self, group: int) -> None:
+        """Record the `damaged` objects for the group's later leaders, because listings do not show such damage."""
+        self._put(f"{self._root}damaged/{group}", changelog_pb2.ArchiveNote(text=json.dumps(sorted(self.damaged))))
+
+    def load_damaged(self, group: int) -> None:
+        """Add the recorded objects to `damaged`, except those that have been deleted or replaced since."""
+        with suppress(ArchiveDamaged, ObjectArchived):
+            for fields in json.loads(self._get(f"{self._root}damaged/{group}", changelog_pb2.ArchiveNote).text):
+                if (info := ObjectInfo(*fields)) in self.store.list(info.key):
+                    self.damaged.add(info)
 
     def _matching(
         self, folder: str, start: str, pattern: re.Pattern[str], after: str = ""

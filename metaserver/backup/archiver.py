@@ -390,6 +390,7 @@ class Archiver:
         except ArchiveDamaged:
             self._leave()
             raise
+        await in_thread(archive.load_damaged, self._resources.config.group)
         end = await in_thread(_find_end, archive, self._resources.config.group)
         is_intact = end is not None and end.is_last and await in_thread(_is_in_place, archive, end)
         if end is not None and await self._has_other_writer(archive, end.base):

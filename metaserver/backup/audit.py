@@ -43,6 +43,12 @@ class ArchiveCheck:
         self.unusable: frozenset[Earlier] = frozenset()
         self._intact: set[ObjectInfo] = set()  # an object that somebody overwrites gets another time, and is read again
         self._due_bases: list[Base] = []
+        self._assessed: set[ObjectInfo] = set()  # the damaged objects that `unusable` takes into account
+
+    @property
+    def has_new_damage(self) -> bool:
+        """Whether there are damaged objects whose effect on the earlier backups is not known yet."""
+        return self.archive.damaged != self._assessed
 
     def check_latest(self, base: Base, end: int) -> str:
         """Say what keeps a restore from reaching the index `end`, from this base or a newer one; "" if nothing does."""
@@ -75,14 +81,17 @@ class ArchiveCheck:
             raise damage
 
     def check_earlier(self, backups: list[Earlier]) -> None:
-        """Check the backups without a base, those of the newest base, and those of the bases whose turn it is."""
+        """Check the backups without a base, those of the newest base, and those of the bases whose turn it is. After new
+        damage, check all."""
+        damaged = set(self.archive.damaged)
         groups = inventory.by_base(self.archive.bases(), backups)
         bases = sorted(filter(None, groups), key=lambda base: -base.created_ns)
         due = [base for base in self._due_bases if base in groups] or bases[1:]
-        chosen = {backup for base in (None, *bases[:1], *due[:_OLDER_BASES_MAX]) for backup in groups.get(base, ())}
+        older = bases[1:] if self.has_new_damage else due[:_OLDER_BASES_MAX]
+        chosen = {backup for base in (None, *bases[:1], *older) for backup in groups.get(base, ())}
         unchecked = self.unusable.intersection(backups) - chosen
         self.unusable = unchecked.union(inventory.unusable(self.archive, chosen))
-        self._due_bases = due[_OLDER_BASES_MAX:]
+        self._due_bases, self._assessed = due[_OLDER_BASES_MAX:], damaged
 
 
 class Audits:
@@ -94,15 +103,18 @@ class Audits:
         self._check: ArchiveCheck | None = None
 
     def _current(self) -> ArchiveCheck | None:
-        """The findings, unless the archiver has left their archive."""
-        check, timeline = self._check, self._archiver.timeline
-        return check if check is not None and timeline is not None and check.archive is timeline.archive else None
+        """The findings in the archive that the archiver writes, if there is one."""
+        if (timeline := self._archiver.timeline) is None:
+            return None
+        if self._check is None or self._check.archive is not timeline.archive:
+            self._check = ArchiveCheck(timeline.archive)
+        return self._check
 
     @property
     def has_state(self) -> bool:
         """Whether the store has a complete latest state, as far as is known."""
         check = self._current()
-        return self._archiver.timeline is not None and not (check and check.damage)
+        return check is not None and not check.damage
 
     @property
     def error(self) -> str:
@@ -113,6 +125,8 @@ class Audits:
             return f"{check.damage}; {check.failure or 'the leader is writing a new base'}"
         if unusable := [backup for backup in check.unusable if self._volumes.is_listed(backup)]:
             return inventory.unusable_text(unusable)
+        if check.has_new_damage and not check.failure:
+            return "some objects of the backups are damaged; the leader is checking which backups need them"
         return check.failure and f"the backups cannot be checked: {check.failure}"
 
     async def run(self) -> None:
@@ -124,9 +138,9 @@ class Audits:
 
     async def audit(self) -> None:
         """Check the archive once. This writes one base at most, even if the store loses all that it gets."""
-        if (timeline := self._archiver.timeline) is None or not self._archiver.is_on:
+        timeline, check = self._archiver.timeline, self._current()
+        if timeline is None or check is None or not self._archiver.is_on:
             return
-        check = self._check = self._current() or ArchiveCheck(timeline.archive)
         # No timeout: a store that hangs would cost one more thread with each audit.
         overdue = asyncio.get_running_loop().call_later(INTERVAL_S, setattr, check, "failure", "the store is too slow")
         try:
@@ -134,6 +148,8 @@ class Audits:
             if await self._archiver.may_repair(timeline):
                 was_emptied = await self._archiver.replace_records(timeline)
                 await self._volumes.replace_entries(None if was_emptied else _VOLUMES_MAX)
+                if damage or check.has_new_damage:  # first, because after a repair no audit reads these objects again
+                    await in_thread(timeline.archive.save_damaged, timeline.base.group)
                 if damage:
                     _log.error("the store has lost a part of the backups; writing a new base", why=damage)
                     await self._archiver.replace_base(INTERVAL_S)

@@ -169,8 +169,30 @@ async def test_a_repair_keeps_the_base_that_stands_in_for_the_damaged_one(
         damage(bucket.file(f"parts/{bucket.archive.bases()[-1].path}/0"))
         await leader.audits.audit()
         await asyncio.to_thread(prune, await leader.archiver.flush(), [])
+    async with bucket.served(tmp_path / "data") as site:
+        leader = site.server.leader_state
+        await asyncio.to_thread(prune, await leader.archiver.flush(), [])
         await leader.audits.audit()
         assert (leader.audits.error, await bucket.files_of_backups()) == ("", [{1}])
+
+
+@pytest.mark.full
+async def test_a_new_leader_knows_of_damage_that_no_listing_shows(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        name = await fill(bucket, site, 1)
+        await site.peer()  # or the new base would have the state of that backup
+        flip(part := bucket.file("parts/1/*/*/0"))
+        await site.server.leader_state.audits.audit()
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+        assert (await status(site)).error, "before its first audit"
+        await back_up(site)
+        await site.server.leader_state.audits.audit()
+        assert name in (await status(site)).error
+    flip(part)
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+        assert not (await status(site)).error
 
 
 def test_a_repair_counts_after_the_clock_has_gone_back() -> None:
