@@ -1,4 +1,4 @@
-"""Removes the objects of a destroyed volume. Its metadata must be gone already: this does not check whether it needs an object.
+"""Removes the objects of a destroyed volume. It must be out of use already: this does not check whether it needs an object.
 
 Objects shared with other volumes stay, and so do those that never belonged to this volume (sharing.py).
 """

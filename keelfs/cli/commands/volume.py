@@ -413,14 +413,32 @@ def destroy_volume(
             inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
             confirm(f"Destroy volume {name} with {inodes} inodes and {size_text(size)}?")
         foreign = _foreign(client, volume)
-        reply = client.destroy_volume(name, force=force)
+        if foreign or volume.loading:  # a repeated command would not know that the load was unfinished
+            reply = client.destroy_volume(name, force=force)
+            removed = _remove_objects(volume, foreign)
+        else:  # the record goes last, so that an interrupted command can be repeated
+            client.destroy_volume(name, force=force, begin_only=True)
+            try:
+                removed = _remove_objects(volume, None)
+            except ClientError:  # a store that never allows deletions must not keep the volume forever
+                client.destroy_volume(name, force=False)
+                raise
+            reply = client.destroy_volume(name, force=False)
+    if as_json:
+        emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
+    else:
+        say(f"volume {name} is destroyed: {counted(reply.inodes, 'inode', 'inodes')}, {counted(removed, 'object', 'objects')}")
+
+
+def _remove_objects(volume: admin_pb2.Volume, foreign: ClientError | None) -> int:
+    """Delete the objects of a destroyed volume, say which ones stay, and return the number deleted. Raises ClientError."""
     from keelfs.objects import sharing
     from keelfs.objects.object_store import ObjectStoreError, store_errors
     from keelfs.objects.purge import purge_volume
     from keelfs.objects.stores import open_store
 
     settings = VolumeSettings.parse(volume.settings_json)
-    objects, removed = settings.objects(name), 0
+    objects, removed = settings.objects(volume.name), 0
     if volume.loading:  # it has adopted nothing yet, and the dump may be loaded again
         objects = replace(objects, origins={number: one._replace(owned=False) for number, one in objects.origins.items()})
     if isinstance(foreign, ObjectStoreError):
@@ -440,7 +458,4 @@ def destroy_volume(
                 f"the original's objects below {prefix}/ stay; `keelfs gc URL --delete` on the original frees those that only "
                 "this copy kept. If the original is destroyed too, see docs/operations/dumps.md"
             )
-    if as_json:
-        emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
-    else:
-        say(f"volume {name} is destroyed: {counted(reply.inodes, 'inode', 'inodes')}, {counted(removed, 'object', 'objects')}")
+    return removed

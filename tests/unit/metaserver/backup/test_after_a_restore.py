@@ -6,6 +6,7 @@ import asyncio
 import json
 import shutil
 import time
+from functools import partial
 from pathlib import Path
 from unittest import mock
 from unittest.mock import Mock
@@ -19,7 +20,7 @@ from keelfs.admin.stores import backup_setup, moving, store_owner
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
-from keelfs.cli.commands.volume import format_volume
+from keelfs.cli.commands.volume import destroy_volume, format_volume
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects import ownership
 from keelfs.objects.object_store import ObjectStoreError
@@ -230,3 +231,20 @@ async def test_a_copy_is_refused_while_its_data_is_in_two_stores(bucket: Bucket,
         done = await ask(site, lambda client: volume_restore.restore(opened, chosen, 0, client, "second", silent))
         assert store_owner.store_urls(done.loaded.volume) == [new]
         assert "unless that move has finished" in done.loaded.warnings[0]
+
+
+@pytest.mark.parametrize("is_interrupted", [True, False])
+async def test_a_destroy_can_be_repeated_or_says_what_it_has_left(bucket: Bucket, tmp_path: Path, is_interrupted: bool) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(await site.peer(), 1)
+        destroy = partial(destroy_volume, f"keel://{site.listen}/vol", yes=True, force=True, admin_at=site.admin)
+        error = RuntimeError("killed") if is_interrupted else ObjectStoreError("denied", transient=False)
+        with (
+            mock.patch("keelfs.objects.purge._deletable", side_effect=error),
+            pytest.raises(Exception, match=r"killed|below vol/"),
+        ):
+            await asyncio.to_thread(destroy)
+        if is_interrupted:
+            await asyncio.to_thread(destroy)
+            assert not list(bucket.store.list("vol/"))
+        assert not await ask(site, lambda client: list(client.volumes()))
