@@ -415,7 +415,7 @@ class Server:
         raise await asyncio.shield(self._replicator.failed)
 
     async def _take_vitals(self) -> None:
-        await self.resources.vitals.run(self.config.data_dir, self._replicator, self._replicator)
+        await self.resources.vitals.run(self.config.data_dir, self._replicator)
 
     async def _watch_certificates(self) -> None:
         """Review the certificates of admin connections regularly. The peer port and client streams have their own checks."""

@@ -1,6 +1,7 @@
 """Measures a node's disk, network and progress. These are only facts: keelfs/admin/node/health.py judges them.
 
-An idle node writes nothing, so it syncs a small file of its own to learn whether its disk works.
+An idle node writes nothing, so it syncs a small file of its own to learn whether its disk works. The syncs of the log,
+which raft/fitness.py times, cannot show that, nor that an idle disk has recovered.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.tasks import in_daemon_thread
+from keelfs.metaserver.replica.replication import NodeReplicator
 from keelfs.protos import admin_pb2
-from keelfs.raft.api import ClusterControl, LinkCounts, Replicator
+from keelfs.raft.api import LinkCounts
 
 INTERVAL_S: Final = 2.0
 #: The samples that are kept. Together they must last longer than it takes to ask all nodes, of which some may be silent.
@@ -60,12 +62,12 @@ class Vitals:
         self._syncing_since_s: float | None = None
         self._disk_error = ""
 
-    async def run(self, data_dir: Path, replicator: Replicator, cluster: ClusterControl) -> None:
+    async def run(self, data_dir: Path, replicator: NodeReplicator) -> None:
         """Take samples until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S)
             self._commit_indexes.append(replicator.status().index_committed)
-            self._links.append(cluster.links())
+            self._links.append(replicator.links())
             self._syncing_since_s = time.monotonic()
             try:
                 self._syncs_s.append(await in_daemon_thread(partial(_time_sync, data_dir / "state" / "probe")))

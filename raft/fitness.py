@@ -35,7 +35,7 @@ class Wait(enum.Enum):
         self.tolerated_s = tolerated_s
 
 
-class Vitals:
+class RecentWaits:
     """A node's recent waits. Only new measurements replace old ones: a disk that is idle has not proved to be fast again."""
 
     def __init__(self) -> None:

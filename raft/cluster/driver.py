@@ -127,9 +127,9 @@ class NodeDriver:
         """Tick the node now, and from then on whenever it asks for it."""
         self._next_tick.cancel()
         if not self._closed:
-            vitals, now_s = self.node.examination.vitals, waiting_clock()
-            vitals.record(Wait.LOOP, now_s - self._tick_due_s)
-            vitals.record(Wait.APPLY, now_s - self._awaited_since_s)
+            waits, now_s = self.node.examination.waits, waiting_clock()
+            waits.record(Wait.LOOP, now_s - self._tick_due_s)
+            waits.record(Wait.APPLY, now_s - self._awaited_since_s)
             self.input(self._tick)
 
     def _tick(self) -> None:
@@ -245,7 +245,7 @@ class NodeDriver:
             raise error
 
     def _sync_ended(self, failure: Exception | None) -> None:
-        self.node.examination.vitals.record(Wait.SYNC, self._syncer.last_s)
+        self.node.examination.waits.record(Wait.SYNC, self._syncer.last_s)
         self._synced(failure)
 
     def _synced(self, failure: Exception | None) -> None:

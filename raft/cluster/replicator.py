@@ -344,7 +344,7 @@ class ClusterReplicator:
         return self._transport.links()
 
     def record_wait(self, wait: Wait, seconds: float) -> None:
-        self._node.examination.vitals.record(wait, seconds)
+        self._node.examination.waits.record(wait, seconds)
 
     async def propose_marker(self, payload: bytes) -> int:
         index: int = await self._ask(lambda call: self._node.propose(payload, call, MARKER))

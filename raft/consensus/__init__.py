@@ -5,7 +5,7 @@ The node is one object. Its class is split into five files, each a subclass of t
     Upstream      upstream.py      names for SyncObj's fields; disables its decisions
     Elections     elections.py     who leads: terms, votes, timeouts
     Replication   replication.py   the log from leader to followers; the commit index
-    Handover      handover.py      a leader that cannot do its job hands over
+    Resignation   handover.py      a leader that cannot do its job hands over
     RaftNode      node.py          requests and messages: proposals, members, reads, state images
 
 They are not components, because nearly every rule of Raft uses the same few fields: role, term, log and commit index.
@@ -13,7 +13,7 @@ Separate objects would each hold a reference to all the others. A class calls th
 
     Elections   -> Replication   _become_leader, _leadership_lost
     Replication -> RaftNode      _offer_image, _compare; RaftNode also extends _leadership_lost and _membership_moved
-    Handover    -> RaftNode      transfer; Handover extends _become_leader and _stands_back
+    Resignation -> RaftNode      transfer; Resignation extends _become_leader and _stands_back
 
 Only RaftNode is instantiated. Rules that need none of those fields are plain objects that the node owns: progress.py,
 batching.py, reads.py, catch_up.py, agreement.py and state_reports.py. Put a new rule there if you can.

@@ -24,7 +24,7 @@ from keelfs.raft.consensus.elections import NEVER
 from keelfs.raft.consensus.messages import Probe, ProbeReply
 from keelfs.raft.consensus.replication import Replication
 from keelfs.raft.consensus.upstream import LEADER
-from keelfs.raft.fitness import MARGIN, SLOWEST, TOLERATED, Vitals, Wait, fitter
+from keelfs.raft.fitness import MARGIN, SLOWEST, TOLERATED, RecentWaits, Wait, fitter
 
 log = get_logger(__name__)
 
@@ -46,7 +46,7 @@ class _Report(NamedTuple):
 class Examination:
     """What a node knows about its own fitness and that of the other voters."""
 
-    vitals: Vitals = field(default_factory=Vitals)
+    waits: RecentWaits = field(default_factory=RecentWaits)
     reports: dict[str, _Report] = field(default_factory=dict)  # by voter
     probe: int = 0  # the newest one's id
     probe_due_at: float = -NEVER
@@ -58,7 +58,7 @@ class Examination:
     penalty_until: float = -NEVER
 
 
-class Handover(Replication):
+class Resignation(Replication):
     examination: Examination
 
     def examine(self, waiting_clock: Callable[[], float]) -> None:
@@ -68,7 +68,7 @@ class Handover(Replication):
         if now < exam.probe_due_at or self.stopped is not None or not self.is_voter or self._alone:
             return
         self._end_probe()
-        exam.vitals.sample()
+        exam.waits.sample()
         if self.role == LEADER and self._transfer_to is None:
             self._resign_if_unfit(now)
         began_s = waiting_clock()
@@ -81,11 +81,11 @@ class Handover(Replication):
     def is_unfit(self, name: str) -> bool:
         """Whether this voter is silent, or so much more strained than this node that it might hand the leadership back."""
         strain = self._strains().get(name)
-        return strain is None or strain > max(TOLERATED, self.examination.vitals.suspected() * MARGIN // 2)
+        return strain is None or strain > max(TOLERATED, self.examination.waits.suspected() * MARGIN // 2)
 
     def _strain(self) -> int:
         exam = self.examination
-        return max(exam.vitals.suspected(), exam.penalty if self._clock() < exam.penalty_until else 0)
+        return max(exam.waits.suspected(), exam.penalty if self._clock() < exam.penalty_until else 0)
 
     def _strains(self) -> dict[str, int]:
         """What the other connected voters have reported recently."""
@@ -99,7 +99,7 @@ class Handover(Replication):
     def _on_probe(self, sender: str, message: Probe) -> None:
         if sender in self.members.voters:
             exam, last = self.examination, self.examination.reports.get(sender)
-            counts = last.counts if last is not None and last.probe.id < message.id else exam.vitals.counts.copy()
+            counts = last.counts if last is not None and last.probe.id < message.id else exam.waits.counts.copy()
             exam.reports[sender] = _Report(message, self._clock(), counts)
         self.send(sender, ProbeReply(self.term, message.id))
 
@@ -112,15 +112,15 @@ class Handover(Replication):
     def _end_probe(self) -> None:
         exam = self.examination
         if exam.probe_wait_s is not None:
-            exam.vitals.record(Wait.MAJORITY, exam.probe_wait_s())
+            exam.waits.record(Wait.MAJORITY, exam.probe_wait_s())
             exam.probe_wait_s = None
 
     def _resign_if_unfit(self, now: float) -> None:
         exam = self.examination
-        strain, cause = exam.vitals.proven()
+        strain, cause = exam.waits.proven()
         recent = max(self.commit_index - self.flow.promote_lag, self.noop_index)
         candidates = fitter(strain, self._strains(), self.members.quorum)
-        tested = [name for name in candidates if exam.vitals.is_proven_since(exam.reports[name].counts)]
+        tested = [name for name in candidates if exam.waits.is_proven_since(exam.reports[name].counts)]
         heir = self._best_voter(name for name in tested if self.peers[name].match >= recent)
         if not heir:
             return
@@ -147,7 +147,7 @@ class Handover(Replication):
         return max(able, key=rank, default="")
 
     def _become_leader(self) -> None:
-        self.examination.vitals.clear()  # an operator may have chosen it after a repair that no sync has shown yet
+        self.examination.waits.clear()  # an operator may have chosen it after a repair that no sync has shown yet
         super()._become_leader()
 
     def _stands_back(self) -> bool:

@@ -25,7 +25,7 @@ from keelfs.raft import membership as members
 from keelfs.raft.consensus.agreement import Agreement
 from keelfs.raft.consensus.catch_up import CatchUp
 from keelfs.raft.consensus.elections import NEVER, NodeEvents
-from keelfs.raft.consensus.handover import Examination, Handover
+from keelfs.raft.consensus.handover import Examination, Resignation
 from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,
@@ -87,7 +87,7 @@ class ImagePort(Protocol):
         """Verify the received image and replace the state with it, in the background. Ends with `RaftNode.installed`."""
 
 
-class RaftNode(Handover):
+class RaftNode(Resignation):
     def __init__(
         self,
         name: str,

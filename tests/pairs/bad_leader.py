@@ -8,16 +8,16 @@ from typing import Any, Final
 
 from keelfs.client.session import dialer
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
-from keelfs.raft.fitness import Vitals, Wait
+from keelfs.raft.fitness import RecentWaits, Wait
 
 UNREACHABLE: Final = "TEST_UNREACHABLE"  # the address at which a mount is refused
 SLOW_WHILE: Final = "TEST_SLOW_WHILE"  # a node finds its syncs slow while this file exists
 
 
 def patch() -> None:
-    sample = Vitals.sample
+    sample = RecentWaits.sample
 
-    def sample_slow_syncs(self: Vitals) -> None:
+    def sample_slow_syncs(self: RecentWaits) -> None:
         if Path(os.environ[SLOW_WHILE]).exists():
             self.record(Wait.SYNC, 1000)
         sample(self)
@@ -27,5 +27,5 @@ def patch() -> None:
             raise StreamEnded(StreamEnd.LOST, "refused")
         return await open_stream(address, *rest)
 
-    Vitals.sample = sample_slow_syncs  # type: ignore[method-assign]
+    RecentWaits.sample = sample_slow_syncs  # type: ignore[method-assign]
     vars(dialer)["open_stream"] = open_elsewhere
