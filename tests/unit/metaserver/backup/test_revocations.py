@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from keelfs.admin.backup.later_revocations import includes
-from keelfs.admin.node import revoking
+from keelfs.admin.node import groups, revoking
 from keelfs.cli.commands import grant as commands
+from keelfs.cli.commands.cluster import members
 from keelfs.core import entry as ops
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table, revoked_tokens
@@ -61,6 +64,22 @@ async def test_a_revocation_names_the_copies_that_lack_it(
         assert "not backed up yet" in said
         assert f"the mirror at {mirror.admin} has not confirmed" in said
     assert "withdrawn after that time may be back" in (await bucket.restore(tmp_path / "new")).summary()[-1]
+
+
+@pytest.mark.parametrize("has_grant", [True, False])
+def test_the_removal_of_a_node_warns_if_the_backups_still_have_its_grant(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], has_grant: bool
+) -> None:
+    client, node = Mock(), Mock()
+    node.name = "n3"
+    client.members.return_value.members = [node]
+    client.grants = lambda name: Mock(grants_json=has_grant and name == grants.NODE + "n3" and not client.remove_member.called)
+    client.missing_copies = lambda: Mock(backups=client.remove_member.called, mirrors=[])
+    monkeypatch.setattr(members, "asked", lambda *_: nullcontext(client))
+    monkeypatch.setattr(groups, "with_member", lambda *_: {})
+    monkeypatch.setattr(revoking, "COPIED_S", 0)
+    members.remove("n3")
+    assert ("the node's grant is in effect, but not backed up yet" in capsys.readouterr().err) == has_grant
 
 
 @pytest.mark.parametrize("known_from", ["the log", "the log after damage", "a base"])

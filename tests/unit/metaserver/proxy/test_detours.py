@@ -165,6 +165,29 @@ async def test_a_tunnel_has_the_clients_identity_and_ends_with_its_followers_mem
     await until(lambda: session.stream is None and not port._accepted, "the tunnel to end")  # noqa: SLF001
 
 
+@pytest.mark.parametrize("reads_again", [True, False])
+async def test_a_tunnel_stops_reading_while_its_receiver_does(monkeypatch, reads_again: bool) -> None:
+    loop, data = asyncio.get_running_loop(), bytes(range(256)) * (16 << 10)
+    if not reads_again:
+        monkeypatch.setattr(tunnel, "_BLOCKED_S", 0.01)
+    (sender, entrance), (receiver, outlet) = socket.socketpair(), socket.socketpair()
+    sending, inward, outward = [
+        (await loop.create_connection(asyncio.Protocol, sock=end))[0] for end in (sender, entrance, outlet)
+    ]
+    inward.set_protocol(tunnel._Side(inward, outward))  # noqa: SLF001
+    outward.set_protocol(tunnel._Side(outward, inward))  # noqa: SLF001
+    with receiver, contextlib.closing(sending):
+        sending.write(data)
+        if reads_again:
+            await until(lambda: not inward.is_reading(), "the pause")
+            assert outward.get_write_buffer_size() < len(data) / 4
+            receiver.settimeout(DEADLINE_S)
+            with receiver.makefile("rb") as stream:
+                assert await asyncio.to_thread(stream.read, len(data)) == data
+            sending.close()
+        await until(lambda: inward.is_closing() and outward.is_closing(), "the tunnel to end")
+
+
 async def test_a_tunnel_aborts_a_side_that_is_stuck_in_closing(monkeypatch) -> None:
     monkeypatch.setattr(tunnel, "LINGER_S", 0)
     stuck = Mock(is_closing=lambda: True)
