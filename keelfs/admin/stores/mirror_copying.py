@@ -12,6 +12,7 @@ Rules
    store that has nothing of the volume, such as an empty mountpoint, is not the source's, and counts as failed.
  - Archived objects are never restored. Their volumes are incomplete too, until a full scan after their recall copies them.
  - Each full scan checks the bucket's policies. While one of them would destroy objects, all volumes count as incomplete.
+ - While it follows, it reads one object of each own store regularly, so that an idle mirror notices a fault too.
  - Garbage is removed as in `keelfs gc` (keelfs/objects/garbage.py), and only if it was garbage DELAY_S ago: readers may
    have seen it until then. After an error, it stays.
  - When the store is full, its garbage goes sooner, and so does what the source has queued for deletion: the source keeps that
@@ -27,6 +28,7 @@ On a promoted mirror whose store was incomplete, the same code copies the rest f
 from __future__ import annotations
 
 import heapq
+import math
 import operator
 import os
 import tempfile
@@ -69,6 +71,7 @@ DELAY_S: Final = 600.0
 YOUNG_S: Final = 3600.0
 #: The same two while the store is full.
 FULL_DELAY_S: Final = 30.0
+PROBE_S: Final = 15.0
 _POLL_S: Final = 1.0
 _REPORT_S: Final = 1.0
 _RETRY: Final = RetryPolicy(0.5, 30.0)
@@ -152,6 +155,32 @@ class Replacement(ClientError):
     """The mirror now has another store, or is no longer a mirror."""
 
 
+class _OwnStoreProbe:
+    """Reads from the mirror's own stores in a thread, because they may hang."""
+
+    def __init__(self, open_store: Callable[[str], ObjectStore]) -> None:
+        self._open = open_store
+        self._thread = threading.Thread()
+        self.trouble = ""
+
+    def start(self, stores: Mapping[str, Mapping[str, str]], group: int) -> None:
+        """Start a probe, unless the last one still waits. `stores`: the prefixes that the group has noted in each."""
+        if self._thread.is_alive():
+            self.trouble = "the mirror's store does not answer"
+        else:
+            self._thread = threading.Thread(target=self._read, args=(stores, group), name="probe", daemon=True)
+            self._thread.start()
+
+    def _read(self, stores: Mapping[str, Mapping[str, str]], group: int) -> None:
+        try:
+            emptied = [url for url, noted in stores.items() if not mirror_store.has_list(self._open(url), group) and noted]
+        except ObjectStoreError as error:
+            self.trouble = str(error)
+        else:
+            advice = "mount its disk again, or refill it with `keelfs mirror copy`"
+            self.trouble = f"the mirror's objects have disappeared from {emptied[0]}; {advice}" if emptied else ""
+
+
 class MirrorCopier:
     """Fills a mirror's store: `once` with what there is, `follow` forever. `patient`: wait when a store fails, and report it.
     `deep`: also read existing objects, and replace damaged ones. `before`: only these volumes, from their earlier stores."""
@@ -194,6 +223,8 @@ class MirrorCopier:
         self._hazard = ""  # a policy of the mirror's bucket that destroys objects
         self._checks: deque[_Check] = deque()  # from the thread of `look_again`
         self._opening = threading.Lock()
+        self._probe = _OwnStoreProbe(self._open)
+        self._probed_s = math.inf  # until it follows
 
     @property
     def done(self) -> Copied:
@@ -418,9 +449,13 @@ class MirrorCopier:
                 raise Replacement(f"the store of volume {volume.name} was changed")
 
     def _report(self, index: int = 0, now_ns: int = 0) -> None:
-        """Report the progress to the mirror, if it has changed."""
+        """Report the progress to the mirror, if it has changed. Start a probe if one is due."""
         if not self._store or self._is_quiet:
             return
+        if self._clock() - self._probed_s >= PROBE_S:
+            self._probed_s = self._clock()
+            self._probe.start(self._own_stores(self._copied()), self._group)
+        trouble = self._trouble or self._probe.trouble or self._hazard
         only_here = {volume: place for volume, place in self._places.items() if place and place.source == place.target}
         incomplete = {one.slice.volume for one in self._lost.values()} | self._archived.keys() | only_here.keys()
         told = changelog_pb2.CopyReport(
@@ -429,7 +464,7 @@ class MirrorCopier:
             data_ns=now_ns,
             pending_bytes=self._pending_bytes,
             lost_blocks=len(self._lost),
-            trouble=self._trouble or self._hazard or why_skipped(self._archived.total()) or _why_single(only_here.values()),
+            trouble=trouble or why_skipped(self._archived.total()) or _why_single(only_here.values()),
             incomplete=[positions.EVERY_VOLUME] if self._hazard else sorted(incomplete),
         )
         self._told_s = self._clock()
@@ -460,6 +495,7 @@ class MirrorCopier:
 
     def _follow(self, connect: Callable[[], AbstractContextManager[AdminClient]], parent: int) -> None:
         self.once()
+        self._probed_s = self._clock()
         looked_s, again = self._clock(), threading.Thread()
         while os.getppid() == parent:
             if self._clock() - looked_s >= LOOK_S and not again.is_alive():

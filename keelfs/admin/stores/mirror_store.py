@@ -128,6 +128,11 @@ def note_prefixes(store: ObjectStore, group: int, held: Mapping[str, str]) -> No
         store.put(key, (json.dumps(after).encode(),))
 
 
+def has_list(store: ObjectStore, group: int) -> bool:
+    """Whether the store has a Raft group's list of prefixes. Raises ObjectStoreError."""
+    return _read(store, f"{_LISTS}{group}") is not None
+
+
 def _owner(store: ObjectStore) -> str | None:
     """The mirror that owns the store; None if no mirror does."""
     found = _read(store, NOTE)

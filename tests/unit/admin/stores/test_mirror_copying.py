@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import socket
+import threading
 import tracemalloc
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -23,9 +25,10 @@ from keelfs.objects.block import BlockId
 from keelfs.objects.garbage import Needed, ObjectKind, SliceSet
 from keelfs.objects.layout import block_size, object_key
 from keelfs.objects.local_dir import LocalDir
-from keelfs.objects.object_store import ObjectArchived, ObjectInfo, ObjectStoreError
+from keelfs.objects.object_store import ObjectArchived, ObjectInfo, ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
+from tests.kit.waiting import DEADLINE_S, wait_for
 
 BLOCK = 64 << 10
 
@@ -615,3 +618,28 @@ def test_archived_blocks_delay_nothing_and_are_copied_after_their_recall(mirror:
     worker.look_again(lambda: nullcontext(mirror))
     worker.catch_up()
     assert (mirror.kept(), mirror.reports[-1].incomplete, mirror.reports[-1].trouble) == ([1, 2], [], "")
+
+
+@pytest.mark.parametrize("trouble", ["503", "have disappeared", "does not answer"])
+def test_an_idle_mirror_probes_its_store(mirror: Mirror, monkeypatch: pytest.MonkeyPatch, trouble: str) -> None:
+    mended, get = threading.Event(), LocalDir.get
+
+    def faulty_get(store: LocalDir, key: str) -> bytes:
+        if mended.wait(2 * DEADLINE_S if trouble == "does not answer" else 0):
+            return get(store, key)
+        raise ObjectStoreError("503", transient=True) if trouble == "503" else ObjectMissing(key)
+
+    monkeypatch.setattr(mirror_copying, "PROBE_S", 0.02)
+    monkeypatch.setattr(mirror_copying, "_POLL_S", 0.005)
+    with ThreadPoolExecutor(1) as threads:
+        following = threads.submit(mirror.worker(patient=True).follow, lambda: nullcontext(mirror))
+        try:
+            wait_for(lambda: any(report.data_index for report in mirror.reports), "the first scan")
+            monkeypatch.setattr(LocalDir, "get", faulty_get)
+            wait_for(lambda: trouble in mirror.reports[-1].trouble, "the fault")
+            mended.set()
+            wait_for(lambda: not mirror.reports[-1].trouble, "its end")
+        finally:
+            mended.set()
+            mirror.store = ""
+    assert isinstance(following.exception(), Replacement)
