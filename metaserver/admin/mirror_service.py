@@ -53,27 +53,11 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         leader_state, at = self._leader_state(), mirror.find(self._txn)
         if not isinstance(leader_state, MirrorState) or at is None or succession.pause(self._txn) is not None:
             return self._status_of_owner(leader_state)
-        follower = leader_state.follower
-        reported = follower.source_report
-        return changelog_pb2.MirrorStatusReply(
-            mirrors=True,
-            source=at.source,
-            source_cluster=at.cluster,
-            index=at.index,
-            source_index=reported.index,
-            lag_ms=follower.behind_ns(at) // 1_000_000,
-            silent_ms=int((self._resources.clock() - reported.at_s) * 1000) if reported.at_s else 0,
-            trouble=at.halted or reported.trouble,
-            halted=bool(at.halted),
-            needs_copy=bool(at.halted) or reported.needs_copy,
-            lapsed=leader_state.reports.lapsed,
-            epoch=succession.epoch(self._txn),
-            through=at.through,
-            site=at.site or self._resources.cluster_id(),
-            volumes=self._names(at),
-            only=await leader_state.copying.names(at),
-            **leader_state.copying.status(at),
-        )
+        reply = leader_state.status(at)
+        reply.epoch, reply.site = succession.epoch(self._txn), at.site or self._resources.cluster_id()
+        reply.volumes.extend(self._names(at))
+        reply.only.extend(await leader_state.copying.names(at))
+        return reply
 
     def _names(self, at: mirror.Mirror) -> list[str]:
         """The names of this mirror's volumes, if it does not have all."""

@@ -16,7 +16,7 @@ from keelfs.metaserver.mirror.progress_reports import Reports
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.streams import Stream
-from keelfs.protos import meta_pb2
+from keelfs.protos import changelog_pb2, meta_pb2
 
 _READ_ONLY: Final = "this mount is read-only, because it has no session there (--consistency local, or no connection)"
 
@@ -57,6 +57,25 @@ class MirrorState(ElectedState):
             each_entry.append(self.activity.directories.observe)
         observers = tables.permits, self.stores, self.supervision, tables.streams, tables.reservations, tables.interest
         return Observers(*observers, self.catalog, each_entry=each_entry, on_costly=self.supervision.on_costly)
+
+    def status(self, at: mirror.Mirror) -> changelog_pb2.MirrorStatusReply:
+        """The mirror's progress and troubles, for `keelfs mirror status` and for the verdict."""
+        reported = self.follower.source_report
+        return changelog_pb2.MirrorStatusReply(
+            mirrors=True,
+            source=at.source,
+            source_cluster=at.cluster,
+            index=at.index,
+            source_index=reported.index,
+            lag_ms=self.follower.behind_ns(at) // 1_000_000,
+            silent_ms=int(self.follower.silent_s * 1000),
+            trouble=at.halted or reported.trouble,
+            halted=bool(at.halted),
+            needs_copy=bool(at.halted) or reported.needs_copy,
+            lapsed=self.reports.lapsed,
+            through=at.through,
+            **self.copying.status(at),
+        )
 
     def begin(self) -> None:
         self._tasks.start("follower", self.follower.run)
