@@ -62,8 +62,11 @@ class VolumeObjects(Protocol):
     async def owners(self) -> list[pb.StoreOwner | None]:
         """The ownership records that exist; None for each that names this volume. Works for direct data access too."""
 
-    async def lacks_space(self, *, writing: bool) -> bool:
-        """Whether the store is full. A bucket shows that only with `writing`, which stores a test object if the server may."""
+    async def lacks_space(self) -> bool:
+        """Whether the store is a directory on a full disk. Only a write shows that a bucket is full."""
+
+    async def try_write(self) -> None:
+        """Write and delete a test object. Fails with ENOSPC if the store is full, and with EACCES for a lack of rights."""
 
     async def delete(self, pending: Sequence[tuple[int, int]]) -> list[int]:
         """Delete the objects of slices (number, size). Returns the slices that can leave the queue."""

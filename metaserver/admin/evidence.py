@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Sequence
+from itertools import islice
 from typing import Final
 
 from keelfs import __version__
@@ -41,7 +42,7 @@ async def collect(
     if resources.changelog is not None:
         evidence.changelog_cut_at = resources.changelog.recently_cut_at
     if isinstance(leader_state, MirrorState) and (position := mirror.find(resources.store)) is not None:
-        evidence.mirror.CopyFrom(_mirroring(leader_state, position))
+        evidence.mirror.CopyFrom(leader_state.status(position))
     with contextlib.suppress(CorruptState):  # fsck reports that
         is_paused = succession.pause(resources.store) is not None
         if leader_state is not None and (is_paused or leader_state.owns_data()):
@@ -55,20 +56,6 @@ async def collect(
     return evidence
 
 
-def _mirroring(state: MirrorState, position: mirror.Mirror) -> changelog_pb2.MirrorStatusReply:
-    follower = state.follower
-    return changelog_pb2.MirrorStatusReply(
-        mirrors=True,
-        source=position.source,
-        lag_ms=follower.behind_ns(position) // 1_000_000,
-        silent_ms=int(follower.silent_s * 1000),
-        trouble=position.halted or follower.source_report.trouble,
-        needs_copy=bool(position.halted) or follower.source_report.needs_copy,
-        lapsed=state.reports.lapsed,
-        **state.copying.status(position),
-    )
-
-
 async def _add_mounts_and_stores(
     evidence: admin_pb2.Evidence, state: ElectedState, volumes: Sequence[Volume], now_s: float
 ) -> None:
@@ -80,9 +67,12 @@ async def _add_mounts_and_stores(
         requests[session.volume] += int(recent.store)
         errors[session.volume] += int(recent.store_errors)
     evidence.mounts.extend(hints.about_mounts(matches, lambda _: ""))
+    for reporter, why in islice(state.stores.unconfirmed_reports(), _STORES_MAX):
+        advice = "the leader cannot confirm this, so first run `keelfs doctor` on a machine that has the store's keys"
+        evidence.mounts.add(cause="store-lost", session=reporter, text=why, advice=advice)
     stores = []
     async for volume in paced(volumes):
-        if volume.is_live and ((store := state.stores.evidence(volume)).error or errors[volume.id]):
+        if volume.is_live and ((store := state.stores.probes.evidence(volume)).error or errors[volume.id]):
             store.volume, store.mount_requests, store.mount_errors = volume.name, requests[volume.id], errors[volume.id]
             stores.append(store)
     evidence.stores.extend(sorted(stores, key=_urgency, reverse=True)[:_STORES_MAX])

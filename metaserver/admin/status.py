@@ -211,7 +211,6 @@ async def _add_leader(
     *,
     brief: bool,
 ) -> None:
-    told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
     told.overheads.extend(() if brief else leader_state.overhead_survey.overheads[:_OVERHEADS_MAX])
     told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
     for quota in told.soft_exceeded:

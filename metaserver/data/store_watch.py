@@ -4,7 +4,7 @@ Rules
  - The leader reads the ownership records of each volume that has a session. A foreign record goes into the volume's settings
    (`store_lost`), so the next leader knows it too. An adoption removes the setting, as does a record that names the volume.
  - A store that does not answer, or has no record, changes nothing, but is evidence for the cluster's health. For that, stores
-   without sessions are read too, less often. If a mount reports errors, the leader also tries to write, until that works.
+   without sessions are read too, less often (store_probes.py).
  - The servers may lack the store's keys, so mounts read the record too. A mount's report bars only its own session.
  - Changes that a mount has made under a lease are accepted, because its programs have seen them succeed. Leases are recalled.
 """
@@ -13,11 +13,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import itertools
 import json
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
@@ -29,21 +28,18 @@ from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
 from keelfs.metaserver.buckets import Buckets
+from keelfs.metaserver.data.store_probes import Round, StoreProbes, store_of
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.metaserver.settings import store_lost
-from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
 
 #: docs/internals/objects.md promises 15 s. Each check is a request that an idle volume pays for.
 INTERVAL_S: Final = 10.0
 _IDLE_ROUNDS: Final = 6
-_NO_ANSWER: Final = "it does not answer"
-_WRITE_HANGS: Final = "it does not answer a write"
-_FULL: Final = "it is full"
 _ID_MAX: Final = 64
 
 _log = get_logger(__name__)
@@ -56,21 +52,6 @@ def lost_text(volume: str, owner: str) -> str:
     )
 
 
-def _store_of(volume: Volume) -> str:
-    try:
-        return str(json.loads(volume.settings_json)["store"])
-    except (ValueError, LookupError, TypeError):  # fsck reports damaged settings
-        return ""
-
-
-class _Failure(NamedTuple):
-    """Since when no probe has succeeded, and why. `lacks_access`: a server without access to the store would fare the same."""
-
-    since_s: float
-    error: str
-    lacks_access: bool = False
-
-
 class StoreWatch:
     """Watches who owns the volumes' objects, during one leadership."""
 
@@ -79,12 +60,7 @@ class StoreWatch:
         self._txn = resources.store
         self._lost: dict[int, str] = {}  # why, by volume
         self._reported: dict[int, tuple[int, str]] = {}  # the volume and why, by session
-        self._confirmed: set[int] = set()  # volumes whose own record the last look has found
-        self._answered_s: dict[str, float] = {}  # by store
-        self._ever_read: set[int] = set()
-        self._failing: dict[int, _Failure] = {}  # by volume
-        self._suspected: set[int] = set()  # volumes whose mounts report errors of the store
-        self._write_tests: dict[str, int] = {}  # by store, the one volume whose probes write
+        self.probes: Final = StoreProbes(resources.clock)
 
     @property
     def handlers(self) -> Handlers:
@@ -105,26 +81,12 @@ class StoreWatch:
         is_allowed = item.op.declared.despite & (Despite.FENCE | Despite.LOST_STORE)
         return "" if is_allowed else self.why_barred(volume, item.session)
 
-    def unconfirmed_reports(self) -> Iterator[str]:
-        """One report for each volume about which the leader knows nothing itself."""
-        by_volume = dict(self._reported.values())
-        return (why for volume, why in by_volume.items() if volume not in self._lost and volume not in self._confirmed)
-
-    def evidence(self, volume: Volume) -> admin_pb2.StoreEvidence:
-        """What the probes of a volume's store have shown; empty if the last one has succeeded."""
-        if volume.id not in self._failing:
-            return admin_pb2.StoreEvidence()
-        since_s, error, lacks_access = self._failing[volume.id]
-        if error == _NO_ANSWER:  # the probe may only be waiting behind those of thousands of other volumes
-            since_s = max(since_s, self._answered_s.get(_store_of(volume), since_s))
-        failing_s = self._resources.clock() - since_s
-        return admin_pb2.StoreEvidence(
-            error=error,
-            failing_s=failing_s,
-            worked_before=volume.id in self._ever_read,
-            is_full=error == _FULL,
-            lacks_access=lacks_access,
-        )
+    def unconfirmed_reports(self) -> Iterator[tuple[int, str]]:
+        """One session and its report for each volume about which the leader knows nothing itself."""
+        by_volume = {volume: (session, why) for session, (volume, why) in self._reported.items()}
+        for volume, report in by_volume.items():
+            if volume not in self._lost and not self.probes.has_found_record(volume):
+                yield report
 
     def report(self, session: LiveSession, record: pb.StoreOwner) -> None:
         """Record that a mount has found this foreign ownership record. An empty record withdraws its report."""
@@ -154,80 +116,46 @@ class StoreWatch:
             for turn in itertools.count():
                 await asyncio.sleep(INTERVAL_S)
                 looking = {number: task for number, task in looking.items() if not task.done()}
-                used = {*self._lost, *(one.volume for one in sessions)}
-                now_s = self._resources.clock()
-                self._suspected = {session.volume for session in sessions if session.reports.recent(now_s).store_errors}
-                self._write_tests = {store: number for store, number in self._write_tests.items() if self._still_fails(number)}
-                idle = set() if turn % _IDLE_ROUNDS else {*await self._one_per_idle_store(used), *self._failing}
-                for number in {*used, *idle, *(self._failing.keys() & self._ever_read)} - looking.keys():
-                    looking[number] = group.create_task(self._look(buckets, writes, number))
+                current, now_s = Round(turn, set(), set()), self._resources.clock()
+                async for session in paced(list(sessions)):
+                    current.used.add(session.volume)
+                    if session.reports.recent(now_s).store_errors:
+                        current.suspected.add(session.volume)
+                due, includes_idle = {*self._lost, *current.used}, turn % _IDLE_ROUNDS == 0
+                if includes_idle:
+                    due |= await self._one_per_idle_store(due)
+                for number in (due | self.probes.failing(never_read_too=includes_idle)) - looking.keys():
+                    looking[number] = group.create_task(self._look(buckets, writes, number, current, group))
                     await asyncio.sleep(0)
-
-    def _still_fails(self, number: int) -> bool:
-        """Whether the volume fails and is still live. A probe that hangs would not notice that it was destroyed or moved."""
-        try:
-            return number in self._failing and reads.volume(self._txn, number).is_live
-        except (FsError, CorruptState):
-            return False
 
     async def _one_per_idle_store(self, used: set[int]) -> set[int]:
         by_store: dict[str, int] = {}
         with contextlib.suppress(CorruptState):
             async for volume in paced(list(reads.volumes(self._txn))):
-                if volume.is_live and (store := _store_of(volume)) and (store not in by_store or volume.id in used):
+                if volume.is_live and (store := store_of(volume)) and (store not in by_store or volume.id in used):
                     by_store[store] = volume.id
         return set(by_store.values()) - used
 
-    async def _probe(self, buckets: Buckets, volume: Volume) -> list[pb.StoreOwner | None]:
-        """Read a volume's ownership records, and note how that went. Raises FsError."""
-        cluster = moves.owner_id(self._txn, volume.id, self._resources.cluster_id())
-        objects = buckets.of_volume(volume.name, volume.settings_json, cluster)
-        since_s = self._failing.setdefault(volume.id, _Failure(self._resources.clock(), _NO_ANSWER)).since_s
-        store = _store_of(volume)
-        try:
-            if not (records := await objects.owners()):
-                why = "the volume's ownership record has disappeared from it"
-                if volume.id not in self._ever_read:
-                    why = "it has no credentials for it, or finds no ownership record there"
-                self._failing[volume.id] = _Failure(since_s, why, lacks_access=True)
-                return records
-            if volume.id not in self._ever_read:  # an earlier lack of access would hide a write that hangs
-                self._failing[volume.id] = _Failure(since_s := self._resources.clock(), _NO_ANSWER)
-            self._ever_read.add(volume.id)
-            self._answered_s[store] = self._resources.clock()
-            if volume.id in self._suspected:
-                self._write_tests.setdefault(store, volume.id)
-            # A write that fails must not hide a foreign record.
-            writing = self._write_tests.get(store) == volume.id and not any(records)
-            if writing and self._failing[volume.id].error == _NO_ANSWER:  # answers to other volumes' reads do not excuse it
-                self._failing[volume.id] = _Failure(self._resources.clock(), _WRITE_HANGS)
-            if await objects.lacks_space(writing=writing):
-                self._failing[volume.id] = _Failure(since_s, _FULL)
-            else:
-                del self._failing[volume.id]
-        except FsError as error:
-            self._failing[volume.id] = _Failure(since_s, error.detail, lacks_access=error.errno != errno.EAGAIN)
-            raise
-        return records
-
-    async def _look(self, buckets: Buckets, writes: Writes, number: int) -> None:
-        """Look again after each change, because a change of ownership may have crossed it."""
+    async def _look(self, buckets: Buckets, writes: Writes, number: int, current: Round, group: asyncio.TaskGroup) -> None:
+        """Probe a volume's store and record its owner. Look again after that, because an adoption may have crossed it."""
         try:
             while (volume := reads.volume(self._txn, number)).is_live:
-                found = await self._probe(buckets, volume)
-                (self._confirmed.add if found else self._confirmed.discard)(number)
-                owner = next(filter(None, (self._stranger(one, number) for one in found if one is not None)), "")
-                if not found or owner == store_lost(reads.volume(self._txn, number).settings_json):
+                cluster = moves.owner_id(self._txn, number, self._resources.cluster_id())
+                objects = buckets.of_volume(volume.name, volume.settings_json, cluster)
+                if not (records := await self.probes.read(volume, objects)):
+                    return
+                if not any(records):  # in its own task, so that a write that hangs does not hide an adoption
+                    group.create_task(self.probes.write_if_due(volume, objects, current))
+                owner = next(filter(None, (self._stranger(record, number) for record in records if record is not None)), "")
+                if owner == store_lost(reads.volume(self._txn, number).settings_json):
                     return
                 if (await writes.call(ops.SetVolume(number, json.dumps({"store_lost": owner})))).errno:
                     return
-            self._failing.pop(number, None)
+            self.probes.forget(number)
         except (FsError, CorruptState, ReplicationError):
-            self._confirmed.discard(number)
             if self._txn.get(keys.volume(number)) is None:
                 self._lost.pop(number, None)
-                self._failing.pop(number, None)
-                self._ever_read.discard(number)
+                self.probes.forget(number)
 
     def _stranger(self, record: pb.StoreOwner, volume: int) -> str:
         """The owner in a foreign record, for messages. Empty if it is the source that this cluster has replaced, and

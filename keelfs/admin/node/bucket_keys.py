@@ -90,6 +90,13 @@ def _errors() -> Iterator[None]:
         raise FsError(errno.EAGAIN if is_transient else errno.EIO, f"on the metadata server: {error}") from error
 
 
+def _lacks_rights(error: BaseException | None) -> bool:
+    """Whether a store has denied a request, and not for a reason such as EROFS."""
+    if not isinstance(error, ObjectDenied):
+        return False
+    return isinstance(error.__cause__, PermissionError) or not isinstance(error.__cause__, OSError)
+
+
 class _Cached(Generic[_T]):
     """The result of a blocking call. Concurrent callers share one call."""
 
@@ -139,17 +146,19 @@ class _Bucket:
             self._keyless_until_s = time.monotonic() + _FRESH_S
         return ownership.owners(self.store(), prefixes, owner_id)
 
-    def is_full(self) -> bool:
-        """Write a test object. Blocks, and raises ObjectStoreError unless the server may simply lack the right to write."""
+    def try_write(self) -> None:
+        """Like VolumeObjects.try_write, but blocks."""
         try:
-            if not is_local(self._url):
-                return is_full(self.store(), _TEST_BYTES)
-            with contextlib.closing(open_store(self._url, create=False)) as store:
-                return is_full(store, _TEST_BYTES)
-        except ObjectDenied as error:
-            if isinstance(error.__cause__, OSError) and not isinstance(error.__cause__, PermissionError):  # such as EROFS
-                raise
-            return False
+            with _errors(), contextlib.ExitStack() as stack:
+                if is_local(self._url):
+                    store = stack.enter_context(contextlib.closing(open_store(self._url, create=False)))
+                else:
+                    store = self.store()
+                if not is_full(store, _TEST_BYTES):
+                    return
+        except FsError as error:
+            raise FsError(errno.EACCES if _lacks_rights(error.__cause__) else error.errno, error.detail) from error
+        raise FsError(errno.ENOSPC, "it is full")
 
     def store(self) -> CloudStore:
         from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
@@ -304,10 +313,10 @@ class _Volume:
         with _errors():
             return await self._primary.owners(self._names.owned(), self._owner_id)
 
-    async def lacks_space(self, *, writing: bool) -> bool:
-        with _errors():
-            if writing and await in_daemon_thread(self._primary.is_full):
-                return True
+    async def try_write(self) -> None:
+        await in_daemon_thread(self._primary.try_write)
+
+    async def lacks_space(self) -> bool:
         if not is_local(url := self._settings.store_url):
             return False
         with _errors():

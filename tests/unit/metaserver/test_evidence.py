@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
+import json
 import os
 import shutil
 import threading
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -17,10 +19,12 @@ from keelfs.admin.node.bucket_keys import BucketKeys, _Bucket
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import admin
 from keelfs.core import reads
+from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import vitals
 from keelfs.metaserver.activity.mount_reports import MountReports, TallySummary
 from keelfs.metaserver.data import store_watch
+from keelfs.metaserver.data.store_probes import Round, StoreProbes
 from keelfs.objects import ownership
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
@@ -100,25 +104,59 @@ async def test_the_leader_checks_reported_store_errors_with_a_write(tmp_path: Pa
         await await_verdict(site, "the store of", present=False)
 
 
+async def test_a_store_that_begins_to_deny_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bucket_keys, "is_full", write := Mock(return_value=False))
+    async with serving(tmp_path / "data", volume=False, buckets=BucketKeys()) as site:
+        await make_owned_volume(site, tmp_path / "objects")
+        await site.peer()
+        await until(lambda: write.called)
+        monkeypatch.setattr(bucket_keys, "is_full", Mock(side_effect=ObjectDenied("403")))
+        monkeypatch.setattr(MountReports, "recent", lambda *_: TallySummary(store=9, store_errors=9))
+        await await_verdict(site, "fails: on the metadata server: 403")
+        monkeypatch.setattr(bucket_keys, "is_full", write)
+        await await_verdict(site, "403", present=False)
+
+
+@pytest.mark.parametrize(
+    ("access", "code", "suspected", "writes", "error"),
+    [
+        ("direct", 0, set(), 1, ""),
+        ("direct", errno.EIO, set(), 1, ""),  # such as a directory that the servers have mounted read-only
+        ("direct", errno.EACCES, {1, 2}, 3, ""),
+        ("presigned", errno.EACCES, {1, 2}, 3, "refused"),
+    ],
+)
+async def test_which_writes_are_made_and_count(access: str, code: int, suspected: set[int], writes: int, error: str) -> None:
+    probes, write = StoreProbes(itertools.count().__next__), AsyncMock(side_effect=FsError(code, "refused") if code else None)
+    objects = Mock(owners=AsyncMock(return_value=[None]), lacks_space=AsyncMock(return_value=False), try_write=write)
+    volumes = [Mock(id=number, settings_json=json.dumps({"store": "s3://b", "data_access": access})) for number in (1, 2)]
+    for number, volume in itertools.product(range(3), volumes):
+        await probes.read(volume, objects)
+        await probes.write_if_due(volume, objects, Round(number, {1, 2}, suspected))
+    assert (write.call_count, probes.evidence(volumes[0]).error) == (writes, error)
+
+
 @pytest.mark.parametrize("code", [errno.EROFS, errno.EIO])
 def test_a_write_probe_excuses_only_a_lack_of_rights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     monkeypatch.setattr(LocalDir, "_write", Mock(side_effect=[OSError(errno.EACCES, "denied"), OSError(code, "broken")]))
     bucket = _Bucket(f"file://{tmp_path}")
-    assert not bucket.is_full()
-    with pytest.raises(ObjectStoreError, match="broken"):
-        bucket.is_full()
+    for text in ("denied", "broken"):
+        with pytest.raises(FsError, match=text) as failure:
+            bucket.try_write()
+        assert (failure.value.errno == errno.EACCES) == (text == "denied")
 
 
 def test_write_probes_do_not_pile_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocalDir, "delete", Mock(side_effect=ObjectDenied("the servers may not delete")))
     for _ in range(3):
-        assert not _Bucket(f"file://{tmp_path}").is_full()
+        with pytest.raises(FsError, match="may not delete"):
+            _Bucket(f"file://{tmp_path}").try_write()
     assert len(list(tmp_path.glob("probe-*"))) == 1
 
 
 @pytest.mark.parametrize("moves_away", [False, True])
 async def test_a_write_hangs_in_a_shared_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moves_away: bool) -> None:
-    """The other volume's reads must not hide it, and that volume takes over the probes if the first one leaves."""
+    """The other volume's reads must not hide it, nor must the first volume's departure."""
     mended, read_volume = threading.Event(), reads.volume
     monkeypatch.setattr(health, "STORE_FAILING_S", 0.5)
     monkeypatch.setattr(bucket_keys, "is_full", write := Mock(side_effect=lambda *_: not mended.wait(120)))

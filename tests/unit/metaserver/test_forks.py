@@ -241,7 +241,9 @@ async def test_a_mount_notices_a_lost_store_if_the_servers_have_no_keys(tmp_path
             try:
                 adopt(tmp_path)
                 await until(cannot_write)
-                assert f"reported by session {meta.session_id}" in await problems(site)
+                verdict = judge(await asyncio.to_thread(cluster_view.look, [site.admin], admin))
+                assert f"reported by session {meta.session_id}" in str(verdict.warnings)
+                assert "its store belongs" not in str(verdict.problems), "a tenant must not be able to degrade the verdict"
                 await take_ownership(site)
                 await until(can_write)
             finally:
