@@ -15,16 +15,18 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.base.tasks import in_daemon_thread
-from keelfs.metaserver.replica.replication import NodeReplicator
 from keelfs.protos import admin_pb2
-from keelfs.raft.api import LinkCounts
+from keelfs.raft.api import ClusterControl, LinkCounts, Replicator
 
 INTERVAL_S: Final = 2.0
 #: The samples that are kept. Together they must last longer than it takes to ask all nodes, of which some may be silent.
 _SAMPLES: Final = 7
+
+
+class _Raft(Replicator, ClusterControl, Protocol): ...
 
 
 def _time_sync(path: Path) -> float:
@@ -62,7 +64,7 @@ class Vitals:
         self._syncing_since_s: float | None = None
         self._disk_error = ""
 
-    async def run(self, data_dir: Path, replicator: NodeReplicator) -> None:
+    async def run(self, data_dir: Path, replicator: _Raft) -> None:
         """Take samples until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S)
