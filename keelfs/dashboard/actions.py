@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 
 from keelfs.admin.volume.trash_view import Removed, TrashView, WholeTrash
 from keelfs.admin_client import AdminClient
-from keelfs.base.console import counted, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_large_size
+from keelfs.base.wording import counted, size_text
 from keelfs.core.access.grant import Role
 from keelfs.dashboard.snapshots import AdminDirectory
 from keelfs.dashboard.visit import FormFields, Visit, place_text, url

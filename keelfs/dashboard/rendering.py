@@ -10,10 +10,10 @@ import jinja2
 from markupsafe import Markup
 
 from keelfs import __version__
-from keelfs.base.console import age_text, duration_text, rate_text, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.printable import plain
+from keelfs.base.wording import age_text, duration_text, rate_text, size_text, time_text
 from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.csi.view.survey import TABLES
 from keelfs.dashboard.advice import sentence

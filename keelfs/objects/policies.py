@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from keelfs.base.console import counted
 from keelfs.base.errors import ARCHIVE_CLASSES, ClientError
+from keelfs.base.wording import counted
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.object_store import Keys, ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import is_local

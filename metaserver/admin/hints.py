@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from keelfs.base.console import size_text
+from keelfs.base.wording import size_text
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.metaserver.activity.claims import KubernetesMark

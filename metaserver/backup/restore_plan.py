@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from keelfs.base.console import time_text
+from keelfs.base.wording import time_text
 from keelfs.metaserver.backup.archive import ArchiveDamaged, ArchiveSegment, Base, Earlier, chain, timeline_number
 
 #: The precision of a time that a message suggests.

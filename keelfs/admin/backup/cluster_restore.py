@@ -37,10 +37,11 @@ from keelfs.admin.node import group_directory, node_directory, revoking
 from keelfs.admin.node.node_directory import explained
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import store_owner
-from keelfs.base.console import command, time_text
+from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import Progress
+from keelfs.base.wording import time_text
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers, reads

@@ -7,9 +7,9 @@ from typing import Final
 
 from keelfs.admin.backup.source import backups, last_writer
 from keelfs.admin_client import admin
-from keelfs.base.console import second_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.wording import second_text
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects import sharing
 from keelfs.objects.object_store import ObjectStoreError

@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from keelfs.admin.node.node_directory import explained
-from keelfs.base.console import say, size_text, time_text
+from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
+from keelfs.base.wording import size_text, time_text
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, ArchiveSegment, Base

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from keelfs.admin.stores import backup_setup
-from keelfs.base.console import command, counted, say, second_text
+from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.wording import counted, second_text
 from keelfs.client.volume_url import SCHEME
 from keelfs.metaserver.backup import inventory
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Earlier, Latest, archives_in, chain

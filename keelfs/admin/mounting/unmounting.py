@@ -16,11 +16,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.base.console import counted, say, size_text
+from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import FS_TYPE, mounted_at, mounts
 from keelfs.base.pidfd import pidfd_open
+from keelfs.base.wording import counted, size_text
 from keelfs.config.mounted import MountRecord, log_path, socket_path
 from keelfs.fuseclient.kernel.mount import unmount
 from keelfs.fuseclient.storing_status import listing_of

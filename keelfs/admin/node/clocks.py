@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node.problems import Problem, ProblemKind
-from keelfs.base.console import age_text
+from keelfs.base.wording import age_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

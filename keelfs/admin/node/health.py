@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 from keelfs.admin.node import all_groups, certificate_use, clocks, mirror_health, protection
 from keelfs.admin.node.cluster_view import ClusterView, NodeView
 from keelfs.admin.node.problems import OF_NODES, Level, Problem, ProblemKind
-from keelfs.base.console import age_text, duration_text
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.wording import age_text, duration_text
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.succession import REPLACED
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2

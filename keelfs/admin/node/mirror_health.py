@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
-from keelfs.base.console import age_text, counted, size_text
+from keelfs.base.wording import age_text, counted, size_text
 from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS
 from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from keelfs.admin.node.mirror_health import fault_of
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
-from keelfs.base.console import age_text, counted, size_text
+from keelfs.base.wording import age_text, counted, size_text
 from keelfs.core.cluster import backups
 from keelfs.metaserver.mirror import site_loss
 from keelfs.protos import admin_pb2, changelog_pb2

@@ -8,9 +8,9 @@ from functools import partial
 from itertools import pairwise
 from typing import IO, TYPE_CHECKING, Final
 
-from keelfs.base.console import size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.saved_steps import UNSAVED, SavedSteps
+from keelfs.base.wording import size_text
 from keelfs.objects import garbage, sharing
 from keelfs.objects.garbage import GarbageReport, Keys, Needed, ObjectKind, SliceSet, Tally
 from keelfs.objects.object_store import ObjectInfo, ObjectStore, ObjectStoreError, is_full, store_errors

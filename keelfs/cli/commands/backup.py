@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.admin_client import AdminClient, asked
-from keelfs.base.console import command, confirm, counted, emit_json, emit_table, fail, say, size_text, time_text
+from keelfs.base.console import command, confirm, emit_json, emit_table, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import silent
 from keelfs.base.terminal import byte_progress
+from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import NO_NODE, NodeAccess, NodeAddresses, settings_given
 from keelfs.cli.commands.shared_options import AdminOption, GroupOption, JsonOption, ServerArgument

@@ -9,8 +9,9 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin.volume import cloning
-from keelfs.base.console import counted, emit_json, say
+from keelfs.base.console import emit_json, say
 from keelfs.base.terminal import progress
+from keelfs.base.wording import counted
 
 
 def describe(source: str, target: str, made: cloning.Cloned, seconds: float) -> dict[str, Any]:

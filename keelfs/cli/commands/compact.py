@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.base.background import ReadyPipe
-from keelfs.base.console import counted, emit_fields, emit_json, fail, say, size_text
+from keelfs.base.console import emit_fields, emit_json, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.terminal import err
+from keelfs.base.wording import counted, size_text
 from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.cli.commands.trash import EMPTY_TRASH
 from keelfs.client.volume_url import SCHEME, VolumeUrl

@@ -11,10 +11,11 @@ import typer
 
 from keelfs.admin.dump import dump_file
 from keelfs.admin_client import asked
-from keelfs.base.console import command, emit_fields, emit_json, say, size_text, time_text
+from keelfs.base.console import command, emit_fields, emit_json, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.terminal import byte_progress
+from keelfs.base.wording import size_text, time_text
 from keelfs.cli.commands.loaded_data import require_data, tell_detached, warn_of_old_access
 from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import VolumeUrl

@@ -15,13 +15,14 @@ import typer
 
 from keelfs.admin_client import AdminClient, admin, asked
 from keelfs.base import grpc_engine
-from keelfs.base.console import emit_json, fail, fail_by_bug, say, show, size_text
+from keelfs.base.console import emit_json, fail, fail_by_bug, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, FsckExitCode
 from keelfs.base.forked import Processes
 from keelfs.base.part import WHOLE, Part
 from keelfs.base.saved_steps import saved_steps
 from keelfs.base.terminal import byte_progress, count_progress
+from keelfs.base.wording import size_text
 from keelfs.cli.commands.shared_options import GroupOption, ResumeOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings

@@ -13,7 +13,7 @@ import typer
 
 from keelfs.admin_client import asked
 from keelfs.base import grpc_engine
-from keelfs.base.console import emit_fields, emit_json, emit_table, fail, say, size_text
+from keelfs.base.console import emit_fields, emit_json, emit_table, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import Processes
@@ -21,6 +21,7 @@ from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_long_duration
 from keelfs.base.saved_steps import saved_steps
 from keelfs.base.terminal import count_progress, progress
+from keelfs.base.wording import size_text
 from keelfs.cli.commands.shared_options import ResumeOption
 from keelfs.config.settings import settings
 from keelfs.config.target import volume_of

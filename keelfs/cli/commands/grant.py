@@ -19,10 +19,11 @@ import typer
 
 from keelfs.admin.node import all_groups, revoking
 from keelfs.admin_client import AdminClient, asked
-from keelfs.base.console import counted, emit_json, emit_table, fields_of, say
+from keelfs.base.console import emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
+from keelfs.base.wording import counted
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.grant_terms import TermOptions

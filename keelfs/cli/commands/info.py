@@ -12,10 +12,11 @@ from typing import Annotated, Any
 
 import typer
 
-from keelfs.base.console import counted, emit_fields, emit_json, emit_table, fields_of, say, size_text, time_text
+from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
+from keelfs.base.wording import counted, size_text, time_text
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount, volume_path

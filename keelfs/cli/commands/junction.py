@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from keelfs.base.console import counted, emit_json, emit_table, say
+from keelfs.base.console import emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
+from keelfs.base.wording import counted
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
 from keelfs.config.target import located, located_name, require_mount, volume_path

@@ -13,12 +13,13 @@ import typer
 
 from keelfs.admin.node.problems import Level
 from keelfs.admin_client import asked
-from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, fields_of, say, size_text
+from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_duration, parse_large_size
 from keelfs.base.terminal import byte_progress
+from keelfs.base.wording import size_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands import watch
 from keelfs.cli.commands.cluster.options import NO_NODE, DataOption, NodeAccess, NodeAddresses, asked_as, settings_of

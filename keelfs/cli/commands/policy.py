@@ -9,23 +9,13 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from keelfs.base.console import (
-    age_text,
-    confirm,
-    counted,
-    emit_fields,
-    emit_json,
-    emit_table,
-    say,
-    second_text,
-    show,
-    size_text,
-)
+from keelfs.base.console import confirm, emit_fields, emit_json, emit_table, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_age
+from keelfs.base.wording import age_text, counted, second_text, size_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import volume_path

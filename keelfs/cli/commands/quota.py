@@ -9,11 +9,12 @@ from typing import Annotated, Any, ClassVar, Final
 
 import typer
 
-from keelfs.base.console import age_text, emit_fields, emit_json, emit_table, fields_of, say, size_text
+from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.quantity import parse_count, parse_large_size, parse_long_duration
+from keelfs.base.wording import age_text, size_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption

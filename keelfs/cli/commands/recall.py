@@ -8,9 +8,10 @@ from typing import Annotated, Final
 
 import typer
 
-from keelfs.base.console import counted, say, size_text
+from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.wording import counted, size_text
 from keelfs.cli.commands.shared_options import AdminOption
 from keelfs.config.target import volume_path
 from keelfs.mount_client import calls_for

@@ -16,12 +16,13 @@ import typer
 
 from keelfs.admin.volume import usage_rows
 from keelfs.admin.volume.usage_rows import UsageBy, UsageRow
-from keelfs.base.console import counted, emit_json, emit_table, say, second_text, size_text
+from keelfs.base.console import emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import GROUPS, USERS
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_age, parse_size
+from keelfs.base.wording import counted, second_text, size_text
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.config.target import place_of, volume_path
 from keelfs.core.lifecycle.usage_terms import AGES_DAYS, OUTSIDE_BUCKET, BucketPart

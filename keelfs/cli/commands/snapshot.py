@@ -15,9 +15,10 @@ from typing import Annotated, TypeVar
 import typer
 
 from keelfs.admin.volume.command_session import attach_nearest
-from keelfs.base.console import emit_json, emit_table, say, show, size_text
+from keelfs.base.console import emit_json, emit_table, say, show
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.wording import size_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import CrossOption, JsonOption
 from keelfs.client import snapshot_diff

@@ -17,9 +17,10 @@ from keelfs.admin.node.health import HealthVerdict, judge, summary
 from keelfs.admin.node.problems import Level, ProblemKind
 from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin_client import admin
-from keelfs.base.console import counted, emit_fields, emit_json, emit_table, fields_of, say, show, size_text, time_text
+from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.commands import quota
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.config.target import server_admin_addresses

@@ -8,7 +8,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from keelfs.base.console import emit_json, emit_table, say, size_text
+from keelfs.base.console import emit_json, emit_table, say
+from keelfs.base.wording import size_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import CrossOption
 from keelfs.config.target import located, place_of, volume_path

@@ -13,11 +13,12 @@ import typer
 
 from keelfs.admin.node import revoking
 from keelfs.admin_client import admin, asked
-from keelfs.base.console import emit_fields, emit_json, say, second_text
+from keelfs.base.console import emit_fields, emit_json, say
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.local_files import drafting
 from keelfs.base.quantity import parse_duration
+from keelfs.base.wording import second_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.grant_terms import TermOptions

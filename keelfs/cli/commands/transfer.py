@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from keelfs.base.console import counted, emit_fields, emit_json, fail, say, show, size_text
+from keelfs.base.console import emit_fields, emit_json, fail, say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.part import Part
 from keelfs.base.terminal import rate_progress
+from keelfs.base.wording import counted, size_text
 from keelfs.cli.commands.shared_options import JsonOption, PartOption
 from keelfs.config.settings import settings
 from keelfs.transfer.report import NO_SOURCE, Outcome, TransferOptions, TransferReport, TransferResult

@@ -13,10 +13,11 @@ import typer
 
 from keelfs.admin.mounting.tree_removal import remove_tree
 from keelfs.admin.volume.trash_view import MoveOutcome, Removed, TrashView, WholeTrash
-from keelfs.base.console import counted, emit_json, emit_table, say, size_text
+from keelfs.base.console import emit_json, emit_table, say
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.owner_names import USERS
+from keelfs.base.wording import counted, size_text
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 from keelfs.client.volume_url import SCHEME, VolumeUrl

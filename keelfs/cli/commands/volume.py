@@ -13,21 +13,12 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin_client import AdminClient, admin, asked
-from keelfs.base.console import (
-    command,
-    confirm,
-    counted,
-    emit_fields,
-    emit_json,
-    emit_table,
-    say,
-    size_text,
-    time_text,
-)
+from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_table, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_count, parse_duration, parse_large_size, parse_size
+from keelfs.base.wording import counted, size_text, time_text
 from keelfs.cli.commands.junction import warn_if_attached
 from keelfs.cli.commands.shared_options import (
     AdminOption,

@@ -12,11 +12,12 @@ import typer
 
 from keelfs.admin.mounting import warming
 from keelfs.admin.mounting.warming import WarmupFile, WarmupReport
-from keelfs.base.console import counted, emit_fields, emit_json, fail, say, size_text
+from keelfs.base.console import emit_fields, emit_json, fail, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.part import Part
 from keelfs.base.terminal import err, rate_progress
+from keelfs.base.wording import counted, size_text
 from keelfs.cli.commands.shared_options import JsonOption, PartOption
 from keelfs.client.warmup.requests import CacheAction
 

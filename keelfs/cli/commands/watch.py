@@ -14,10 +14,11 @@ from typing import Annotated
 
 import typer
 
-from keelfs.base.console import emit_fields, emit_json, fields_of, say, size_text, time_text
+from keelfs.base.console import emit_fields, emit_json, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
+from keelfs.base.wording import size_text, time_text
 from keelfs.changes import Change, Changes, Position, target_url
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption

@@ -12,9 +12,9 @@ from rich.text import Text
 
 from keelfs.admin.node.health import judge, summary
 from keelfs.admin.node.problems import Level
-from keelfs.base.console import counted, duration_text, rate_text, size_text
 from keelfs.base.owner_names import USERS
 from keelfs.base.printable import plain
+from keelfs.base.wording import counted, duration_text, rate_text, size_text
 from keelfs.protos.user_loads import UNKNOWN_UID
 
 if TYPE_CHECKING:

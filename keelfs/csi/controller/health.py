@@ -12,9 +12,9 @@ import time
 from collections import defaultdict
 from typing import Final, NamedTuple
 
-from keelfs.base.console import size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.base.wording import size_text
 from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.csi import secret
 from keelfs.csi.api import CLAIM, PERSISTENT_VOLUME, SECRET, Api, Json, timestamp

@@ -18,9 +18,10 @@ from keelfs.admin.backup import cluster_restore, source
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import backup_setup
 from keelfs.admin_client import AdminClient
-from keelfs.base.console import counted, say
+from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
+from keelfs.base.wording import counted
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.csi import api, secret
 from keelfs.metaserver.backup.archive import Archive, archives_in

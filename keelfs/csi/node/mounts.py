@@ -9,11 +9,11 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from keelfs.base.console import second_text
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 from keelfs.base.tasks import cancel_all
+from keelfs.base.wording import second_text
 from keelfs.csi.names import MOUNT_LABEL
 from keelfs.csi.node import caches, child
 from keelfs.csi.node.child_calls import ChildCall

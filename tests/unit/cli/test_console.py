@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from keelfs.base import console, terminal
+from keelfs.base import console, terminal, wording
 from keelfs.base.log import configure_logs, get_logger
 from keelfs.tls.certificates import make_ca
 
@@ -52,7 +52,7 @@ def test_a_table_in_a_pipe_is_not_wrapped(capsys: pytest.CaptureFixture[str]) ->
 def test_a_duration_has_at_least_two_digits() -> None:
     seconds = (0, 0.000025, 0.00025, 0.000999, 0.00999, 0.04, 0.9999, 12.3, 3600)
     expected = ["0 ms", "0.025 ms", "0.25 ms", "1.0 ms", "10 ms", "40 ms", "1.0 s", "12 s", "3,600 s"]
-    assert list(map(console.duration_text, seconds)) == expected
+    assert list(map(wording.duration_text, seconds)) == expected
 
 
 def test_a_command_can_be_pasted() -> None:
@@ -98,7 +98,7 @@ def test_logs_for_people(capsys: pytest.CaptureFixture[str], monkeypatch: pytest
     ],
 )
 def test_any_time_that_a_file_can_have_is_a_date(seconds: int, shown: str) -> None:
-    assert console.time_text(seconds * 10**9 + 5) == f"{shown}.000000005 UTC"
+    assert wording.time_text(seconds * 10**9 + 5) == f"{shown}.000000005 UTC"
 
 
 @pytest.mark.full

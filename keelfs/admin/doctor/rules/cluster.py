@@ -12,7 +12,7 @@ from keelfs.admin.doctor.rules.machine import SET_CLOCK
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
 from keelfs.admin.node.health import HealthVerdict, is_outage, judge, summary
 from keelfs.admin.node.problems import OF_BACKUPS, OF_MIRRORS, Level, ProblemKind
-from keelfs.base.console import age_text, counted, duration_text, size_text
+from keelfs.base.wording import age_text, counted, duration_text, size_text
 from keelfs.metaserver.access.tokens import SKEW_S
 
 _ROUND_TRIP_MAX_S: Final = 0.02

@@ -9,7 +9,7 @@ import stat
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, warning
-from keelfs.base.console import age_text
+from keelfs.base.wording import age_text
 from keelfs.core.access.grant import Grant
 from keelfs.metaserver.access.tokens import SKEW_S
 from keelfs.tls.certificate_expiry import ADVICE, URGENT_BEFORE_S, date, is_near

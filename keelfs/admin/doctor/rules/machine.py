@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.verdict import Status, Verdict, Verdicts, ok, problem, skipped, warning
-from keelfs.base.console import duration_text, size_text
 from keelfs.base.descriptor_limit import WANTED
+from keelfs.base.wording import duration_text, size_text
 from keelfs.fuseclient.kernel.negotiation import linux_version
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.metaserver.port.descriptors import ENOUGH

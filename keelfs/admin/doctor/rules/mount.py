@@ -8,7 +8,8 @@ from typing import Final
 
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, warning
-from keelfs.base.console import command, counted, size_text
+from keelfs.base.console import command
+from keelfs.base.wording import counted, size_text
 
 _WAIT_MAX_MS: Final = 10_000  # longer than a failover or a recall
 _BEHIND: Final = "Look for the cause under `cluster` and `store`, which are checked if you name the mountpoint"

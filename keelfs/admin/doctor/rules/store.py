@@ -8,7 +8,7 @@ from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.cluster import offset_text
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
-from keelfs.base.console import duration_text
+from keelfs.base.wording import duration_text
 
 IF_FAILED: Final = (
     "check that the store is running, that this machine reaches it, and the credentials (with presigned URLs: the servers'); "

@@ -14,10 +14,11 @@ from keelfs.admin.doctor.bundle import CONTAINS
 from keelfs.admin.doctor.checks import CHECKS
 from keelfs.admin.doctor.examination import examine
 from keelfs.admin.doctor.probe import in_child
-from keelfs.base.console import counted, emit_json, say, show
+from keelfs.base.console import emit_json, say, show
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
 from keelfs.base.terminal import out
+from keelfs.base.wording import counted
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
 
 _STYLES: Final = {"ok": "green", "warning": "yellow", "problem": "bold red", "skipped": "dim"}

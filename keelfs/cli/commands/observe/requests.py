@@ -18,10 +18,11 @@ import typer
 
 from keelfs.admin.mounting import live_statistics
 from keelfs.admin.mounting.time_profile import TimeUsage, ranking, usage_of
-from keelfs.base.console import counted, duration_text, emit_json, say, show, size_text
+from keelfs.base.console import emit_json, say, show
 from keelfs.base.owner_names import USERS
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
+from keelfs.base.wording import counted, duration_text, size_text
 from keelfs.cli.command import Group
 from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.client.statistics.meter import GROUPS
