@@ -105,7 +105,7 @@ class AdminPortService:
     def _owner_state(self) -> LeaderState:
         """The leader's state, for calls that a mirror leaves to its source. Raises AdminError there, and on other nodes."""
         if isinstance(leader_state := self._leader_state(), MirrorState):
-            why = f"this is a mirror of {leader_state.source.source}; ask the cluster that owns the data"
+            why = f"this is a mirror; ask the cluster that owns the data, with --admin {leader_state.source.source}"
             raise AdminError(errno.EROFS, "mirror", why)
         return leader_state
 

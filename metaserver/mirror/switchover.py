@@ -33,7 +33,7 @@ from keelfs.protos import changelog_pb2
 
 _log = get_logger(__name__)
 
-_REPEAT: Final = "run `keelfs mirror switchover` again, with the address of the new owner"
+_REPEAT: Final = "run `keelfs mirror switchover` again, with the address of the new owner. If the former one is lost"
 
 
 async def checked_fence(resources: ServerResources, mirrors: Mirrors, request: changelog_pb2.HandOverRequest) -> Fence:
@@ -127,10 +127,11 @@ def unfinished(txn: ReadTxn) -> str:
     if (turn := succession.switchover(txn)) is None:
         return ""
     if mirror.backups_belong_in(txn):
-        return f"the last switchover is unfinished, and no backups are made; {_REPEAT}"
+        return f"the last switchover is unfinished, and no backups are made; {_REPEAT}, run `keelfs mirror promote --force`"
     for volume in reads.volumes(txn):
         if volume.is_live and mirror.reads_from(turn.former_store, volume.settings_json):
-            return f"the last switchover is unfinished, and volume {volume.name} still needs the other site's store; {_REPEAT}"
+            advice = f"{_REPEAT}, run `keelfs volume set URL --store STORE` with the new owner's store"
+            return f"the last switchover is unfinished, and volume {volume.name} still needs the other site's store; {advice}"
     return ""
 
 

@@ -60,7 +60,13 @@ class Switchover:
 
     def __init__(self, old: AdminClient, new: AdminClient, wait_s: float) -> None:
         self._old, self._new, self._wait_s = old, new, wait_s
-        before_swap = site_store(old)  # first, because the servers may be completing an earlier attempt
+        try:
+            before_swap = site_store(old)  # first, because the servers may be completing an earlier attempt
+        except ClientError as error:
+            if error.exit_code != ExitCode.UNAVAILABLE:
+                raise
+            advice = "A switchover needs both sites. If one is lost, `keelfs status` at the other says how to go on"
+            raise ClientError(f"{error}\n{advice}", exit_code=error.exit_code) from error
         self.old_store: Final = new.mirror_status().former_store or before_swap
 
     def check(self) -> bool:

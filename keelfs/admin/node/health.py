@@ -163,7 +163,8 @@ def _lacks_group(mirror: changelog_pb2.KnownMirror) -> Problem:
     if mirror.in_part:
         advice = "a mirror that was created with --volume cannot follow several Raft groups; replace it by one of all volumes"
     text = f"its volumes are missing or outdated at the mirror {mirror.cluster[:8]} at {mirror.source}"
-    return Problem(ProblemKind.MIRROR_LACKS_GROUP, mirror.site, text, f"{advice}. If it is gone, run `keelfs mirror forget`")
+    advice += f". If it is gone, run `keelfs mirror forget {mirror.cluster[:8]}` here"
+    return Problem(ProblemKind.MIRROR_LACKS_GROUP, mirror.site, text, advice)
 
 
 def _joined(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem, ...]:

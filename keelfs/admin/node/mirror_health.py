@@ -19,7 +19,6 @@ SILENT_MAX_MS: Final = 60_000
 DATA_LAG_MAX_MS: Final = 3_600_000
 
 _DETAILS: Final = "see the details with `keelfs mirror status`"
-_GONE: Final = "run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget`"
 _SHARES: Final = "has the metadata, but no copy of the data, so it does not survive the loss of its source's store"
 
 
@@ -34,7 +33,8 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
         advice = "rebuild it with `keelfs mirror create --replace`"
         yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {mirror.trouble}", advice)
     elif mirror.trouble:
-        yield Problem(ProblemKind.MIRROR_BEHIND, "", f"this mirror does not follow its source: {mirror.trouble}", _DETAILS)
+        advice = "check the source. If it is lost, run `keelfs mirror promote` here"
+        yield Problem(ProblemKind.MIRROR_BEHIND, "", f"this mirror does not follow its source: {mirror.trouble}", advice)
     elif (behind_ms := max(mirror.lag_ms, mirror.silent_ms)) > SILENT_MAX_MS:
         text = f"this mirror is {age_text(behind_ms // 1000)} behind its source"
         yield Problem(ProblemKind.MIRROR_BEHIND, "", text, _DETAILS)
@@ -64,14 +64,15 @@ def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
     for mirror in mirrors:
         name = f"the mirror {mirror.cluster[:8]} at {mirror.source}"
         level = Level.DEGRADED if mirror.own_store else Level.OK
+        advice = f"run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget {mirror.cluster[:8]}` here"
         if mirror.lapsed:
             text = f"{name} was away or behind for too long, so deleted data is no longer kept for it"
-            yield Problem(ProblemKind.MIRROR_LAPSED, mirror.site, text, _GONE, level)
+            yield Problem(ProblemKind.MIRROR_LAPSED, mirror.site, text, advice, level)
         elif mirror.announced:
             continue
         elif fault := fault_of(mirror) or "lacks blocks, or may lose them" * (LACKS_BLOCKS in mirror.lacks.values()):
             kind = ProblemKind.SITE_AT_RISK if mirror.own_store else ProblemKind.MIRROR_LATE
-            yield Problem(kind, mirror.site, f"{name} {fault}", _GONE, level)
+            yield Problem(kind, mirror.site, f"{name} {fault}", advice, level)
         elif mirror.own_store and not mirror.has_reported:
             text = f"{name} has not reported to this leader yet"
             yield Problem(ProblemKind.UNCONFIRMED, mirror.site, text, "wait a minute", Level.UNKNOWN)

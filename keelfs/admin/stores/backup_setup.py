@@ -70,7 +70,8 @@ def change(
     records, and say what has become of the former one. Raises ClientError."""
     before, now = client.backup_settings(), client.set_backups(store, key, unless_set=unless_set)
     if before.archive not in ("", now.archive) and not now.has_ended_former:
-        say(f"warning: {before.store} does not say that this cluster has left it: it is away, or another cluster writes there")
+        say(f"warning: cannot mark the former backups as ended: {before.store} is unavailable, or another cluster writes them")
+        say(f"they get no more changes from this cluster, so do not mistake {before.archive} for its latest backups")
     elif before.archive not in ("", now.archive):
         delete_old = command("backup", "delete", before.store, "--cluster", before.archive)
         say(f"the former backups get no more changes, and lose their data as it ages. Delete them with: {delete_old}")

@@ -344,7 +344,7 @@ def switchover(
         emit_json({"epoch": epoch, "mirror": source, "mirror_store": steps.old_store, "blocks_copied": copied.blocks})
     else:
         say(f"the cluster owns its data now (epoch {epoch}); {source} is its mirror, with the store {steps.old_store}")
-        say("mounts there keep working, but see the changes of other mounts with a delay")
+        say("mounts at the mirror keep working, but see the changes of other mounts with a delay")
 
 
 def promote(

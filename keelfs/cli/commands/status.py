@@ -248,7 +248,8 @@ def _tell_format(nodes: Sequence[NodeView]) -> None:
 
 
 def _show_health(view: ClusterView, verdict: HealthVerdict) -> None:
-    show(f"{verdict.level.value}: {_summary(view, verdict)}")
+    is_mirror = view.status_of(view.leader).evidence.mirror.mirrors
+    show(f"{verdict.level.value}: {_summary(view, verdict)}{'; this cluster is a mirror' if is_mirror else ''}")
     for problem in verdict.problems:
         show(f"- {problem}")
     for warning in verdict.warnings:

@@ -215,6 +215,28 @@ def test_the_command_and_a_server_die_after_each_change(home: Path, monkeypatch:
 
 
 @pytest.mark.full
+def test_the_advice_of_status_repairs_a_switchover_whose_source_is_lost(home: Path) -> None:
+    def health(site: Cluster) -> str:
+        return keelfs("status", "--check", site.address, check=False).stdout
+
+    with two_sites(home) as (east, west):
+        east.unmount("mnt")
+        await_copy(east, west)
+        assert ["is a mirror" in health(site) for site in (east, west)] == [False, True]
+        set_quota = ("quota", "set", west.url, "--bytes", "1GiB")
+        keelfs(*set_quota, "--admin", keelfs(*set_quota, check=False).stderr.split("--admin ")[1].split()[0])
+        with east.admin() as old, west.admin() as new:
+            Switchover(old, new, DEADLINE_S).swap_roles()
+        east.server.kill()
+        assert "needs both sites" in keelfs("mirror", "switchover", west.address, "--yes", check=False).stderr
+        assert "keelfs mirror promote --force" in health(west)
+        keelfs("mirror", "promote", "--force", "--yes", west.address)
+        assert "keelfs volume set URL --store" in health(west)
+        keelfs("volume", "set", west.url, "--store", west.store)
+        assert "switchover" not in health(west)
+
+
+@pytest.mark.full
 def test_a_demoted_source_keeps_its_store(home: Path) -> None:
     with two_sites(home) as (east, west):
         east.unmount("mnt")

@@ -18,7 +18,7 @@ from keelfs.cli.commands.status import describe_health
 from keelfs.core.cluster import succession
 from keelfs.dashboard import advice
 from keelfs.metrics.health import METRICS
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, changelog_pb2
 from tests.kit.servers.fake_admin import CLUSTER, NEW_ENTRIES, FakeCluster, admin_of
 
 OTHER_DISK = "n2 at h:201 does not have this member's data"
@@ -246,6 +246,14 @@ def test_status_doctor_dashboard_and_metrics_show_one_verdict(
     assert [result.verdict.advice for result in doctor if result.verdict.status in ("problem", "warning")] == [
         finding.advice for finding in every
     ]
+
+
+def test_each_site_says_what_to_run_if_the_other_is_lost() -> None:
+    [at_mirror] = verdict(replace(three(), **mirror(trouble="no server listens there"))).problems
+    assert "`keelfs mirror promote`" in at_mirror.advice
+    silent = changelog_pb2.KnownMirror(cluster="836f3879-15ae", own_store=True, silent_ms=90_000)
+    [at_source] = judge(replace(seen(three()), mirrors=(silent,))).problems
+    assert "`keelfs mirror forget 836f3879`" in at_source.advice
 
 
 def test_a_voter_whose_disk_hangs_is_no_reserve() -> None:
