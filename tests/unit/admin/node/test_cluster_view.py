@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from keelfs.admin.doctor import checks, facts
+from keelfs.admin.node import mirror_health
 from keelfs.admin.node.cluster_view import ClusterView, look
 from keelfs.admin.node.health import HealthVerdict, judge
 from keelfs.admin.node.problems import Level, ProblemKind
@@ -252,7 +253,7 @@ def test_each_site_says_what_to_run_if_the_other_is_lost() -> None:
     [at_mirror] = verdict(replace(three(), **mirror(trouble="no server listens there"))).problems
     assert "`keelfs mirror promote`" in at_mirror.advice
     silent = changelog_pb2.KnownMirror(cluster="836f3879-15ae", own_store=True, silent_ms=90_000)
-    [at_source] = judge(replace(seen(three()), mirrors=(silent,))).problems
+    [at_source] = mirror_health.at_source([silent])
     assert "`keelfs mirror forget 836f3879`" in at_source.advice
 
 
