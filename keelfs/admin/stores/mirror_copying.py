@@ -12,7 +12,8 @@ Rules
    store that has nothing of the volume, such as an empty mountpoint, is not the source's, and counts as failed.
  - Archived objects are never restored. Their volumes are incomplete too, until a full scan after their recall copies them.
  - Each full scan checks the bucket's policies. While one of them would destroy objects, all volumes count as incomplete.
- - While it follows, it reads one object of each own store regularly, so that an idle mirror notices a fault too.
+ - While it follows, it reads one object of each own store regularly, so that an idle mirror notices a fault too. It also
+   looks for a *sample* of each volume, its oldest slice. If that is gone although it is in use, a full scan begins at once.
  - Garbage is removed as in `keelfs gc` (keelfs/objects/garbage.py), and only if it was garbage DELAY_S ago: readers may
    have seen it until then. After an error, it stays.
  - When the store is full, its garbage goes sooner, and so does what the source has queued for deletion: the source keeps that
@@ -39,7 +40,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager
 from functools import cache, partial
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Final, NamedTuple, TypeVar
 
 from keelfs.admin.stores import census, mirror_store
@@ -58,7 +59,7 @@ from keelfs.objects.copying import CopyOutcome, copy_block
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ObjectNames, block_size
-from keelfs.objects.object_store import ObjectStore, ObjectStoreError, ObjectStoreFull, StoreUrlError
+from keelfs.objects.object_store import ObjectMissing, ObjectStore, ObjectStoreError, ObjectStoreFull, StoreUrlError
 from keelfs.objects.stores import open_volume
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, changelog_pb2
@@ -72,9 +73,12 @@ YOUNG_S: Final = 3600.0
 #: The same two while the store is full.
 FULL_DELAY_S: Final = 30.0
 PROBE_S: Final = 15.0
+#: Samples per probe; the volumes take turns.
+SAMPLES_MAX: Final = 16
 _POLL_S: Final = 1.0
 _REPORT_S: Final = 1.0
 _RETRY: Final = RetryPolicy(0.5, 30.0)
+_REFILLING: Final = "objects have disappeared from the mirror's store, and are being copied again"
 
 T = TypeVar("T")
 
@@ -162,18 +166,29 @@ class _OwnStoreProbe:
         self._open = open_store
         self._thread = threading.Thread()
         self.trouble = ""
+        self.missing: dict[Slice, StorePair] = {}  # samples
 
-    def start(self, stores: Mapping[str, Mapping[str, str]], group: int) -> None:
+    def start(self, stores: Mapping[str, Mapping[str, str]], group: int, samples: Mapping[Slice, StorePair]) -> None:
         """Start a probe, unless the last one still waits. `stores`: the prefixes that the group has noted in each."""
         if self._thread.is_alive():
             self.trouble = "the mirror's store does not answer"
         else:
-            self._thread = threading.Thread(target=self._read, args=(stores, group), name="probe", daemon=True)
+            self._thread = threading.Thread(target=self._read, args=(stores, group, samples), name="probe", daemon=True)
             self._thread.start()
 
-    def _read(self, stores: Mapping[str, Mapping[str, str]], group: int) -> None:
+    def lacks(self, sample: Slice, place: StorePair) -> bool:
+        """Whether the mirror's store lacks the first block of a slice. Raises ObjectStoreError."""
+        try:
+            self._open(place.target).size(place.objects.key(sample.number, 0, block_size(sample.size, 0, place.block_bytes)))
+        except ObjectMissing:
+            return True
+        return False
+
+    def _read(self, stores: Mapping[str, Mapping[str, str]], group: int, samples: Mapping[Slice, StorePair]) -> None:
         try:
             emptied = [url for url, noted in stores.items() if not mirror_store.has_list(self._open(url), group) and noted]
+            if not emptied and not self.missing:  # an empty mountpoint must not be filled
+                self.missing = {sample: place for sample, place in samples.items() if self.lacks(sample, place)}
         except ObjectStoreError as error:
             self.trouble = str(error)
         else:
@@ -225,6 +240,8 @@ class MirrorCopier:
         self._opening = threading.Lock()
         self._probe = _OwnStoreProbe(self._open)
         self._probed_s = math.inf  # until it follows
+        self._samples: dict[int, Slice] = {}  # by volume, in the order of their turns
+        self._is_refilling = False
 
     @property
     def done(self) -> Copied:
@@ -241,6 +258,7 @@ class MirrorCopier:
         ObjectStoreError."""
         self._lost.clear()
         self._archived.clear()
+        self._samples.clear()
         first = look = self._look(0)
         while look.rest:
             look = self._look(look.rest)
@@ -250,7 +268,7 @@ class MirrorCopier:
                 self._insist(partial(self._share, place, prefix))
         self._hazard = self._check_policies()
         self._position = first.position
-        self._pending_bytes = 0
+        self._pending_bytes, self._is_refilling = 0, False
         self._report(first.index, first.now_ns)
         return self.done
 
@@ -273,6 +291,7 @@ class MirrorCopier:
             for piece in self._client.slices_in_use(copies=True):
                 index, now_ns = max(index, piece.source_index), max(now_ns, piece.source_ns)
                 for one in map(Slice, piece.used, piece.sizes, piece.volumes):
+                    _keep_oldest(self._samples, one)
                     if one.number in seen or one.number <= after or (place := self._place(one.volume)) is None:
                         continue
                     seen.update((one.number,))
@@ -309,7 +328,11 @@ class MirrorCopier:
         """Forget lost blocks that no file uses any longer, because they were removed at the source."""
         if self._lost:
             used = needed(self._client.slices_in_use(copies=True)).used
-            self._lost = {key: fate for key, fate in self._lost.items() if fate.slice.number in used}
+            # A destroyed volume loses its objects before its files.
+            live = {volume.id for volume in self._client.own_volumes() if not volume.destroyed}
+            self._lost = {
+                key: fate for key, fate in self._lost.items() if fate.slice.number in used and fate.slice.volume in live
+            }
             for key in sorted(self._lost)[:100]:
                 _log.error("a block is missing or damaged in the source's store, and cannot be copied", key=key)
 
@@ -454,23 +477,61 @@ class MirrorCopier:
             return
         if self._clock() - self._probed_s >= PROBE_S:
             self._probed_s = self._clock()
-            self._probe.start(self._own_stores(self._copied()), self._group)
-        trouble = self._trouble or self._probe.trouble or self._hazard
-        only_here = {volume: place for volume, place in self._places.items() if place and place.source == place.target}
-        incomplete = {one.slice.volume for one in self._lost.values()} | self._archived.keys() | only_here.keys()
+            self._probe.start(self._own_stores(self._copied()), self._group, self._due_samples())
+        hazard = _REFILLING if self._is_refilling else self._hazard
+        trouble = self._trouble or self._probe.trouble or hazard
         told = changelog_pb2.CopyReport(
             store=self._store,
             data_index=index,
             data_ns=now_ns,
             pending_bytes=self._pending_bytes,
             lost_blocks=len(self._lost),
-            trouble=trouble or why_skipped(self._archived.total()) or _why_single(only_here.values()),
-            incomplete=[positions.EVERY_VOLUME] if self._hazard else sorted(incomplete),
+            trouble=trouble or why_skipped(self._archived.total()) or _why_single(self._only_here().values()),
+            incomplete=[positions.EVERY_VOLUME] if hazard else sorted(self._incomplete()),
         )
         self._told_s = self._clock()
         if told != self._told:
             self._client.mirror_copied(told)
             self._told = told
+
+    def _only_here(self) -> dict[int, StorePair]:
+        return {volume: place for volume, place in self._places.items() if place and place.source == place.target}
+
+    def _incomplete(self) -> set[int]:
+        """The volumes that are known to have no complete copy."""
+        return {fate.slice.volume for fate in self._lost.values()} | self._archived.keys() | self._only_here().keys()
+
+    # --- samples ---
+
+    def _due_samples(self) -> dict[Slice, StorePair]:
+        """Take the samples whose turn it is. Those of incomplete volumes may never have been copied."""
+        due, incomplete = {}, self._incomplete()
+        for volume in list(islice(self._samples, SAMPLES_MAX)):
+            sample = self._samples[volume] = self._samples.pop(volume)
+            if volume not in incomplete and (place := self._places.get(volume)):
+                due[sample] = place
+        return due
+
+    def _confirm_loss(self) -> bool:
+        """Report a loss if a sample that the probe has missed is still missing and in use. Returns whether one is."""
+        if not (suspects := self._probe.missing):
+            return False
+        missing = [sample for sample, place in suspects.items() if self._insist(partial(self._probe.lacks, sample, place))]
+        self._probe.missing = {}
+        if not missing:
+            return False
+        began_s, oldest = self._clock(), dict[int, Slice]()
+        for piece in self._client.slices_in_use(copies=True):
+            for used in map(Slice, piece.used, piece.sizes, piece.volumes):
+                _keep_oldest(oldest, used)
+        self._samples = {volume: oldest[volume] for volume in (*self._samples, *oldest) if volume in oldest}
+        # Samples may be deleted all the time. Replacing them gets a tenth of the time at most.
+        self._probed_s = began_s + 10 * (self._clock() - began_s)
+        if volumes := {sample.volume for sample in missing if oldest.get(sample.volume) == sample} - self._incomplete():
+            _log.error(_REFILLING, volumes=sorted(volumes))
+            self._is_refilling = True
+            self._report(self._told.data_index, self._told.data_ns)
+        return bool(volumes)
 
     # --- new data ---
 
@@ -503,7 +564,7 @@ class MirrorCopier:
                 again = threading.Thread(target=self.look_again, args=(connect,), name="look", daemon=True)
                 again.start()
             self._sleep(_POLL_S)
-            if not self.catch_up():
+            if not self.catch_up() or self._confirm_loss():
                 self.once()
 
     def look_again(self, connect: Callable[[], AbstractContextManager[AdminClient]]) -> None:
@@ -539,6 +600,8 @@ class MirrorCopier:
         before = len(self._lost)
         self._pending_bytes = sum([one.size for one in came])
         self._copy(sorted(came))
+        for copied in came:
+            _keep_oldest(self._samples, copied)
         if len(self._lost) > before:
             self._forget_removed()
         self._position = reply.position
@@ -603,6 +666,11 @@ class MirrorCopier:
             for prefix, due in groupby(leaked, lambda info: info.key.partition("/")[0]):
                 removed += max((gone.objects for gone in garbage.remove(own, prefix, due, again)), default=0)
         return removed
+
+
+def _keep_oldest(by_volume: dict[int, Slice], candidate: Slice) -> None:
+    if candidate < by_volume.setdefault(candidate.volume, candidate):
+        by_volume[candidate.volume] = candidate
 
 
 def why_skipped(archived: int) -> str:

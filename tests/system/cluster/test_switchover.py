@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import json
 import os
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -252,3 +253,15 @@ def test_a_demoted_source_keeps_its_store(home: Path) -> None:
         require_at_each_site(east, west, wanted)
         notes = [list(site.home.glob("objects/test/shared/*_*")) for site in (east, west)]
         assert list(map(len, notes)) == [1, 1], "a copy of the note of former backups would keep their data for ever"
+
+
+@pytest.mark.full
+def test_a_mirror_refills_a_volume_that_was_removed_from_its_store(home: Path) -> None:
+    with two_sites(home) as (east, west):
+        east.unmount("mnt")
+        await_copy(east, west)
+        copies = [path for path, _ in blocks(west)]
+        shutil.rmtree(next(folder.parent for folder in copies[0].parents if folder.name == "chunks"))
+        wait_for(lambda: all(path.exists() for path in copies), "the repair")
+        with west.admin() as client:
+            wait_for(lambda: not client.mirror_status().data_trouble, "the end of the trouble")

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+import shutil
 import socket
 import threading
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -643,3 +645,84 @@ def test_an_idle_mirror_probes_its_store(mirror: Mirror, monkeypatch: pytest.Mon
             mended.set()
             mirror.store = ""
     assert isinstance(following.exception(), Replacement)
+
+
+def follow_through(mirror: Mirror, *events: Callable[[], object]) -> None:
+    """Let a copier follow the mirror. Each event happens between two polls, and each poll starts a probe."""
+    pending, clock = list(events), Mock(return_value=0.0)
+
+    def sleep(_: float) -> None:
+        for thread in threading.enumerate():
+            if thread.name == "probe":
+                thread.join(DEADLINE_S)
+        clock.return_value += mirror_copying.PROBE_S
+        if not pending:
+            raise Replacement("the test is over")
+        pending.pop(0)()
+
+    with pytest.raises(Replacement):
+        mirror.worker(clock=clock, sleep=sleep).follow(Mock())
+
+
+IDLE = [lambda: None] * 6
+
+
+@pytest.mark.parametrize("history", ["old data", "new data", "the oldest file is removed"])
+def test_a_volume_that_vanishes_from_the_own_store_is_reported_and_copied_again(
+    mirror: Mirror, tmp_path: Path, history: str
+) -> None:
+    def write() -> None:
+        mirror.write(1, 2 * BLOCK + 1)
+        mirror.write(2, 7)
+
+    def lose() -> None:
+        shutil.rmtree(tmp_path / "own/v")
+        mirror.write(3, 7)  # new objects must not hide the loss
+        if history == "the oldest file is removed":
+            del mirror.used[1]
+
+    if history == "old data":
+        write()
+    follow_through(mirror, *([] if mirror.used else [write]), lose, *IDLE)
+    assert set(mirror.kept()) == set(mirror.used)
+    assert any("disappeared" in report.trouble and report.incomplete and report.data_index for report in mirror.reports)
+    assert (mirror.reports[-1].trouble, mirror.reports[-1].incomplete) == ("", [])
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_removed_or_uncopyable_sample_is_no_loss(mirror: Mirror, monkeypatch: pytest.MonkeyPatch, is_damaged: bool) -> None:
+    def remove() -> None:
+        del mirror.used[1]
+        mirror.own.delete([object_key("v", 1, 0, 7)])
+
+    mirror.write(1, 7, damaged=is_damaged)
+    mirror.write(2, 7)
+    monkeypatch.setattr(mirror, "slices_in_use", scans := Mock(wraps=mirror.slices_in_use))
+    follow_through(mirror, *([] if is_damaged else [remove]), *IDLE)
+    assert (scans.call_count, any(report.trouble for report in mirror.reports)) == (2, False)
+
+
+def test_the_volumes_take_turns_in_the_probes(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    numbers, [first] = range(1, 6), mirror.own_volumes()
+    for number in numbers:
+        mirror.write(number, 7)
+    volumes = [admin_pb2.Volume(id=number, name="v", settings_json=first.settings_json) for number in numbers]
+    piece = admin_pb2.SlicesInUsePiece(used=numbers, sizes=[7] * 5, volumes=numbers)
+    monkeypatch.setattr(mirror, "own_volumes", lambda: volumes)
+    monkeypatch.setattr(mirror, "slices_in_use", lambda copies: [piece])
+    monkeypatch.setattr(mirror_copying, "SAMPLES_MAX", 2)
+    monkeypatch.setattr(f"{mirror_copying.__name__}._OwnStoreProbe.lacks", lacks := Mock(return_value=False))
+    follow_through(mirror, *IDLE[:3])
+    assert [call.args[0].volume for call in lacks.call_args_list] == [1, 2, 3, 4, 5, 1]
+
+
+def test_blocks_that_a_destroy_has_deleted_are_not_lost(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    worker, [volume] = mirror.worker(), mirror.own_volumes()
+    worker.once()
+    mirror.write(1, 7)
+    mirror.write(2, 7)
+    volume.destroyed = True
+    monkeypatch.setattr(mirror, "own_volumes", lambda: [volume])
+    mirror.source.delete([object_key("v", 1, 0, 7)])
+    worker.catch_up()
+    assert not mirror.reports[-1].lost_blocks
