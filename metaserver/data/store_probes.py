@@ -70,7 +70,6 @@ class _Probe:
 @dataclass(slots=True)
 class _Store:
     write: _Probe = field(default_factory=_Probe)
-    writer: int = 0  # the volume of the last write
     written_in_round: int = -1
     should_be_writable: bool | None = None  # by this server; None: not known yet
     answered_s: float = 0.0  # a read of any volume
@@ -83,6 +82,7 @@ class StoreProbes:
         self._clock = clock
         self._reads = defaultdict[int, _Probe](_Probe)  # by volume
         self._stores = defaultdict[str, _Store](_Store)
+        self._writers: dict[int, str] = {}  # the volumes that can probe a store with a write, and that store
 
     def evidence(self, volume: Volume) -> admin_pb2.StoreEvidence:
         """The longest failure or wait of a volume's probes; without `error` if there is none."""
@@ -102,17 +102,20 @@ class StoreProbes:
         return read is not None and read.has_worked and (read.error is None or read.error.errno == errno.ENOSPC)
 
     def failing(self, *, never_read_too: bool) -> set[int]:
-        """The volumes whose last probe has failed."""
+        """The volumes whose last read has failed, and one volume of each store whose last write has."""
         unread = {volume for volume, read in self._reads.items() if read.error and (read.has_worked or never_read_too)}
-        return unread | {store.writer for store in self._stores.values() if store.write.error}
+        writers = {url: volume for volume, url in self._writers.items() if self._stores[url].write.error}
+        return unread.union(writers.values())
 
     def forget(self, volume: int) -> None:
         self._reads.pop(volume, None)
+        self._writers.pop(volume, None)
 
     async def read(self, volume: Volume, objects: VolumeObjects) -> list[pb.StoreOwner | None]:
         """Read a volume's ownership records. Returns none if that fails."""
         read, store = self._reads[volume.id], self._stores[store_of(volume)]
         read.pending_since_s = self._clock()
+        self._writers.pop(volume.id, None)  # it may have lost its store
         try:
             records = await objects.owners()
             is_full = bool(records) and await objects.lacks_space()
@@ -130,14 +133,15 @@ class StoreProbes:
 
     async def write_if_due(self, volume: Volume, objects: VolumeObjects, current: Round) -> None:
         """Write a test object if the rules ask for one, at most once for each store and round."""
-        store = self._stores[store_of(volume)]
+        url = self._writers[volume.id] = store_of(volume)
+        store = self._stores[url]
         if is_presigned(volume.settings_json):
             store.should_be_writable = True
         is_suspected = volume.id in current.suspected or store.write.error is not None
         is_due = is_suspected or (store.should_be_writable is None and volume.id in current.used)
         if not is_due or store.written_in_round >= current.number or store.write.pending_since_s is not None:
             return
-        store.writer, store.written_in_round, store.write.pending_since_s = volume.id, current.number, self._clock()
+        store.written_in_round, store.write.pending_since_s = current.number, self._clock()
         try:
             await objects.try_write()
         except FsError as error:

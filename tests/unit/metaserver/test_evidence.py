@@ -198,3 +198,13 @@ def test_only_the_networks_own_faults_count(resent: int, arrived_twice: int, cou
     former_connection = LinkCounts(50, 70, 5000, 0)
     link = vitals.link_evidence([None, former_connection, LinkCounts(50, 0, 1, 0), LinkCounts(50, resent, 101, arrived_twice)])
     assert (link.sent, link.lost, link.duplicated) == (100, *counts)
+
+
+async def test_another_volume_repeats_the_failed_write_of_a_destroyed_one() -> None:
+    probes, write = StoreProbes(itertools.count().__next__), AsyncMock(side_effect=FsError(errno.ENOSPC, "it is full"))
+    for number in (1, 2):
+        volume = Mock(id=number, settings_json='{"store": "s3://b"}')
+        await probes.write_if_due(volume, Mock(try_write=write), Round(0, {1}, {1}))
+    for destroyed, due in ((1, {2}), (2, set())):
+        probes.forget(destroyed)
+        assert probes.failing(never_read_too=False) == due
