@@ -29,7 +29,7 @@ import grpc
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.user_namespace import own_groups, own_user
-from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure
+from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure, port_advice
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protocol.access_calls import AccessCalls
@@ -760,7 +760,7 @@ class AdminClient(FileCalls, AccessCalls):
             return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
         tls = self._access.tls
         if tls is None:
-            why = f"{node} does not answer like the administration port of a KeelFS server; check the port. {TLS_ADVICE}"
+            why = f"{node} does not answer like the admin port of a KeelFS server. {port_advice(node)}. {TLS_ADVICE}"
             return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
         if _GIVEN_UP in details:
             why = f"{node} accepts connections but does not answer; check whether its server hangs or is overloaded"

@@ -39,10 +39,10 @@ def health(view: ClusterView) -> HealthSummary:
     if verdict.level is Level.DOWN:
         return HealthSummary(Level.DOWN.value, f"The cluster is down, because {first}.", advice, further)
     if view.others:
-        return HealthSummary(Level.DEGRADED.value, f"The cluster works, but has a problem. {sentence(first)}", advice, further)
+        return HealthSummary(Level.DEGRADED.value, f"The cluster is degraded. {sentence(first)}", advice, further)
     at_risk = not verdict.may_lose and verdict.working < len(view.voters)
     risk = ", and one more failure would stop it" if at_risk else ""
-    return HealthSummary(Level.DEGRADED.value, f"The cluster works, but {first}{risk}.", advice, further)
+    return HealthSummary(Level.DEGRADED.value, f"The cluster is degraded, because {first}{risk}.", advice, further)
 
 
 def overall(

@@ -31,6 +31,7 @@ from keelfs.metaserver.changelog.block import Damaged, inflate
 from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import new_source, switchover
 from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
+from keelfs.metaserver.mirror.site_loss import ANEW
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
@@ -124,7 +125,7 @@ class Follower:
                 self.has_other_history |= error.reason == "other-history"
                 needs_copy = error.code in _HOPELESS
                 is_silent = error.code is grpc.StatusCode.UNAVAILABLE and not error.reason
-                advice = f"; {new_source.ANEW}" if needs_copy else f"; {_MOVED}" if is_silent else ""
+                advice = f"; {ANEW}" if needs_copy else f"; {_MOVED}" if is_silent else ""
                 self._trouble(f"{address}: {error}{advice}", needs_copy=needs_copy)
                 wait_s = _HOPELESS_AGAIN_S if needs_copy else _AGAIN_S
             except _Halted as error:

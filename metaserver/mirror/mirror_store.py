@@ -34,6 +34,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import child_process
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.mirror.site_loss import STARTING
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
@@ -73,7 +74,8 @@ class Copying:
         self._config = config
         self._arrivals: deque[Arrival] = deque()
         self._next = now_ns  # so that positions of another leadership are not valid here
-        self._told = changelog_pb2.CopyReport(trouble="the copying process has not reported yet")
+        self._told = changelog_pb2.CopyReport(trouble=STARTING)
+        self._started_s = time.monotonic()
         self._waiting_since_s: float | None = None  # for a report, while the store is behind
 
     # --- new slices ---
@@ -192,11 +194,13 @@ class Copying:
     async def set_store(self, url: str, only: tuple[str, ...] = ()) -> None:
         """Set the mirror's store; empty: none. `only`: see core/cluster/mirror.py. Raises FsError, ReplicationError."""
         await self._propose(ops.MirrorStore(url, only=only))
-        self._told = changelog_pb2.CopyReport(trouble="the copying process has not started yet")
+        self._told, self._started_s = changelog_pb2.CopyReport(trouble=STARTING), time.monotonic()
         _log.info("the mirror's store was changed", store=url or None)
 
     def trouble(self, at: mirror.Mirror) -> str:
         """Say why data is not copied. A process that hangs reports nothing, so this notices its silence. Call it regularly."""
+        if self._told.trouble == STARTING and (silent_s := time.monotonic() - self._started_s) > STALLED_S:
+            return f"the copying process has not reported for {silent_s:.0f} s"
         if at.store is None or not at.store.whole or at.store.index >= at.index:
             self._waiting_since_s = None
         elif self._waiting_since_s is None:

@@ -11,7 +11,7 @@ import asyncio
 import errno
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from typing import Any, Final
+from typing import Any
 
 from keelfs.base.log import get_logger
 from keelfs.core.cluster import mirror, positions, succession
@@ -19,15 +19,13 @@ from keelfs.core.entry import EndMirror, Item, MirrorRecord, MirrorSource, Op, T
 from keelfs.core.errors import FsError
 from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.mirror.other_cluster import OtherCluster, connected
+from keelfs.metaserver.mirror.site_loss import ANEW
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 
 _log = get_logger(__name__)
-
-#: Advice when the source no longer has the next records.
-ANEW: Final = "rebuild this mirror with: keelfs mirror create --replace"
 
 
 async def is_at(resources: ServerResources, cluster: str, addresses: str) -> bool:

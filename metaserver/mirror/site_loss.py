@@ -1,4 +1,4 @@
-"""Says what a volume would lose if the site of its servers and its store were lost now. Pure."""
+"""Says what a volume would lose with its site, and has the mirrors' messages that the verdict recognizes. Pure."""
 
 from __future__ import annotations
 
@@ -13,6 +13,10 @@ if TYPE_CHECKING:
     from keelfs.protos import changelog_pb2
 
 LACKS_BLOCKS: Final = "lacks blocks, or may lose them; run `keelfs mirror status` there"
+#: Advice when the source no longer has the next records.
+ANEW: Final = "rebuild this mirror with: keelfs mirror create --replace"
+#: In place of a trouble, during a mirror's first minute.
+STARTING: Final = "the copying process has not reported yet"
 
 
 class MirrorCoverage(NamedTuple):

@@ -372,7 +372,7 @@ def test_tls_and_what_can_be_wrong_with_it(certificates: Path) -> None:
         for tls, exit_code, why in (
             (files(theirs), 12, "--tls-ca"),
             (files(ours, theirs), 12, "--tls-cert"),
-            (None, 11, "may expect TLS"),
+            (None, 11, "give it with --admin.*may expect TLS"),
         ):
             with client(node.address, tls=tls) as using, pytest.raises(ClientError, match=why) as refused:
                 create(using)

@@ -177,6 +177,10 @@ def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Prog
                 keep_end(archive, group)
         for group, replay in replays.items():
             _check_data(replay, data[group], progress, done)
+        if any(first.store.scan(keys.MIRRORED_BY)):
+            done.remarks.append(
+                "the mirrors cannot follow a restored cluster; rebuild each with `keelfs mirror create --replace`"
+            )
     for group in further.left_out:
         keep_end(archive, group)
         done.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")

@@ -160,7 +160,7 @@ class Switchover:
             return Copied()
         mounted = {session.volume for client in self._new.each_group().values() for session in client.status().sessions}
         for name in mounted:
-            moving.wait_for_mounts(self._new, name)
+            moving.wait_for_mounts(self._new, name, say)
         time.sleep(moving.SETTLE_S if mounted else 0)
         for volume in volumes:
             self._new.set_volume(volume.name, json.dumps({"slices_min": _settings(volume).store_since}))

@@ -10,7 +10,7 @@ from typing import Final
 
 from keelfs.admin.node.problems import Level, Problem, ProblemKind
 from keelfs.base.wording import age_text, counted, size_text
-from keelfs.metaserver.mirror.site_loss import LACKS_BLOCKS
+from keelfs.metaserver.mirror.site_loss import ANEW, LACKS_BLOCKS, STARTING
 from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply
 
 #: A mirror hears from its source, and reports to it, every second.
@@ -19,6 +19,8 @@ SILENT_MAX_MS: Final = 60_000
 DATA_LAG_MAX_MS: Final = 3_600_000
 
 _DETAILS: Final = "see the details with `keelfs mirror status`"
+_REBUILD: Final = "rebuild it with `keelfs mirror create --replace`"
+_IF_RESTORED: Final = f"if this cluster was restored from a backup, the mirror cannot follow it, so {_REBUILD}"
 _SHARES: Final = "has the metadata, but no copy of the data, so it does not survive the loss of its source's store"
 
 
@@ -30,8 +32,8 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
     if not mirror.mirrors:
         return
     if mirror.needs_copy:
-        advice = "rebuild it with `keelfs mirror create --replace`"
-        yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {mirror.trouble}", advice)
+        why = mirror.trouble.removesuffix(ANEW).rstrip(";: ")
+        yield Problem(ProblemKind.MIRROR_HALTED, "", f"this mirror cannot catch up with its source: {why}", _REBUILD)
     elif mirror.trouble:
         advice = "check the source. If it is lost, run `keelfs mirror promote` here"
         yield Problem(ProblemKind.MIRROR_BEHIND, "", f"this mirror does not follow its source: {mirror.trouble}", advice)
@@ -46,10 +48,14 @@ def at_mirror(mirror: MirrorStatusReply) -> Iterator[Problem]:
         yield Problem(ProblemKind.MIRROR_WITHOUT_COPY, "", f"this mirror {_SHARES}", advice, Level.OK)
     elif why := _why_lacking(mirror):
         yield Problem(ProblemKind.MIRROR_LACKS_DATA, "", f"this mirror's own store lacks data: {why}", _DETAILS)
+    elif mirror.data_trouble == STARTING:
+        yield Problem(
+            ProblemKind.UNCONFIRMED, "", "this mirror has not checked its own store yet", "wait a minute", Level.UNKNOWN
+        )
 
 
 def _why_lacking(mirror: MirrorStatusReply) -> str:
-    if mirror.data_trouble:
+    if mirror.data_trouble not in ("", STARTING):
         return mirror.data_trouble
     if mirror.lost_blocks:
         return f"{counted(mirror.lost_blocks, 'block is', 'blocks are')} missing or damaged in the source's store"
@@ -75,6 +81,9 @@ def at_source(mirrors: Sequence[KnownMirror]) -> Iterator[Problem]:
             yield Problem(kind, mirror.site, f"{name} {fault}", advice, level)
         elif mirror.own_store and not mirror.has_reported:
             text = f"{name} has not reported to this leader yet"
+            yield Problem(ProblemKind.UNCONFIRMED, mirror.site, text, f"{_IF_RESTORED}. Otherwise wait a minute", Level.UNKNOWN)
+        elif mirror.trouble == STARTING:
+            text = f"{name} has not checked its own store yet"
             yield Problem(ProblemKind.UNCONFIRMED, mirror.site, text, "wait a minute", Level.UNKNOWN)
         elif not has_copy:
             text = f"{name} {'has no complete copy of any volume' if mirror.own_store else _SHARES}"
@@ -86,7 +95,7 @@ def fault_of(mirror: KnownMirror) -> str:
     """Say why a mirror does not keep up, in words that follow its name. Empty if it does."""
     if mirror.silent_ms > SILENT_MAX_MS:
         return f"has been silent for {'' if mirror.has_reported else 'at least '}{age_text(mirror.silent_ms // 1000)}"
-    if mirror.trouble:
+    if mirror.trouble not in ("", STARTING):
         return f"reports: {mirror.trouble}"
     if mirror.lag_ms > DATA_LAG_MAX_MS:
         verb = "is" if mirror.has_reported else "has not reported to this leader yet, and may be"

@@ -49,6 +49,7 @@ from keelfs.protos import activity_pb2, admin_pb2
 #: A mount commits written data within 5 s. The move waits longer than that, so that step 4 refuses no ordinary write.
 SETTLE_S: Final = 10.0
 _FOLLOW_S: Final = 120.0
+_QUIET_S: Final = 5.0  # a longer wait is announced
 _POLL_S: Final = 0.2
 _BATCH: Final = 500_000  # slices in memory
 _SUSPECTS_MAX: Final = 100
@@ -159,7 +160,7 @@ def _finish(
 
         say(f"volume {name} now writes to {url}" + (f"; copying its data from {old}" if found is Sameness.OTHER else ""))
         _in_group(client, name, complete)
-        _in_group(client, name, partial(wait_for_mounts, name=name))
+        _in_group(client, name, partial(wait_for_mounts, name=name, say=say))
         time.sleep(settle_s)
         since = VolumeSettings.parse(client.volume(name).settings_json).store_since
         client.set_volume(name, json.dumps({"slices_min": since}))
@@ -296,19 +297,25 @@ def _copy(client: AdminClient, name: str, old: str) -> None:
         )
 
 
-def wait_for_mounts(client: AdminClient, name: str) -> None:
+def wait_for_mounts(client: AdminClient, name: str, say: Callable[[str], None]) -> None:
     """Wait until every mount has reconnected, and has uploaded what was waiting for a store. They were disconnected when the
     store changed, and read the settings again."""
-    until_s = time.monotonic() + _FOLLOW_S
+    until_s, polls = time.monotonic() + _FOLLOW_S, count(1)
+
+    def pause(awaited: str) -> None:
+        if next(polls) == round(_QUIET_S / _POLL_S):
+            say(f"waiting up to {until_s - time.monotonic():.0f} s for {awaited}")
+        time.sleep(_POLL_S)
+
     while away := [one.client for one in client.of_volume(name).status().sessions if one.volume == name and not one.connected]:
         if time.monotonic() > until_s:
             raise ClientError(
                 f"a mount has not reconnected: {away[0]}. Until it does, the volume uses both stores; repeat the command then",
                 exit_code=ExitCode.PARTIAL,
             )
-        time.sleep(_POLL_S)
+        pause(f"a mount to reconnect, or for its session to expire: {away[0]}")
     # After an outage a mount has a backlog with old slice numbers, which step 4 would refuse.
-    since_s = time.monotonic()
+    since_s, polls = time.monotonic(), count(1)
     while busy := [one.client for one in _mounts(client, name) if _waits_since(one, since_s)]:
         if time.monotonic() > until_s:
             raise ClientError(
@@ -316,7 +323,7 @@ def wait_for_mounts(client: AdminClient, name: str) -> None:
                 "uses both stores; repeat the command then",
                 exit_code=ExitCode.PARTIAL,
             )
-        time.sleep(_POLL_S)
+        pause(f"a mount to upload its data: {busy[0]}")
 
 
 def _mounts(client: AdminClient, name: str) -> Iterator[activity_pb2.Mount]:

@@ -30,7 +30,7 @@ log = get_logger(__name__)
 
 #: Advice if a server does not understand plain text.
 TLS_ADVICE: Final = (
-    "It may expect TLS: run this command as the user who runs the server, or give a certificate with --tls-ca, --tls-cert and "
+    "The server may expect TLS: run this command as the user who runs it, or give a certificate with --tls-ca, --tls-cert and "
     "--tls-key"
 )
 
@@ -176,6 +176,12 @@ def _reason(error: Exception) -> str:
     return str(getattr(error, "reason", None) or error).lower().replace("_", " ")
 
 
+def port_advice(node: str) -> str:
+    """Advise a user who has given an admin address as SERVER, so that the command has tried the next port, `node`."""
+    host, _, port = node.rpartition(":")
+    return f"If you named {host}:{int(port) - 1} and that is already the admin port, give it with --admin"
+
+
 def admin_port_failure(files: ClientTlsFiles, node: str, details: str) -> ClientError:
     """Explain why no TLS connection to an admin port came about. `details`: the text of gRPC's error."""
     if "WRONG_VERSION_NUMBER" in details:
@@ -197,5 +203,5 @@ def admin_port_failure(files: ClientTlsFiles, node: str, details: str) -> Client
             "Plain users name a path on a mount instead of a URL, or ask an administrator"
         )
         return ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)
-    why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert)"
+    why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert). {port_advice(node)}"
     return ClientError(why, exit_code=ExitCode.DENIED)

@@ -92,8 +92,8 @@ def test_the_overview_counts_every_source(level, problems, unread, expected):
     [
         ({}, "The cluster is healthy: all 3 nodes work, n1 leads, and 1 may fail.", "Nothing"),
         ({"silent": {"n3"}, "cut": {"n3"}}, "n3 does not answer at h:301, and one more failure would stop it.", "Start n3 "),
-        ({"cut": {"n2"}}, "but n2 is not connected", "Check the network"),
-        ({"lags": {"n2": 20_000}}, "but n2 is more than 10 s behind the leader,", "Wait for n2"),
+        ({"cut": {"n2"}}, "because n2 is not connected", "Check the network"),
+        ({"lags": {"n2": 20_000}}, "because n2 is more than 10 s behind the leader,", "Wait for n2"),
         ({"leader": "", "silent": {"n2", "n3"}}, "is down, because there is no leader", "Start n2 and n3 "),
     ],
 )
@@ -107,7 +107,7 @@ def test_health_is_one_sentence_with_a_remedy(facts, sentence, remedy):
 def test_a_mirror_that_is_behind_is_not_healthy():
     fake = replace(FakeCluster.of("n1", "n2", "n3"), evidence={"n1": {"mirror": {"mirrors": True, "silent_ms": 300_000}}})
     health = advice.health(cluster_view.look([admin_of("n1")], fake.connect))
-    sentence = "The cluster works, but this mirror is 5 minutes behind its source."
+    sentence = "The cluster is degraded, because this mirror is 5 minutes behind its source."
     assert health[:3] == ("degraded", sentence, "See the details with `keelfs mirror status`.")
 
 

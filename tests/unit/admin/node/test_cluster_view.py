@@ -18,6 +18,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.status import describe_health
 from keelfs.core.cluster import succession
 from keelfs.dashboard import advice
+from keelfs.metaserver.mirror.site_loss import ANEW, STARTING
 from keelfs.metrics.health import METRICS
 from keelfs.protos import admin_pb2, changelog_pb2
 from tests.kit.servers.fake_admin import CLUSTER, NEW_ENTRIES, FakeCluster, admin_of
@@ -223,6 +224,8 @@ def mirror(**fields: Any) -> dict[str, Any]:
         (mirror(lag_ms=50_000, data_lag_ms=3000_000), "ok", 0, ""),
         (mirror(data_lag_ms=4000_000), "degraded", 3, "mirror-lacks-data"),
         (mirror(data_index=0), "degraded", 3, "mirror-lacks-data"),
+        (mirror(data_trouble=STARTING), "unknown", 3, "unconfirmed"),
+        (mirror(data_trouble=STARTING, data_index=0), "degraded", 3, "mirror-lacks-data"),
         (mirror(lost_blocks=1), "degraded", 3, "mirror-lacks-data"),
         (mirror(needs_copy=True), "degraded", 3, "mirror-halted"),
         (at_leader(mirror={"unfinished": "no backups; repeat"}), "degraded", 3, "switchover-unfinished"),
@@ -255,6 +258,17 @@ def test_each_site_says_what_to_run_if_the_other_is_lost() -> None:
     silent = changelog_pb2.KnownMirror(cluster="836f3879-15ae", own_store=True, silent_ms=90_000)
     [at_source] = mirror_health.at_source([silent])
     assert "`keelfs mirror forget 836f3879`" in at_source.advice
+
+
+def test_a_mirror_that_starts_is_unknown_at_its_source() -> None:
+    [problem] = mirror_health.at_source([changelog_pb2.KnownMirror(own_store=True, has_reported=True, trouble=STARTING)])
+    assert problem.level == "unknown"
+
+
+def test_after_a_restore_each_site_says_once_how_to_rebuild_the_mirror() -> None:
+    [at_mirror] = verdict(replace(three(), **mirror(needs_copy=True, trouble=f"another history; {ANEW}"))).problems
+    [at_source] = mirror_health.at_source([changelog_pb2.KnownMirror(own_store=True)])
+    assert [str(problem).count("--replace") for problem in (at_mirror, at_source)] == [1, 1]
 
 
 def test_a_voter_whose_disk_hangs_is_no_reserve() -> None:

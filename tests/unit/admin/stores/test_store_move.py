@@ -121,8 +121,17 @@ def test_a_move_waits_for_uploads_that_have_waited_for_the_store() -> None:
     backlog = activity_pb2.Mount(dirty_bytes=1, longest_store_wait_ms=3_600_000)
     client = mock.MagicMock()
     client.mounts.side_effect = [activity_pb2.MountsReply(mounts=[one]) for one in (backlog, activity_pb2.Mount(dirty_bytes=1))]
-    moving.wait_for_mounts(client, "vol")
+    moving.wait_for_mounts(client, "vol", pytest.fail)
     assert client.mounts.call_count == 2
+
+
+def test_a_move_says_once_for_which_mount_it_waits() -> None:
+    client, said = mock.MagicMock(), list[str]()
+    away = mock.Mock(sessions=[mock.Mock(client="west:/home", volume="vol", connected=False)])
+    client.of_volume().status.side_effect = [*[away] * 200, mock.Mock(sessions=[])]
+    with mock.patch.object(moving, "time", monotonic=lambda: 0):
+        moving.wait_for_mounts(client, "vol", said.append)
+    assert ["west:/home" in line for line in said] == [True]
 
 
 def volume_at(url: str) -> admin_pb2.Volume:

@@ -21,6 +21,7 @@ from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
 from keelfs.cli.commands.volume import destroy_volume, format_volume
+from keelfs.core.entry import NoteMirror
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects import ownership
 from keelfs.objects.object_store import ObjectStoreError
@@ -248,3 +249,10 @@ async def test_a_destroy_can_be_repeated_or_says_what_it_has_left(bucket: Bucket
             await asyncio.to_thread(destroy)
             assert not list(bucket.store.list("vol/"))
         assert not await ask(site, lambda client: list(client.volumes()))
+
+
+async def test_a_restore_says_that_mirrors_must_be_rebuilt(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await site.server.leader_state.writes.call(NoteMirror("west", "127.0.0.1:1", 1, 1))
+        await flush(site)
+    assert "keelfs mirror create --replace" in str((await bucket.restore(tmp_path / "data")).remarks)

@@ -247,6 +247,7 @@ async def test_a_copying_process_that_hangs_is_noticed(monkeypatch: pytest.Monke
     site = Site()
     current = mirror.find(site.world.txn)
     assert current is not None
+    assert "has not reported for" in site.copying.trouble(current)
     for position, is_stalled in ((current, False), (current._replace(index=2), True), (current._replace(index=3), True)):
         await site.copying.report(CopyReport(store="file:///own"))
         assert not site.copying.trouble(position)
