@@ -30,7 +30,7 @@ _LIMITED: Final = {
     "DirCache._dirs": "its limit",
     "Directories._followed": "FOLLOWED_MAX",
     "Hedging._durations_s": "_PEERS",
-    "InvalidInodes.inodes": "NodeTable",
+    "InvalidInodes": "NodeTable",
     "KernelNotifier.old_acls": "NodeTable",
     "LocalDir._known_dirs": "_KNOWN_DIRS_MAX",
     "LocalState._contents": "INODES_MAX",

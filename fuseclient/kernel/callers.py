@@ -30,6 +30,8 @@ _FTRUNCATE, _WRITES = {
 _LOOKS: Final = 10  # checks of a thread that has made its request but does not sleep yet
 _LOOK_AGAIN_S: Final = 0.001
 _ASLEEP_S: Final = 1.0
+_YIELD_S: Final = 0.0001
+_WAKE_CPU_NS: Final = 500_000  # far more than the kernel needs to process an answer
 _KILL_BIT: Final = 1 << (signal.SIGKILL - 1)
 _PF_EXITING: Final = 4  # include/linux/sched.h; proc_pid_stat(5) shows the flags
 
@@ -62,6 +64,22 @@ def state_in(status: Path) -> str:
 def is_busy(pid: int) -> bool:
     """Whether a thread may still have to process an answer that has woken it. `pid` is 0 if we cannot see it."""
     return not pid or state_in(Path(f"/proc/{pid}/status")) == "R"
+
+
+def wait_until_run(pid: int, until_s: float) -> None:
+    """Block until a thread has processed the answer that has woken it: it sleeps again, or has used enough CPU time. Returns
+    at once if we cannot see the thread, and at `until_s` at the latest."""
+    first_ns = None
+    while time.monotonic() < until_s and is_busy(pid):
+        try:
+            used_ns = int(Path(f"/proc/{pid}/schedstat").read_bytes().split()[0])
+        except OSError:
+            return
+        if first_ns is None:
+            first_ns = used_ns
+        elif used_ns - first_ns >= _WAKE_CPU_NS:
+            return
+        time.sleep(_YIELD_S)
 
 
 def parse_exiting(stat: str) -> bool:

@@ -69,8 +69,7 @@ log = get_logger(__name__)
 
 _READ_AGAIN: Final = frozenset((errno.EINTR, errno.ENOENT))  # ENOENT: the request was withdrawn while being copied
 _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM))
-_ASKS_ATTRIBUTES: Final = frozenset((Opcode.GETATTR, Opcode.STATX))
-_REPEATABLE: Final = _ASKS_ATTRIBUTES | {Opcode.LOOKUP, Opcode.READDIRPLUS}
+_REPEATABLE: Final = frozenset((Opcode.GETATTR, Opcode.STATX, Opcode.LOOKUP, Opcode.READDIRPLUS))
 #: The kernel caches pages or ACLs of the request's inode. It creates them before the request, and keeps some after an error.
 _FILLS_CACHE: Final = frozenset(
     (Opcode.READ, Opcode.WRITE, Opcode.READDIR, Opcode.READDIRPLUS, Opcode.READLINK, Opcode.GETXATTR)
@@ -287,7 +286,8 @@ class KernelDriver:
             caller = identify(opcode, caller)
             uid = caller.uid
         if ino in self._invalid.inodes and opcode in _FILLS_CACHE:
-            del self._invalid.inodes[ino]
+            self._invalid.fills(ino, acls=opcode == Opcode.GETXATTR)
+        self._invalid.waking.pop(pid, None)
         if USER.get() != caller.uid:  # cheaper than setting it each time
             USER.set(caller.uid)
         try:
@@ -306,7 +306,7 @@ class KernelDriver:
                 if not is_checked or (value := self._checked_end(unique, route, ino, request, caller, value)) is not None:
                     reply = route.encode(self._port, unique, ino, request, value)
                     now_s = monotonic()  # not later: the reply wakes the caller, which may take our processor
-                    self._send(unique, route, ino, value, reply)
+                    self._send(unique, route, ino, caller.pid, value, reply)
         except asyncio.CancelledError:  # the operation awaited a cancelled future
             self._refuse(unique, route, ino, request, caller, FsError(errno.EIO, "cancelled"))
         except Exception as error:
@@ -347,7 +347,7 @@ class KernelDriver:
     ) -> None:
         # A future needs no task, and a completed one not even an iteration of the event loop.
         future = awaitable if isinstance(awaitable, asyncio.Future) else asyncio.ensure_future(awaitable, loop=self._loop)
-        ticks = self._notifier.invalidated.tick, self._invalid.omitted.tick
+        ticks = self._notifier.invalidated.tick, self._invalid.tick
         pending = Pending(future, route, ino, request, caller, port or self._port, *ticks)
         if future.done():
             self._complete(unique, pending)
@@ -356,10 +356,7 @@ class KernelDriver:
         if route.opcode in UNINTERRUPTED and not self._callers.exits.is_set:
             self._callers.watch_exits()
         future.add_done_callback(functools.partial(self._on_done, unique))
-        if route.opcode in _ASKS_ATTRIBUTES:
-            self._invalid.begin_wait(ino)
-            future.add_done_callback(lambda _: self._invalid.end_wait(ino))
-        elif self._old_sizes and route.opcode == Opcode.READ:
+        if self._old_sizes and route.opcode == Opcode.READ:
             self._notifier.ends.begin_wait(ino, caller.pid)
 
     def _on_done(self, unique: int, future: asyncio.Future[Any]) -> None:
@@ -377,7 +374,7 @@ class KernelDriver:
         now_s = 0.0 if meter is None else monotonic()
         try:
             value = future.result()
-            if attempt is _OUTDATED or (omitted_tick != self._invalid.omitted.tick and self._must_repeat(pending, value)):
+            if attempt is _OUTDATED or (omitted_tick != self._invalid.tick and self._must_repeat(pending, value)):
                 again = functools.partial(route.call, self._port, ino, request, caller)
                 self._answer_later(unique, route, ino, request, caller, _awaited(again))
                 self._mark(unique, Attempt.REPEATED)
@@ -391,7 +388,7 @@ class KernelDriver:
                 value = self._checked_end(unique, route, ino, request, caller, value, self._notifier.invalidated.hit(ino, tick))
                 if value is None:
                     return
-            self._send(unique, route, ino, value, route.encode(port, unique, ino, request, value))
+            self._send(unique, route, ino, caller.pid, value, route.encode(port, unique, ino, request, value))
         except asyncio.CancelledError:
             code = errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO
             self._refuse(unique, route, ino, request, caller, FsError(code, "cancelled"))
@@ -408,7 +405,7 @@ class KernelDriver:
         If it cannot be repeated, this sends that invalidation now. Only the first call for a set-id file makes the check of
         programs.py, so that call cannot."""
         route = pending.route
-        outdated = [one for one in _described(route, value) if self._invalid.omitted.hit(one, pending.omitted_tick)]
+        outdated = [one for one in _described(route, value) if self._invalid.was_omitted(one, pending.omitted_tick)]
         may_repeat = route.opcode in _REPEATABLE and not (route.opcode == Opcode.GETATTR and replies.is_set_id(value))
         if outdated and may_repeat and pending.attempt is Attempt.FIRST:
             return True
@@ -461,11 +458,11 @@ class KernelDriver:
 
     # --- answers
 
-    def _send(self, unique: int, route: Route, ino: int, value: Any, reply: Reply) -> None:
-        if self._invalid.inodes:
-            self._invalid.discard(_described(route, value))
-            if route.opcode in _FILLS_CACHE:
-                self._invalid.discard((ino,))
+    def _send(self, unique: int, route: Route, ino: int, pid: int, value: Any, reply: Reply) -> None:
+        if (described := DESCRIBED.get(route.encode)) is not None:
+            self._invalid.answered(pid, described(value), is_change=route.opcode not in _REPEATABLE)
+        if ino in self._invalid.inodes and route.opcode in _FILLS_CACHE:
+            self._invalid.fills(ino, acls=route.opcode == Opcode.GETXATTR)
         try:
             if reply.__class__ is bytes:
                 _write(self.fd, reply)
@@ -490,7 +487,7 @@ class KernelDriver:
             log.error("%s failed", route.opcode.name, exc_info=error)
         if route.opcode == Opcode.LOOKUP and (kept := kept_name(self._port, unique, ino, request, code)):
             with contextlib.suppress(OSError):  # as in `_send_error`
-                self._send(unique, route, ino, None, kept)
+                self._send(unique, route, ino, caller.pid, None, kept)
             return
         self._port.note_failure(ino, request)
         if code == errno.ENOENT and route.opcode in GONE:

@@ -5,7 +5,7 @@ request that waits for our answer may hold either. So threads write these notifi
 Names have their own thread: an answer may have to wait for pages (see below) while its request holds the directory lock that
 the names' thread waits for.
 
-Invalidating only the attributes of an inode does not block, so it is written at once. This matters when a file is opened after
+Invalidating only the attributes of an inode takes no lock, so the event loop writes it. This matters when a file is opened after
 another mount has closed it: the kernel must not use the cached size, for which it does not ask again on open. All answers that
 are sent after the notification reach a kernel that has processed it.
 
@@ -212,8 +212,7 @@ class KernelNotifier:
             self.ends.forget(inodes)
         if self.old_acls:
             self.old_acls.difference_update(inodes)
-        if self.invalid.inodes:
-            self.invalid.discard(inodes)
+        self.invalid.forget(inodes)
 
     def prune(self, inodes: list[int]) -> None:
         """Ask the kernel to evict these inodes. It keeps those in use, such as open files, mountpoints and their parents."""
@@ -328,8 +327,8 @@ class KernelNotifier:
             self._dentries.contend(ino)
         if ino not in self._nodes:
             return False
-        if self._needs_invalidation(ino, data=True):
-            self.pages.put(self._nodes.nodeid(ino), inval_inode(self._nodes.nodeid(ino), data=True))
+        if self._needs_invalidation(ino, data=True):  # the attributes go at once, because a gate's invalidation will be omitted
+            self._forget_attributes(self._nodes.nodeid(ino), and_pages=True)
         return True
 
     def _expire_names(self, directory: int) -> None:

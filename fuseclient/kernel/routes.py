@@ -281,6 +281,7 @@ _NOT_A_CHANGE: Final = ~(p.FATTR_FH | p.FATTR_LOCKOWNER)
 
 def _getattr(port: RouteContext, ino: int, r: codec.GetAttr, caller: Caller) -> Any:
     port.notifier.old_acls.discard(ino)
+    port.notifier.invalid.asked(ino)
     if r.getattr_flags & p.GETATTR_FH:
         return port.operations.attributes.getattr(ino, r.fh)
     if ino in port.gated and port.dentries.has_cached(ino):
@@ -341,6 +342,7 @@ def _change_attributes(port: RouteContext, ino: int, r: codec.SetAttr, caller: C
 
 def _statx(port: RouteContext, ino: int, r: codec.Statx, caller: Caller) -> Any:
     port.notifier.old_acls.discard(ino)
+    port.notifier.invalid.asked(ino)
     return port.operations.attributes.getattr(ino, r.fh if r.getattr_flags & p.GETATTR_FH else None)
 
 
@@ -751,7 +753,7 @@ AFTER_PAGES: Final[dict[int, Callable[[int, Any, Any], int]]] = {
 }
 
 #: Answers with attributes, and the inodes that they describe.
-DESCRIBED: Final[dict[Encode, Callable[[Any], Iterable[int]]]] = {
+DESCRIBED: Final[dict[Encode, Callable[[Any], Sequence[int]]]] = {
     _attr: lambda attr: (attr.ino,),
     _extended: lambda attr: (attr.ino,),
     _looked_up: lambda attr: () if attr is None else (attr.ino,),

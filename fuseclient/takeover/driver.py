@@ -183,12 +183,12 @@ class RecordingDriver(KernelDriver):
 
     # --- answers
 
-    def _send(self, unique: int, route: Route, ino: int, value: Any, reply: Reply) -> None:
+    def _send(self, unique: int, route: Route, ino: int, pid: int, value: Any, reply: Reply) -> None:
         if route.opcode in _OPENING:
             file, opened = (value[0].ino, value[1]) if route.opcode in _CREATING else (ino, value)
             if (volume := self._tree.volume_of(file)) is not None:
                 volume.records.opened(file, opened.fh, unique & _NUMBER)
-        super()._send(unique, route, ino, value, reply)
+        super()._send(unique, route, ino, pid, value, reply)
         if self._recorded.open:
             self._recorded.answered(unique & _NUMBER)
 

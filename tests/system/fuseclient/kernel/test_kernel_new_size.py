@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.fuseclient.kernel import file_ends
+from keelfs.fuseclient.kernel import file_ends, invalid_inodes, loop
 from keelfs.fuseclient.kernel.replies import inval_inode
 from tests.kit.waiting import let_pass, wait_for
 from tests.system.fuseclient.kernel.live_mount import DEADLINE_S, LiveMount
@@ -241,6 +241,67 @@ def test_a_second_change_does_not_make_the_kernel_ignore_the_new_mode(mnt: LiveM
         assert not allowed.result()
 
 
+def overtake_request(mnt: LiveMount, call: Callable[[], bool], invalidate: Callable[[], None]) -> bool:
+    """Invalidate when the kernel has queued the request of `call`, but the driver has not read it."""
+    with ThreadPoolExecutor(1) as thread:
+        wchan = Path(f"/proc/self/task/{thread.submit(threading.get_native_id).result()}/wchan")
+
+        def while_driver_is_busy() -> Future[bool]:
+            result = thread.submit(call)
+            wait_for(lambda: "request" in wchan.read_text(), "the request")
+            invalidate()
+            return result
+
+        return mnt.on_loop(while_driver_is_busy).result()
+
+
+def overtake_answer(mnt: LiveMount, call: Callable[[], bool], invalidate: Callable[[], None]) -> bool:
+    """Invalidate when the driver has answered, but the caller has not run: it shares the driver's CPU, and cannot preempt."""
+    cpu = {min(os.sched_getaffinity(0))}
+
+    def answer(fd: int, reply: bytes) -> None:
+        patched.undo()
+        os.write(fd, reply)
+        invalidate()
+
+    with ThreadPoolExecutor(1) as thread, pytest.MonkeyPatch.context() as patched:
+        caller = thread.submit(threading.get_native_id).result()
+        os.sched_setscheduler(caller, os.SCHED_BATCH, os.sched_param(0))
+        os.sched_setaffinity(caller, cpu)
+        mnt.on_loop(lambda: os.sched_setaffinity(0, cpu))
+        patched.setattr(loop, "_write", answer)
+        return thread.submit(call).result()
+
+
+@pytest.mark.parametrize("overtake", [overtake_request, overtake_answer])
+@pytest.mark.parametrize("case", ["mode", "size", "size, dropping pages", "size, after a read"])
+def test_an_invalidation_without_a_change_does_not_hide_an_earlier_change(
+    mnt: LiveMount, file: Path, monkeypatch: pytest.MonkeyPatch, overtake: Callable[..., bool], case: str
+) -> None:
+    """A reconnect, the end of a watch and another mount's exclusive lease all cause such invalidations."""
+    monkeypatch.setattr(invalid_inodes, "WAKE_MAX_S", DEADLINE_S / 4)
+    old = b"x" * 8192
+    file.write_bytes(old)
+    file.chmod(0o700)
+    with open(file, "rb", buffering=0) as reader:
+        fd = reader.fileno()
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
+        ino = os.fstat(fd).st_ino
+        change(mnt, ino, old)
+        acknowledge(mnt, ino)
+        assert reader.read() == old
+        mnt.toy.nodes[ino].mode = stat.S_IFREG | 0o600
+        change(mnt, ino, old + NEW)
+        acknowledge(mnt, ino)
+        if case == "size, after a read":
+            assert os.pread(fd, 1, 0) == b"x"
+
+        def sees_change() -> bool:
+            return not os.access(f"/proc/self/fd/{fd}", os.X_OK) if case == "mode" else reader.read(100) == NEW
+
+        assert overtake(mnt, sees_change, lambda: mnt.toy.kernel.invalidate_inode(ino, data=case == "size, dropping pages"))
+
+
 @pytest.mark.parametrize("other", ["lookup", "close"])
 def test_another_call_does_not_make_the_kernel_ignore_the_new_size(live: Callable[..., LiveMount], other: str) -> None:
     """The lookup's answer is older than the second change, and arrives first."""
@@ -298,6 +359,7 @@ def test_a_file_that_changes_during_every_read_shows_no_zeros_beyond_its_new_end
     ino, read = file.stat().st_ino, mnt.toy.read
 
     def overtaken(*arguments: int) -> object:
+        mnt.toy.kernel.invalid.forget([ino])  # as after another program's stat; otherwise the invalidation may be omitted
         mnt.toy.kernel.invalidate_inode(ino, data=overtaker == "contents", old_size=size)
         return read(*arguments)
 

@@ -366,7 +366,8 @@ async def test_a_request_that_changes_overtake_is_repeated_once(kernel: FakeKern
         if is_read:
             assert list(notifier.blockers(ROOT).reads) == ([(0, 4)] if count == 1 else [])
         else:
-            notifier.invalid.omitted.mark(ROOT)
+            notifier.invalid.inodes[ROOT] = False
+            notifier.invalidate_inode(ROOT, data=False)
         answer.set_result(result)
     if not is_read:
         assert protocol.OUT_HEADER.unpack_from(await kernel.reply())[2] == 0, "the omitted invalidation comes first"

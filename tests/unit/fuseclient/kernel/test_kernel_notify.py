@@ -128,6 +128,14 @@ def test_an_expired_name_stays_in_the_table(listener: Listener) -> None:
     assert listener.dentries.get(9, b"a") is not None
 
 
+def test_a_gate_closes_before_the_listing_is_dropped(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+    listener.notifier.start(expires_names=True)
+    monkeypatch.setattr(listener.notifier.pages, "put", Mock())
+    listener.notifier.invalidate_entry(9, b"unknown")
+    listener.notifier.invalidate_inode(9, data=False)
+    assert listener.messages(1) == [notify.inval_inode(9, data=False)]
+
+
 def test_queued_notifications_are_sent_once(listener: Listener) -> None:
     notifier = listener.notifier
     for _ in range(3):
@@ -164,7 +172,7 @@ def test_attributes_are_forgotten_before_the_call_returns(listener: Listener) ->
 def test_an_older_kernel_gets_no_expire_flag(listener: Listener) -> None:
     listener.notifier.start(expires_names=False)
     listener.notifier.invalidate_entry(9, b"a")
-    assert notify.inval_entry(9, b"a", 0) in listener.messages(2)
+    assert notify.inval_entry(9, b"a", 0) in listener.messages(3)
 
 
 def test_a_changed_name_is_dropped_and_a_doubtful_one_expired(listener: Listener) -> None:
@@ -179,6 +187,7 @@ def test_a_drop_of_pages_follows_each_invalidation_of_a_changed_file(listener: L
     """A READ that began between a quick drop and the invalidation looked safe, and its program got zeros."""
     listener.notifier.start(expires_names=True)
     for _ in range(100):
+        listener.notifier.invalid.answered(0, [10], is_change=False)
         listener.notifier.invalidate_inode(10, data=False, old_size=1)
         assert listener.messages(2) == [notify.inval_inode(10, data=False), notify.inval_inode(10, data=True)]
 

@@ -1,0 +1,65 @@
+"""Which invalidations are omitted, and for which callers the others wait."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import threading
+from unittest.mock import Mock
+
+import pytest
+
+from keelfs.fuseclient.kernel import callers, invalid_inodes
+from keelfs.fuseclient.kernel.invalid_inodes import WAKE_MAX_S, InvalidInodes
+
+
+def test_nothing_is_omitted_after_a_local_change_until_the_kernel_asks() -> None:
+    """The kernel may have taken the answer to the change after the first invalidation."""
+    invalid = InvalidInodes()
+    invalid.answered(0, [9], is_change=True)
+    assert [invalid.needs(9, data=False) for _ in range(2)] == [True, True]
+    invalid.asked(9)
+    assert not invalid.needs(9, data=False)
+
+
+@pytest.mark.parametrize("acls", [False, True])
+def test_what_the_kernel_has_cached_since_an_invalidation_is_dropped(acls: bool) -> None:
+    invalid = InvalidInodes()
+    assert invalid.needs(9, data=True)
+    invalid.fills(9, acls=acls)
+    assert invalid.needs(9, data=False) == acls
+    assert invalid.needs(9, data=True)
+
+
+def test_a_burst_of_invalidations_waits_once_for_each_caller_concerned(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(invalid_inodes, "monotonic", lambda: 0.0)
+    monkeypatch.setattr(invalid_inodes, "wait_until_run", wait := Mock())
+    invalid = InvalidInodes()
+    invalid.answered(41, [8], is_change=False)
+    invalid.answered(42, [9, 10], is_change=False)
+    assert all(invalid.needs(ino, data=False) for ino in (9, 10))
+    wait.assert_called_once_with(42, WAKE_MAX_S)
+
+
+def test_a_caller_without_a_cpu_takes_only_a_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    times_s = [0.0]
+    monkeypatch.setattr(invalid_inodes, "monotonic", lambda: max(times_s))
+    monkeypatch.setattr(invalid_inodes, "wait_until_run", lambda pid, until_s: times_s.append(until_s))
+    invalid = InvalidInodes()
+    for _ in range(100):
+        invalid.answered(42, [9], is_change=False)
+        invalid.needs(9, data=False)
+        times_s.append(max(times_s) + 0.09)
+    assert max(times_s) == pytest.approx(10, abs=2 * WAKE_MAX_S)
+
+
+def test_the_wait_ends_for_a_caller_that_is_hidden_or_never_sleeps() -> None:
+    callers.wait_until_run(0, math.inf)
+    callers.wait_until_run(threading.get_native_id(), math.inf)
+
+
+def test_the_wait_for_a_caller_without_a_cpu_ends_at_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(callers, "_WAKE_CPU_NS", math.inf)
+    monkeypatch.setattr(callers, "time", clock := Mock(monotonic=itertools.count().__next__))
+    callers.wait_until_run(threading.get_native_id(), 3)
+    assert clock.sleep.call_count == 3
