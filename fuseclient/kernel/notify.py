@@ -5,7 +5,7 @@ request that waits for our answer may hold either. So threads write these notifi
 Names have their own thread: an answer may have to wait for pages (see below) while its request holds the directory lock that
 the names' thread waits for.
 
-Invalidating only the attributes of an inode takes no lock, so the event loop writes it. This matters when a file is opened after
+Invalidating only the attributes of an inode waits for no request, and needs no thread. This matters when a file is opened after
 another mount has closed it: the kernel must not use the cached size, for which it does not ask again on open. All answers that
 are sent after the notification reach a kernel that has processed it.
 

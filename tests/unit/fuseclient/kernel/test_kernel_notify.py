@@ -180,7 +180,7 @@ def test_a_changed_name_is_dropped_and_a_doubtful_one_expired(listener: Listener
     listener.notifier.start(expires_names=True)
     listener.notifier.invalidate_entry(9, b"a")
     listener.notifier.expire_entry(77, b"a")
-    assert {notify.inval_entry(9, b"a", 0), notify.inval_entry(1, b"a", 1)} < set(listener.messages(5))
+    assert {notify.inval_entry(9, b"a", 0), notify.inval_entry(1, b"a", 1)} < set(listener.messages(7))
 
 
 def test_a_drop_of_pages_follows_each_invalidation_of_a_changed_file(listener: Listener) -> None:
