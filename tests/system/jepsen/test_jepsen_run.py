@@ -73,7 +73,9 @@ def test_a_harness_that_is_killed_leaves_nothing(home: Path) -> None:
                 found.append(words.replace(b"\0", b" ").decode())
         return [*mounts, *found, *map(str, home.glob("jepsen-*"))]
 
-    wait_for(lambda: any("jepsen.worker" in trace and "--stage=work" in trace for trace in traces()), "programs on the mounts")
-    os.kill(child.pid, signal.SIGKILL)
-    child.wait()
+    try:
+        wait_for(lambda: any("--stage=work" in trace for trace in traces()), "programs on the mounts", limit_s=200)
+    finally:
+        child.send_signal(signal.SIGKILL)
+        child.wait()
     wait_for(lambda: not traces(), "everything to be gone")
