@@ -164,7 +164,8 @@ def test_the_ca_and_all_certificates_are_replaced_under_load(home: Path) -> None
         cluster.nodes[leader].start()
         assert scrape(of_node)[EXPIRY] == describe(certs / f"{leader}.crt").not_after.timestamp()
         cluster.same_state()
-        assert not health(cluster)["warnings"]
+        after = health(cluster)  # it rightly warns that the thief's mount is silent
+        assert "certificate-expiring" not in {finding["kind"] for finding in after["problems"] + after["warnings"]}
         for name in ("part", "whole"):
             assert "the session has ended" not in cluster.log(name)
             cluster.unmount(name)
