@@ -66,7 +66,8 @@ class InvalidInodes:
             elif ino in inodes:
                 del self.waking[pid]
                 wait_until_run(pid, answered_s + WAKE_MAX_S - debt_s)
-                self._repaid_s = now_s + (debt_s + monotonic() - now_s) / _WAITING_SHARE
+                waited_s = min(monotonic() - now_s, WAKE_MAX_S)  # any more was a pause of this process
+                self._repaid_s = now_s + (debt_s + waited_s) / _WAITING_SHARE
 
     def was_omitted(self, ino: int, tick: int) -> bool:
         """Whether an invalidation of the inode was omitted after `tick`."""
@@ -82,6 +83,8 @@ class InvalidInodes:
         for ino in inodes:
             self.inodes.pop(ino, None)
             if is_change:
+                if len(self._changed) == _RECENT_MAX:  # the kernel may still have the attributes of the oldest
+                    self.inodes.pop(next(iter(self._changed)), None)
                 self._changed.put(ino, None)
 
     def fills(self, ino: int, *, acls: bool) -> None:

@@ -14,7 +14,7 @@ import copy
 import enum
 import errno
 import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
@@ -753,14 +753,14 @@ AFTER_PAGES: Final[dict[int, Callable[[int, Any, Any], int]]] = {
 }
 
 #: Answers with attributes, and the inodes that they describe.
-DESCRIBED: Final[dict[Encode, Callable[[Any], Sequence[int]]]] = {
+DESCRIBED: Final[dict[Encode, Callable[[Any], Collection[int]]]] = {
     _attr: lambda attr: (attr.ino,),
     _extended: lambda attr: (attr.ino,),
     _looked_up: lambda attr: () if attr is None else (attr.ino,),
     _entry: lambda attr: (attr.ino,),
     _changed: lambda attr: (attr.ino,),
     _created: lambda made: (made[0].ino,),
-    _listing_plus: lambda items: [item.ino for item in items if item.attr is not None],
+    _listing_plus: lambda items: {item.ino for item in items if item.attr is not None},  # each invalidation searches it
 }
 
 #: Requests about an inode, without a name: ENOENT can only mean that the inode is gone. The kernel may have cached its name

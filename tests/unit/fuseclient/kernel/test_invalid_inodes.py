@@ -22,6 +22,14 @@ def test_nothing_is_omitted_after_a_local_change_until_the_kernel_asks() -> None
     assert not invalid.needs(9, data=False)
 
 
+def test_nothing_is_omitted_because_many_other_changes_have_followed() -> None:
+    invalid = InvalidInodes()
+    invalid.answered(0, [9], is_change=True)
+    assert invalid.needs(9, data=False)
+    invalid.answered(0, range(10, 5000), is_change=True)
+    assert invalid.needs(9, data=False)
+
+
 @pytest.mark.parametrize("acls", [False, True])
 def test_what_the_kernel_has_cached_since_an_invalidation_is_dropped(acls: bool) -> None:
     invalid = InvalidInodes()
@@ -51,6 +59,17 @@ def test_a_caller_without_a_cpu_takes_only_a_share_of_the_time(monkeypatch: pyte
         invalid.needs(9, data=False)
         times_s.append(max(times_s) + 0.09)
     assert max(times_s) == pytest.approx(10, abs=2 * WAKE_MAX_S)
+
+
+def test_a_pause_of_the_mount_does_not_count_as_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a pause of a minute, the mount waited for no caller for ten minutes."""
+    monkeypatch.setattr(invalid_inodes, "monotonic", lambda: 60.0 * wait.call_count)
+    monkeypatch.setattr(invalid_inodes, "wait_until_run", wait := Mock())
+    invalid = InvalidInodes()
+    for _ in range(2):
+        invalid.answered(42, [9], is_change=False)
+        invalid.needs(9, data=False)
+    wait.assert_called_with(42, 60 + WAKE_MAX_S)
 
 
 def test_the_wait_ends_for_a_caller_that_is_hidden_or_never_sleeps() -> None:

@@ -374,6 +374,36 @@ async def test_a_request_that_changes_overtake_is_repeated_once(kernel: FakeKern
     assert protocol.OUT_HEADER.unpack_from(await kernel.reply())[1:] == (0, unique)
 
 
+@pytest.mark.parametrize(
+    ("opcode", "body", "result"),
+    [
+        (Opcode.READ, bytes(40), []),
+        (Opcode.WRITE, bytes(40), 0),
+        (Opcode.READDIR, bytes(40), []),
+        (Opcode.READDIRPLUS, bytes(40), []),
+        (Opcode.READLINK, b"", b"target"),
+        (Opcode.GETXATTR, bytes(8) + b"system.posix_acl_access\0", b""),
+    ],
+    ids=lambda value: getattr(value, "name", ""),
+)
+async def test_an_invalidation_is_sent_after_a_request_that_fills_a_cache_and_after_its_answer(
+    kernel: FakeKernel, opcode: Opcode, body: bytes, result: object
+) -> None:
+    invalid, answer = kernel.driver._invalid, asyncio.get_running_loop().create_future()  # noqa: SLF001
+    setattr(kernel.toy, opcode.name.lower().removesuffix("plus"), call := Mock(return_value=answer))
+
+    def invalidate_twice() -> list[bool]:
+        return [invalid.needs(ROOT, data=opcode != Opcode.GETXATTR) for _ in range(2)]
+
+    invalidate_twice()
+    await kernel.tell(opcode, 1, body)
+    await until(lambda: call.called)
+    assert invalidate_twice() == [True, False]
+    answer.set_result(result)
+    await kernel.reply()
+    assert invalidate_twice() == [True, False]
+
+
 async def test_what_keeps_the_data_of_a_write_cannot_read_the_next_request(kernel: FakeKernel) -> None:
     kept: list[memoryview] = []
 
