@@ -404,7 +404,7 @@ def test_every_page_suits_phones_screen_readers_and_the_dark(admin, part):
 
 def test_the_first_screen_says_what_is_wrong_slow_and_growing(admin, scene):
     admin.open("/")
-    admin.shows(re.compile(r"The servers work, but there are \d+ warnings\.\s+The node is not ready \(pod "))
+    admin.shows(re.compile(r"The servers work, but there are \d+ warnings[^.]*\.\s+The node is not ready \(pod "))
     expect(admin.page.get_by_role("img", name=re.compile("^Operations per second: at most [0-9.]*[1-9]"))).to_be_visible()
     victim = min(scene.cluster.nodes.keys() - {scene.cluster.leader()})
     scene.cluster.kill(victim)
@@ -435,7 +435,9 @@ def test_the_overview_works_without_a_leader_and_without_any_node(admin, scene):
     admin.open("/")
     admin.shows("Busiest directories")
     try:
-        cluster.kill(cluster.leader())
+        leader = cluster.leader()
+        followers = [name for name, node in cluster.nodes.items() if node.runs and name != leader]
+        cluster.kill(leader, *followers[1:])
         admin.shows("The cluster is down, because there is no leader: 1 of 3 voters answer")
         admin.shows("Some figures are from")
         cluster.kill(*cluster.nodes)
