@@ -40,10 +40,12 @@ from keelfs.raft.errors import NotLeader, Refused, ReplicationError
 
 _CODES: Final = {
     errno.ENOENT: grpc.StatusCode.NOT_FOUND,
+    errno.ENODATA: grpc.StatusCode.NOT_FOUND,
     errno.EEXIST: grpc.StatusCode.ALREADY_EXISTS,
     errno.EINVAL: grpc.StatusCode.INVALID_ARGUMENT,
     errno.ENAMETOOLONG: grpc.StatusCode.INVALID_ARGUMENT,
     errno.ENOTDIR: grpc.StatusCode.INVALID_ARGUMENT,
+    errno.E2BIG: grpc.StatusCode.INVALID_ARGUMENT,
     errno.EBUSY: grpc.StatusCode.FAILED_PRECONDITION,
     errno.ENOTEMPTY: grpc.StatusCode.FAILED_PRECONDITION,
     errno.EOPNOTSUPP: grpc.StatusCode.FAILED_PRECONDITION,
@@ -51,6 +53,8 @@ _CODES: Final = {
     errno.EACCES: grpc.StatusCode.PERMISSION_DENIED,
     errno.ESTALE: grpc.StatusCode.NOT_FOUND,
     errno.ENOSPC: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    errno.EDQUOT: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    errno.ENOBUFS: grpc.StatusCode.RESOURCE_EXHAUSTED,
     errno.EAGAIN: grpc.StatusCode.UNAVAILABLE,
     errno.ETIMEDOUT: grpc.StatusCode.DEADLINE_EXCEEDED,
     errno.ERANGE: grpc.StatusCode.OUT_OF_RANGE,

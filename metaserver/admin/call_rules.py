@@ -14,7 +14,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.settings import parse_object
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied
-from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.protos import admin_pb2, changelog_pb2, meta_service_pb2
 
 _SCHEDULE: Final = frozenset({"backup_interval_s", "backup_count"})
 _HIDDEN: Final = "(shown to administrators)"
@@ -27,6 +27,8 @@ class CallRule(NamedTuple):
     exempt: Callable[[str, Any], bool] | None = None  # whether this name needs no grant for this request
     logged: bool = False  # the server logs who made the call
     shows: bool = False  # it changes what mounts see or may do, so it returns when the proxies have applied it
+    public: bool = False  # a token may make it, and any node relays it to the volume's Raft group
+    at_leader: bool = False  # a public call is also relayed to that group's leader
 
 
 def authorize(method: str, name: str, grants: Sequence[Grant], request: object) -> tuple[Grant, ...]:
@@ -113,7 +115,10 @@ def _rows(service: str, methods: str, rule: CallRule) -> dict[str, CallRule]:
 
 _OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
 
+META: Final = frozenset(f"Meta.{method.name}" for method in meta_service_pb2.DESCRIPTOR.services_by_name["Meta"].methods)
+
 RULES: Final[dict[str, CallRule]] = {
+    **dict.fromkeys(META, CallRule(_MOUNT, public=True, at_leader=True)),
     **_rows(
         "Admin", "DestroyVolume Restore RestoreSnapshot SetJunction AddGrant RevokeGrant", CallRule(logged=True, shows=True)
     ),
@@ -144,14 +149,16 @@ RULES: Final[dict[str, CallRule]] = {
     "Admin.Scan": CallRule(_MOUNT),
     "Admin.SaveImage": CallRule(_MIRROR, logged=True),
     "Admin.InodeInfo": CallRule(_MIRROR + _MOUNT),
-    **_rows("Admin", "Summary ListJunctions GetQuota ListQuotas ReadSnapshots SetQuota", CallRule(_MOUNT)),
+    **_rows("Admin", "Summary ListJunctions ReadSnapshots", CallRule(_MOUNT)),
+    **_rows("Admin", "GetQuota ListQuotas SetQuota", CallRule(_MOUNT, public=True, at_leader=True)),
     **_rows("Admin", "RemoveTree ChangeSnapshots", CallRule(_MOUNT, shows=True)),
     **_rows("Activity", "Overview Mounts History Timeline NearlyFull", CallRule(_OPERATOR)),  # an operator gets no paths
     **_rows("Admin", "SetPolicy RunPolicies", CallRule(_MOUNT, logged=True, shows=True)),
     **_rows("Admin", "ListPolicies PreviewPolicy", CallRule(_MOUNT)),
     "Changelog.Follow": CallRule(_MIRROR),
-    **_rows("Changelog", "Sync Watch", CallRule(_MOUNT)),
-    "Changelog.Stat": CallRule(_MIRROR + _OPERATOR + _MOUNT),
+    "Changelog.Sync": CallRule(_MOUNT, public=True, at_leader=True),
+    "Changelog.Watch": CallRule(_MOUNT, public=True),
+    "Changelog.Stat": CallRule(_MIRROR + _OPERATOR + _MOUNT, public=True),
     **_rows("Mirror", "Promote HandOver SetStore", CallRule(logged=True)),
     **_rows("Mirror", "Arrived Copied", CallRule()),
     "Mirror.Status": CallRule(_MIRROR + _OPERATOR, hide=_hide_in_mirror),
@@ -160,8 +167,8 @@ RULES: Final[dict[str, CallRule]] = {
     **_rows("Mirror", "Replace Follow Forget", CallRule(_MIRROR, _may_be_promoted, logged=True)),
     # A replaced source must learn of its successor even if its grants were revoked. Otherwise both would accept writes.
     "Mirror.Standing": CallRule(_MIRROR, exempt=lambda name, _: name.startswith(NODE)),
-    **_rows("Health", "Check Watch", CallRule(_MIRROR + _OPERATOR + _MOUNT)),
-    "ServerReflection.ServerReflectionInfo": CallRule(_OPERATOR),
+    **_rows("Health", "Check Watch", CallRule(_MIRROR + _OPERATOR + _MOUNT, public=True)),
+    "ServerReflection.ServerReflectionInfo": CallRule(_MIRROR + _OPERATOR + _MOUNT, public=True),
 }
 
 #: The calls that the first Raft group answers.
