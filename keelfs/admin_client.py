@@ -580,7 +580,7 @@ class AdminClient(FileCalls, AccessCalls):
 
     def _options(self, timeout_s: float | None, *, relay: bool = False) -> dict[str, Any]:
         timeout_s = None if timeout_s == math.inf else timeout_s
-        metadata = (*self.metadata, referral.RELAY) if relay else self.metadata
+        metadata = (*self.metadata, referral.RELAY if relay else referral.NO_RELAY)
         return {"timeout": self._timeout_s if self._hurried else timeout_s, "metadata": metadata}
 
     def _pieces(self, method: str, request: Any) -> Iterator[Any]:
@@ -731,6 +731,8 @@ class AdminClient(FileCalls, AccessCalls):
             if node in self._channels:
                 self._channels.pop(node).close()  # so that the next call checks again whether the node listens
             return _NotHere(self._unreachable(node, details), None)
+        if code is grpc.StatusCode.UNAUTHENTICATED and self._access.tls is not None:
+            return _NotHere(admin_port_failure(self._access.tls.files, node, details), None)
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             late = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)
             return _NotHere(late, None)

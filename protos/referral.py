@@ -15,5 +15,7 @@ GROUP_KEY: Final = "keelfs-group"
 ADDRESSES_KEY: Final = "keelfs-group-addresses"
 #: In a call's metadata: the caller cannot reach the leader, so the node passes the call on (metaserver/admin/relay.py).
 RELAY: Final = ("keelfs-relay", "1")
+#: The caller follows referrals and finds the leader itself. With neither value, a node relays the public calls.
+NO_RELAY: Final = (RELAY[0], "0")
 #: For so long, a caller keeps using that node before it tries the leader again.
 RELAY_S: Final = 60.0

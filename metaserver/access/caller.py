@@ -36,7 +36,8 @@ class Token:
 
     def limit_in(self, volume: str) -> Grant:
         """The token's limit in a volume. In its own volume, a token never reaches beyond its directory."""
-        if self.limit.volume not in (volume, ALL_VOLUMES) and (volume in self.attached or ALL_VOLUMES in self.attached):
+        is_attached = bool(volume) and (volume in self.attached or ALL_VOLUMES in self.attached)
+        if self.limit.volume not in (volume, ALL_VOLUMES) and is_attached:
             return replace(self.limit, volume=volume, path=b"")
         return self.limit
 

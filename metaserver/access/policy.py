@@ -12,12 +12,13 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.time_of_day import JUMP_NS
 from keelfs.core.access import grant_table, revoked_tokens
-from keelfs.core.access.grant import NODE, Grant, Mode, Role, intersect
+from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Mode, Role, intersect
 from keelfs.core.cluster import catalog
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import RemoteCaller
@@ -49,6 +50,10 @@ class DeniedToken(Denied):
         self.bearer = bearer
 
 
+class Unauthenticated(DeniedToken):
+    """A call of the admin port has no valid credentials."""
+
+
 class Policy:
     """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch;
     after a jump of the clock, the earlier of the two times (node_time.py)."""
@@ -78,6 +83,14 @@ class Policy:
                 return verify(text, self.trust.authorities(), address, later_s)
         return verify(text, self.trust.authorities(), address, now_s)
 
+    def bearer(self, connected: RemoteCaller, token: str, volume: str) -> RemoteCaller:
+        """The caller that shows a token for a volume, or for the token's own if that is empty. Raises Denied."""
+        if connected.insecure:
+            raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
+        from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
+
+        return self.verified(partial(tokens.verify, volume=volume), token, connected.address)
+
     def grants_of_name(self, name: str) -> list[Grant]:
         """The grants of a name that have not expired."""
         if name.startswith(NODE) and name.removeprefix(NODE) in self.own_nodes():
@@ -95,9 +108,29 @@ class Policy:
             return [grant_table.FIRST_ADMIN]
         if self._is_revoked(caller) or (caller.relay is not None and not self.is_own_node(caller.relay)):
             return []
-        if caller.dashboard is not None and not (self._is_logged_in(caller) and self.may_host(caller.dashboard)):
+        if caller.dashboard is not None and not (self._is_unexpired(caller) and self.may_host(caller.dashboard)):
             return []
         return [one for one in self.grants_of_name(caller.name) if one.admits(caller.address)]
+
+    def call_grants(self, caller: RemoteCaller, volume: str = "") -> list[Grant]:
+        """The grants for a call of the admin port. A token, even an administrator's, has only what it could mount in the
+        volume, which is by default its own. Raises Denied if that is nothing."""
+        if (limit := caller.limit) is None:
+            return self.grants(caller)
+        if not self._is_unexpired(caller) or self._is_revoked(caller):
+            raise Unauthenticated("the token has expired or was revoked; create a new one with `keelfs token create`", caller)
+        volume, narrowed = volume or limit.volume, []
+        places = {(volume, limit.path)} | {
+            (grant.volume if volume == ALL_VOLUMES else volume, max(grant.path, limit.path, key=len))
+            for grant in self.grants(caller)
+            if grant.role is Role.MOUNT
+        }
+        for name, path in sorted(place for place in places if limit.covers(*place)):
+            with contextlib.suppress(Denied):
+                narrowed.append(replace(self.mount_grant(caller, name, path), volume=name))
+        if not narrowed:
+            self.mount_grant(caller, volume, limit.path)  # raises the reason
+        return [*dict.fromkeys(narrowed)]
 
     def is_own_node(self, caller: RemoteCaller) -> bool:
         """Whether the caller is a node of this cluster, with a certificate that is still valid."""
@@ -108,8 +141,8 @@ class Policy:
         token_id = caller.token_id
         return bool(token_id) and (token_id in self.suspended_tokens or revoked_tokens.contains(self._txn, token_id))
 
-    def _is_logged_in(self, visitor: RemoteCaller) -> bool:
-        return self.clock() < visitor.expires_s and self.trust.accepts(visitor.certificate)
+    def _is_unexpired(self, bearer: RemoteCaller) -> bool:
+        return self.clock() < bearer.expires_s and self.trust.accepts(bearer.certificate)
 
     def may_host(self, dashboard: RemoteCaller) -> bool:
         """Whether a caller may make calls for visitors."""

@@ -293,7 +293,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
                 volume, page if tenant is None else tenant.accounts(volume.name, page), call, request.path
             )
             # A session does not get the quotas of directories whose paths are hidden from it.
-            if shown := [one for one in found if one.kind or one.path or tenant is None or not tenant.session_top]:
+            if shown := [one for one in found if one.kind or one.path or tenant is None or not tenant.is_session]:
                 yield admin_pb2.QuotaPage(quotas=shown)
         accounts = [quota_accounts.account(self._txn, volume, *owner) for owner in owners]
         if own := [one for one in accounts if request.all or one.held.limits is not None]:

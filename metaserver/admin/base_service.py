@@ -221,6 +221,13 @@ def _translate(error: Exception, leader: str) -> AdminError:
             return AdminError(errno.ENOSPC, "disk", str(error))
 
 
+def code_of(error: AdminError) -> grpc.StatusCode:
+    """The gRPC status code of an error."""
+    if error.reason == "unauthenticated":
+        return grpc.StatusCode.UNAUTHENTICATED
+    return _CODES.get(error.errno, grpc.StatusCode.FAILED_PRECONDITION)
+
+
 async def abort(error: Exception, service: AdminPortService, context: grpc.aio.ServicerContext[Any, Any]) -> NoReturn:
     """End a call with the status for this error."""
     leader = service.leader_admin()
@@ -228,8 +235,7 @@ async def abort(error: Exception, service: AdminPortService, context: grpc.aio.S
     trailers = [("keelfs-errno", str(told.errno)), ("keelfs-reason", told.reason), *told.trailers]
     if told.reason == "not-leader":
         trailers.append(("keelfs-leader", leader))
-    code = _CODES.get(told.errno, grpc.StatusCode.FAILED_PRECONDITION)
-    await context.abort(code, wire.printable(str(told)), tuple(trailers))
+    await context.abort(code_of(told), wire.printable(str(told)), tuple(trailers))
 
 
 def answering(method: Callable[[Any, Any, Any], Awaitable[Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:

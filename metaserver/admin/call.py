@@ -61,3 +61,4 @@ class AdminConnection(NamedTuple):
 
     caller: RemoteCaller
     close: Callable[[], None]
+    on_token: Callable[[RemoteCaller], None]  # a call with this token was authorized

@@ -171,6 +171,7 @@ RULES: Final[dict[str, CallRule]] = {
     "ServerReflection.ServerReflectionInfo": CallRule(_MIRROR + _OPERATOR + _MOUNT, public=True),
 }
 
+PUBLIC: Final = frozenset(method for method, rule in RULES.items() if rule.public)
 #: The calls that the first Raft group answers.
 OF_CATALOG: Final = frozenset(
     _rows("Admin", "AddGrant RevokeGrant RevokeToken ListGroups SetGroup ReadCatalog SetPlace SetBackups", CallRule())

@@ -135,6 +135,8 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             return
         reader = None if call.tenant is None else (call.caller.name, owner_of(call.caller).place)
         async for piece in self._pieces(after, digest, reader):
+            if call.tenant is not None and call.tenant.wider:
+                call.tops(request.volume)  # raises once the token's directory is out of reach, which also ends a mount's stream
             if piece is None:
                 yield self._changes([], after, digest)
                 continue

@@ -4,6 +4,7 @@ The gate uses this node's own state, so status works without a majority. Before 
 The port itself closes connections whose certificate has expired.
 
 A dashboard sends its visitor's login and address with each call. The call then runs under the visitor's grants and name.
+A call with a token runs under the token alone, whatever certificate or token has opened its connection.
 """
 
 from __future__ import annotations
@@ -12,15 +13,14 @@ import asyncio
 import contextlib
 import errno
 import inspect
-from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 import grpc
+from google.protobuf.message import DecodeError
 
-from keelfs.base.counts import adjust
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import reads
@@ -29,20 +29,32 @@ from keelfs.core.cluster import moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.access.caller import RemoteCaller
-from keelfs.metaserver.access.policy import Denied, DeniedToken
+from keelfs.metaserver.access.policy import Denied, DeniedToken, Unauthenticated
 from keelfs.metaserver.admin import relay
 from keelfs.metaserver.admin.base_service import AdminPortService, abort
 from keelfs.metaserver.admin.call import AdminConnection, Call
-from keelfs.metaserver.admin.call_rules import LONG_READS, OF_CATALOG, RULES, VISITS, authorize, authorize_visit, volume_named
+from keelfs.metaserver.admin.call_rules import (
+    LONG_READS,
+    META,
+    OF_CATALOG,
+    PUBLIC,
+    RULES,
+    VISITS,
+    authorize,
+    authorize_visit,
+    volume_named,
+)
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
-from keelfs.metaserver.groups import referrals
+from keelfs.metaserver.groups import addresses, referrals
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.limits.call_shares import CallShares
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import decoding
 from keelfs.protos.referral import RELAY
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from keelfs.raft.errors import ReplicationError
+from keelfs.raft.membership import SINGLE_NAME
 
 _log = get_logger(__name__)
 
@@ -52,6 +64,8 @@ GRACE_S: Final = 3.0
 CATCH_UP_S: Final = 2.0
 #: Calls under way of one name that is neither an administrator nor a mirror.
 CALLS_PER_NAME_MAX: Final = 16
+META_CALLS_PER_NAME_MAX: Final = 256  # these count apart
+PUBLIC_BYTES_MAX: Final = 256 << 10  # of a public call's request
 _ADDRESS_MAX: Final = 64
 
 
@@ -62,92 +76,143 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         super().__init__(resources, leadership)
         self.connections: Final[dict[str, AdminConnection]] = {}
         self._policy = resources.policy
-        self._running: Counter[str] = Counter()  # by name
+        self.relay: Final = relay.Relay(resources.config.tls)
+        self._running = CallShares()
+        self._running_meta = CallShares()
         self._reviews = BackgroundTasks()  # one for each streaming call
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         handler = await continuation(handler_call_details)
         if handler is None:
             return None
-        method = handler_call_details.method.rpartition(".")[2].replace("/", ".")
-        kind = "_".join("stream" if one else "unary" for one in (handler.request_streaming, handler.response_streaming))
-        inner = getattr(handler, kind)
-        admitted = partial(self._admitted, method, streams=handler.response_streaming)
+        # On the wire, a unary reply is a stream of one. As such, its call counts until the client has taken the reply.
+        serve = partial(self._serve, handler_call_details.method, handler)
+        if handler.request_streaming:
+            return grpc.stream_stream_rpc_method_handler(serve)
+        return grpc.unary_stream_rpc_method_handler(serve)
 
-        async def answer(request: Any, context: Any) -> Any:
-            async with admitted(request, context) as call:
-                require_unmoved = self._watch_moves(method, request)
-                reply = await inner(request, call)
-                if method in LONG_READS:
-                    require_unmoved()
-                if RULES[method].shows and (downlinks := self._leadership.downlinks()) is not None:
-                    await downlinks.applied()
-                if call.role is Role.OPERATOR and (hide := RULES[method].hide) is not None:
-                    hide(reply)
-                return reply
+    async def _serve(self, path: str, handler: Any, raw: Any, context: Any) -> None:
+        """Authorize a call, and answer or relay it. Abort it if the gate or its handler refuses it."""
+        connection = self.connections.get(context.peer())
+        if connection is None:
+            await abort(AdminError(errno.EAGAIN, "unavailable", "the connection is closed"), self, context)
+        method, caller = path.rpartition(".")[2].replace("/", "."), connection.caller
+        metadata = dict(context.invocation_metadata() or ())
+        try:
+            with contextlib.ExitStack() as ending:
+                request = (_decode_each if handler.request_streaming else _decode)(method, handler, raw)
+                caller = relay.original_caller(self._policy, caller, metadata)
+                caller = self._authenticate(caller, metadata.get(relay.TOKEN_KEY), volume_named(method, request))
+                if caller.token is not None and (method not in PUBLIC or ADDRESS_KEY in metadata):
+                    raise Denied(f"a token is not valid for this call of {method}; use a client certificate")
+                if ADDRESS_KEY in metadata:
+                    caller = self._visitor(caller, metadata[ADDRESS_KEY][:_ADDRESS_MAX], metadata.get(LOGIN_KEY, ""))
+                    authorize_visit(method, caller)
+                self._count(method, caller, ending)
+                call = self._call(method, request, caller, await self._authorize(method, caller, request), context)
+                if caller.token is not None:
+                    connection.on_token(caller)
+                route = None if handler.request_streaming else self._route(method, request, call.grants, metadata)
+                if handler.response_streaming and not caller.insecure:
+                    ending.callback(self._reviews.start(self._review(call, connection)).cancel)
+                if RULES[method].logged:
+                    _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)
+                if route is not None:
+                    await self.relay.forward(route, path, raw, metadata, call)
+                else:
+                    await self._answer(method, handler, request, call)
+        except Denied as refusal:
+            await abort(self._refuse(refusal, caller, method), self, context)
+        except AdminError as error:
+            await abort(error, self, context)
 
-        async def stream(request: Any, context: Any) -> None:
-            async with admitted(request, context) as call, contextlib.aclosing(inner(request, call)) as pieces:
-                require_unmoved = self._watch_moves(method, request) if handler.response_streaming else lambda: None
+    async def _answer(self, method: str, handler: Any, request: Any, call: Call) -> None:
+        """Run a call's handler at this node, and write its replies."""
+        inner = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+        is_long = handler.response_streaming or method in LONG_READS
+        require_unmoved = self._watch_moves(method, request) if is_long else lambda: None
+        if inspect.isasyncgenfunction(inner):
+            async with contextlib.aclosing(inner(request, call)) as pieces:
                 async for piece in pieces:
                     if call.ended is not None:
                         raise call.ended
                     require_unmoved()
-                    await context.write(piece)
-                require_unmoved()
+                    await call.write(handler.response_serializer(piece))
+            require_unmoved()
+        else:
+            reply = await inner(request, call)
+            require_unmoved()
+            if RULES[method].shows and (downlinks := self._leadership.downlinks()) is not None:
+                await downlinks.applied()
+            if call.role is Role.OPERATOR and (hide := RULES[method].hide) is not None:
+                hide(reply)
+            await call.write(handler.response_serializer(reply))
 
-        handler = handler._replace(request_deserializer=decoding.deserializer(handler.request_deserializer))
-        if not handler.request_streaming and (leader := self._relay_target(handler_call_details)):
-            inner = partial(relay.replies, leader, self._resources.config.tls, handler_call_details)
-            return grpc.unary_stream_rpc_method_handler(stream, handler.request_deserializer)  # the same on the wire as unary
-        return handler._replace(**{kind: stream if inspect.isasyncgenfunction(inner) else answer})
+    def _call(self, method: str, request: object, caller: RemoteCaller, grants: tuple[Grant, ...], context: Any) -> Call:
+        call = Call(caller, grants, None, context.abort, context.write)
+        call.is_polling = caller.dashboard is not None and method in VISITS
+        wider = () if caller.token is None else tuple(self._policy.grants(caller))
+        if caller.token is not None and not wider:
+            raise Denied(f"the grant of {caller.name} has expired; an administrator can replace it with `keelfs grant add`")
+        call.require_grants = partial(self._require_grants, method, request, caller, grants, wider)
+        if call.role is Role.MOUNT:
+            call.tenant = Tenant(self._txn, caller.name, grants, wider=wider)
+        return call
 
-    def _relay_target(self, details: Any) -> str:
-        """The leader's admin address, if the caller has asked for a relay and another node leads; otherwise ""."""
-        leader = self._leadership.leader if RELAY in (details.invocation_metadata or ()) else None
-        return leader.admin if leader is not None and leader.name != self._resources.config.name else ""
+    def _refuse(self, refusal: Denied, caller: RemoteCaller, request: str) -> AdminError:
+        """Count a refusal, and return the error for the caller."""
+        self._policy.note_refusal(refusal.bearer if isinstance(refusal, DeniedToken) else caller, request, str(refusal))
+        return AdminError(errno.EACCES, "unauthenticated" if isinstance(refusal, Unauthenticated) else "denied", str(refusal))
 
-    @contextlib.asynccontextmanager
-    async def _admitted(self, method: str, request: Any, context: Any, *, streams: bool) -> AsyncIterator[Call]:
-        """Authorize a call and run it in this context. Abort it if the gate or its handler refuses it."""
-        connection = self.connections.get(context.peer())
-        if connection is None:
-            await abort(AdminError(errno.EAGAIN, "unavailable", "the connection is closed"), self, context)
-        caller = connection.caller
+    def _authenticate(self, caller: RemoteCaller, authorization: str | None, volume: str) -> RemoteCaller:
+        """The bearer of a call's token, or without one the given caller. Raises Unauthenticated, AdminError."""
+        if authorization is None and (caller.name or caller.insecure):
+            return caller
+        scheme, _, token = (authorization or "").partition(" ")
+        if scheme.lower() != "bearer":
+            raise Unauthenticated('a call needs a client certificate, or the metadata "authorization: Bearer TOKEN"', caller)
+        self.require_ready()
         try:
-            with contextlib.ExitStack() as ending:
-                metadata = dict(context.invocation_metadata() or ())
-                caller = relay.original_caller(self._policy, caller, metadata)
-                if ADDRESS_KEY in metadata:
-                    caller = self._visitor(caller, metadata[ADDRESS_KEY][:_ADDRESS_MAX], metadata.get(LOGIN_KEY, ""))
-                    authorize_visit(method, caller)
-                self._count(caller, ending)
-                grants = await self._authorize(method, caller, request)
-                self._refer(method, request, grants)
-                call = Call(caller, grants, None, context.abort, context.write)
-                call.require_grants = partial(self._require_grants, method, request, caller, grants)
-                call.is_polling = caller.dashboard is not None and method in VISITS
-                if call.role is Role.MOUNT:
-                    call.tenant = Tenant(self._txn, caller.name, grants)
-                if streams and not caller.insecure:
-                    ending.callback(self._reviews.start(self._review(call, connection)).cancel)
-                if RULES[method].logged:
-                    _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)
-                yield call
+            return replace(self._policy.bearer(caller, token.strip(), volume), relay=caller.relay)
         except Denied as refusal:
-            self._policy.note_refusal(refusal.bearer if isinstance(refusal, DeniedToken) else caller, method, str(refusal))
-            await abort(AdminError(errno.EACCES, "denied", str(refusal)), self, context)
-        except AdminError as error:
-            await abort(error, self, context)
+            raise Unauthenticated(str(refusal), refusal.bearer if isinstance(refusal, DeniedToken) else caller) from refusal
 
-    def _refer(self, method: str, request: object, grants: tuple[Grant, ...]) -> None:
-        """Raise a referral if another Raft group has to answer. That needs no majority."""
+    async def admit(self, caller: RemoteCaller, authorization: str | None) -> RemoteCaller:
+        """Check the first call of a connection without a certificate, and return its token's bearer. Raises AdminError."""
+        try:
+            caller = self._authenticate(caller, authorization, "")
+            await self._authorize("Health.Check", caller, None)  # which any grant allows
+        except Denied as refusal:
+            raise self._refuse(refusal, caller, "connect") from refusal
+        return caller
+
+    def has_grant(self, caller: RemoteCaller) -> bool:
+        """Whether the caller may make any call now."""
+        with contextlib.suppress(Denied, CorruptState):
+            return bool(self._policy.call_grants(caller))
+        return False
+
+    def _route(self, method: str, request: Any, grants: tuple[Grant, ...], metadata: Mapping[str, str]) -> relay.Route | None:
+        """Where to relay a call; None if this node answers. That needs no majority. Raises AdminError, such as a referral."""
+        is_automatic = method in PUBLIC and RELAY[0] not in metadata
+        if group := self._other_group(method, request, grants):
+            if not is_automatic:
+                raise referrals.for_call(self._resources, group)
+            return relay.Route(addresses.of_group(self._resources, group).admin)
+        if not (RULES[method].at_leader if is_automatic else RELAY in metadata.items()):
+            return None
+        leader = self._leadership.leader
+        if leader is None or leader.name == (self._resources.config.name or SINGLE_NAME):
+            return None  # without a leader, the handler refuses
+        return relay.Route((leader.admin,), lambda: not is_automatic or self.leader_admin() == leader.admin)
+
+    def _other_group(self, method: str, request: object, grants: tuple[Grant, ...]) -> int:
+        """The Raft group that has to answer; 0 if it is this one, or if the caller may not know."""
         if method in OF_CATALOG and self._resources.config.group != FIRST and not getattr(request, "copied", False):
-            raise referrals.for_call(self._resources, FIRST)
+            return FIRST
         volume = volume_named(method, request)
         is_told = self._leadership.opened_s is not None and referrals.may_know(grants, volume)
-        if is_told and (home := referrals.other_home(self._resources, volume)):
-            raise referrals.for_call(self._resources, home)
+        return referrals.other_home(self._resources, volume) if is_told else 0
 
     def _watch_moves(self, method: str, request: object) -> Callable[[], None]:
         """A function that raises a referral if the call's volume has left since, so that the call may have missed keys."""
@@ -179,24 +244,32 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     def is_trusted(self, caller: RemoteCaller) -> bool:
         """Whether the caller is an administrator or a mirror, which may have many and large calls."""
-        return any(one.role in (Role.ADMIN, Role.MIRROR) for one in self._policy.grants(caller))
+        return caller.limit is None and any(one.role in (Role.ADMIN, Role.MIRROR) for one in self._policy.grants(caller))
 
-    def _count(self, caller: RemoteCaller, ending: contextlib.ExitStack) -> None:
+    def _count(self, method: str, caller: RemoteCaller, ending: contextlib.ExitStack) -> None:
         if self.is_trusted(caller):
             return
-        if self._running[caller.name] >= CALLS_PER_NAME_MAX:
-            message = f"{caller.name} has {CALLS_PER_NAME_MAX} calls under way at this node, which is the limit; try again"
-            raise AdminError(errno.EAGAIN, "too-many-calls", message)
-        self._running[caller.name] += 1
-        ending.callback(adjust, self._running, caller.name, -1)
+        if caller.issuer and not self.has_grant(caller):  # any client can sign a token in another's name
+            caller = replace(caller, identity=caller.issuer)
+        running, most = (self._running_meta, META_CALLS_PER_NAME_MAX) if method in META else (self._running, CALLS_PER_NAME_MAX)
+        if not running.has_room(caller, 1, most):
+            limit = f"the limit is {most} for a name, and half of that for a token"
+            raise AdminError(errno.EAGAIN, "too-many-calls", f"too many calls are under way at this node ({limit}); try again")
+        running.add(caller, 1)
+        ending.callback(running.add, caller, -1)
 
     async def _authorize(self, method: str, caller: RemoteCaller, request: object) -> tuple[Grant, ...]:
         """The grants under which a call runs. Raises Denied, or AdminError if this node cannot tell."""
-        with contextlib.suppress(Denied):
-            grants = authorize(method, caller.name, self._policy.grants(caller), request)
+        volume = volume_named(method, request)
+        try:
+            grants = authorize(method, caller.name, self._policy.call_grants(caller, volume), request)
             # A tenant may have a new grant for another directory. Its calls about files need a majority anyway.
-            if not (grants and grants[0].role is Role.MOUNT and Role.OPERATOR not in RULES[method].roles):
+            # For Meta, the leader's session checks the grant.
+            if method in META or not (grants and grants[0].role is Role.MOUNT and Role.OPERATOR not in RULES[method].roles):
                 return grants
+        except Denied as refusal:
+            if isinstance(refusal, Unauthenticated):  # no newer state would change that
+                raise
         self.require_ready()
         try:
             async with asyncio.timeout(CATCH_UP_S):
@@ -204,11 +277,14 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         except (TimeoutError, ReplicationError) as error:
             message = f"this node cannot check the grants of {caller.name}, because no majority of the cluster answers"
             raise AdminError(errno.EAGAIN, "grants-unknown", message) from error
-        return authorize(method, caller.name, self._policy.grants(caller), request)
+        return authorize(method, caller.name, self._policy.call_grants(caller, volume), request)
 
-    def _require_grants(self, method: str, request: object, caller: RemoteCaller, used: tuple[Grant, ...]) -> None:
+    def _require_grants(
+        self, method: str, request: object, caller: RemoteCaller, used: tuple[Grant, ...], wider: tuple[Grant, ...]
+    ) -> None:
         """Check that a caller still has the grants under which its call began. Raises Denied, AdminError."""
-        if not set(used) <= set(grants := self._policy.grants(caller)):
+        grants = self._policy.call_grants(caller, volume_named(method, request))
+        if not set(used) <= set(grants) or (wider and not set(wider) <= set(self._policy.grants(caller))):
             authorize(method, caller.name, grants, request)
             raise AdminError(errno.EAGAIN, "grant-changed", f"the grants of {caller.name} have changed; try again")
 
@@ -224,3 +300,18 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         if (call.caller.dashboard or call.caller).relay is None:
             await asyncio.sleep(GRACE_S)
             connection.close()
+
+
+async def _decode_each(method: str, handler: Any, requests: AsyncIterator[bytes]) -> AsyncIterator[Any]:
+    async for raw in requests:
+        yield _decode(method, handler, raw)
+
+
+def _decode(method: str, handler: Any, raw: bytes) -> Any:
+    """Decode a request. Raises AdminError."""
+    if method in PUBLIC and len(raw) > PUBLIC_BYTES_MAX:
+        raise AdminError(errno.E2BIG, "bad-request", f"the request is longer than {PUBLIC_BYTES_MAX} bytes, which is the limit")
+    try:
+        return decoding.deserializer(handler.request_deserializer)(raw)
+    except DecodeError as error:
+        raise AdminError(errno.EINVAL, "bad-request", f"the request cannot be decoded: {error}") from error

@@ -1,31 +1,39 @@
-"""Passes an admin call on to the leader, for a caller that reaches only this node.
+"""Passes a call on to the leader, or to another Raft group.
 
-The leader authorizes the call by the caller's own name and address. It takes a node's word for them, which gains the node
-nothing: nodes are administrators. A call is relayed at most once, and its errors come back unchanged.
+The next node authorizes the call by the caller's own name and address. It takes a node's word for them, which gains the node
+nothing: nodes are administrators. It verifies a token again. A call that may have arrived is never sent again, and its errors
+come back unchanged.
 """
 
 from __future__ import annotations
 
+import asyncio
 import errno
-from typing import TYPE_CHECKING, Any, Final
+import time
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import grpc
 
+from keelfs.base.clock import Alarm
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, Policy
-from keelfs.metaserver.admin.base_service import not_leader
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.mirror.other_cluster import certificates, open_channel
 from keelfs.protocol.grpc_errors import NOT_SENT, trailers_of
+from keelfs.protos.referral import NO_RELAY, RELAY
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping
+    from collections.abc import Callable, Mapping
 
     from keelfs.metaserver.admin.call import Call
-    from keelfs.tls.contexts import TlsFiles
+    from keelfs.tls.contexts import PemBytes, TlsFiles
 
 CALLER_KEY: Final = "keelfs-caller"  # its address, a space and its identity
+TOKEN_KEY: Final = "authorization"
+HOPS_KEY: Final = "keelfs-hops"  # one character for each node that has relayed the call
+HOPS_MAX: Final = 3  # to the first Raft group, to the volume's group, and to its leader
+_CHECK_S: Final = 0.25
 _OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 2000),  # this limits how long connecting may take
     ("grpc.keepalive_time_ms", 10_000),
@@ -43,21 +51,79 @@ def original_caller(policy: Policy, connected: RemoteCaller, metadata: Mapping[s
     return RemoteCaller(identity, address, insecure=connected.insecure, relay=connected)
 
 
-async def replies(leader: str, tls: TlsFiles | None, details: Any, request: Any, call: Call) -> AsyncGenerator[bytes, None]:
-    """Make the call at the leader, and yield its serialized replies; a unary call has one. Raises AdminError."""
-    caller = call.caller.dashboard or call.caller
-    metadata = [(key, value) for key, value in details.invocation_metadata if key in (ADDRESS_KEY, LOGIN_KEY)]
-    metadata.append((CALLER_KEY, f"{caller.address} {caller.identity}".strip()))
+class Route(NamedTuple):
+    """The admin addresses of the nodes that can take a call. The call is abandoned when `is_current` turns false."""
+
+    addresses: tuple[str, ...]
+    is_current: Callable[[], bool] = lambda: True
+
+
+class Relay:
+    """Relays calls, over one channel for each node. Call `close` at the end."""
+
+    def __init__(self, tls: TlsFiles | None) -> None:
+        self._tls = tls
+        self._channels: dict[tuple[str, PemBytes | None], grpc.aio.Channel] = {}  # calls may outlast a renewed certificate
+        self._failed_s: dict[str, float] = {}  # by address
+
+    async def close(self) -> None:
+        while self._channels:
+            await self._channels.popitem()[1].close()
+
+    async def forward(self, route: Route, path: str, request: bytes, metadata: Mapping[str, str], call: Call) -> None:
+        """Make the call at another node, and write its serialized replies. Raises AdminError."""
+        onward = _onward(call.caller.dashboard or call.caller, metadata)
+        for address in sorted(route.addresses, key=lambda address: self._failed_s.get(address, 0.0)):
+            if (key := (address, certificates(self._tls))) not in self._channels:
+                self._channels[key] = open_channel(*key, _OPTIONS)
+            method: Any = self._channels[key].unary_stream(path)
+            try:
+                return await _copy_replies(method(request, metadata=onward), route, call)
+            except grpc.aio.AioRpcError as error:
+                trailers, text = trailers_of(error), error.details() or ""
+                if is_unavailable := error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
+                    self._failed_s[address] = time.monotonic()
+                if not is_unavailable or "keelfs-reason" in trailers:
+                    await call.abort(error.code(), text, tuple(trailers.items()))
+                if NOT_SENT not in text:
+                    raise _interrupted(f"the connection to the node at {address} broke") from error
+        raise AdminError(errno.EAGAIN, "not-leader", f"this node cannot reach {' or '.join(route.addresses)}; try again")
+
+
+def _onward(caller: RemoteCaller, metadata: Mapping[str, str]) -> list[tuple[str, str]]:
+    """The metadata for the next node. Raises AdminError."""
+    hops = metadata.get(HOPS_KEY, "") if caller.relay is not None else ""
+    if len(hops) >= HOPS_MAX:
+        raise AdminError(errno.EAGAIN, "unavailable", "the nodes do not agree yet on which of them has to answer; try again")
+    onward = [(key, metadata[key]) for key in (ADDRESS_KEY, LOGIN_KEY, TOKEN_KEY) if key in metadata]
+    identity = caller.identity if caller.token is None else ""  # without the token's limit, it would have all its name's grants
+    onward.append((CALLER_KEY, f"{caller.address} {identity}".strip()))
+    return [*onward, NO_RELAY if RELAY in metadata.items() else (HOPS_KEY, hops + "+")]
+
+
+async def _copy_replies(replies: Any, route: Route, call: Call) -> None:
+    """Copy a relayed call's replies. Its caller's deadline or cancellation cancels this task, and so the call."""
+
+    def check_route() -> None:  # a leader that hangs or is cut off would keep the call for long
+        if route.is_current():
+            alarm.set(_CHECK_S)
+        else:
+            limit.reschedule(0)
+
+    alarm = Alarm(check_route)
     try:
-        async with open_channel(leader, certificates(tls), _OPTIONS) as channel:
-            method: Any = channel.unary_stream(details.method)
-            async for reply in method(request.SerializeToString(), metadata=metadata):
-                yield reply
-    except grpc.aio.AioRpcError as error:
-        trailers, text = trailers_of(error), error.details() or ""
-        if error.code() is not grpc.StatusCode.UNAVAILABLE or "keelfs-reason" in trailers:
-            await call.abort(error.code(), text, tuple(trailers.items()))
-        if NOT_SENT in text:
-            raise not_leader(leader) from error
-        why = f"the connection to the leader at {leader} broke, and the command may have taken effect"
-        raise AdminError(errno.EAGAIN, "no-quorum", f"{why}; check before you repeat it") from error
+        async with asyncio.timeout(None) as limit:
+            alarm.set(_CHECK_S)
+            async for reply in replies:
+                if call.ended is not None:
+                    raise call.ended
+                await call.write(reply)
+    except TimeoutError as error:
+        raise _interrupted("the leader has changed") from error
+    finally:
+        alarm.close()
+        replies.cancel()
+
+
+def _interrupted(why: str) -> AdminError:
+    return AdminError(errno.EAGAIN, "no-quorum", f"{why}, and the command may have taken effect; check before you repeat it")

@@ -19,7 +19,7 @@ from keelfs.core.inode.permission import EXEC, READ
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import RemoteCaller
-from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.access.policy import Denied, covering_grant
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.changelog.paths import Trail
 from keelfs.metaserver.replica.quota_accounts import OwnedAccount
@@ -35,7 +35,7 @@ class GrantScope:
     grant: Grant
     volume: str
     subtree: Subtree
-    is_session: bool = False  # the call came through a session, perhaps for a plain user (see Tenant)
+    is_session: bool = False  # the call came through a session or with a token, perhaps for a plain user (see Tenant)
     named: bytes = b""
 
     @property
@@ -104,17 +104,32 @@ class Tenant:
     grants: tuple[Grant, ...]
     session_top: int = 0  # if the caller is a session: the inode of its grant's directory
     sees_owners: bool = False  # it may see the accounts of its grants' users and groups
+    wider: tuple[Grant, ...] = ()  # if the caller has shown a token: its name's grants, which `grants` narrow
+
+    @property
+    def is_session(self) -> bool:
+        """Whether the caller sees only what a session sees. A token shows no more here than it does on a mount."""
+        return bool(self.session_top or self.wider)
 
     def scopes(self, volume: str) -> list[GrantScope]:
         """The grants whose directories exist in the volume, the longest path first. Valid for one state only."""
         grants = self._with(f"for volume {volume[:80]!r}", lambda one: one.volume in (volume, ALL_VOLUMES)).grants
         tops = {grant: _top(self.txn, volume, grant) for grant in grants}
         found = [
-            GrantScope(self.txn, one, volume, Subtree(self.txn, one, top), bool(self.session_top))
+            GrantScope(self.txn, one, volume, Subtree(self.txn, one, top), self.is_session)
             for one, top in tops.items()
-            if top is not None and self.session_top in (0, top.ino)
+            if top is not None and self.session_top in (0, top.ino) and self._is_within_reach(volume, one, top)
         ]
         return sorted(found, key=lambda one: (-len(one.grant.path), one.grant.volume != volume))
+
+    def _is_within_reach(self, volume: str, grant: Grant, top: Inode) -> bool:
+        """Whether the grant that a token narrows reaches the token's directory itself; see `Permits.outer_grants`."""
+        if not self.wider:
+            return True
+        if (outer := covering_grant(self.wider, volume, grant.path)) is None:
+            return False
+        outer_top = _top(self.txn, volume, outer)
+        return outer_top is not None and Subtree(self.txn, outer, outer_top).contains(top)
 
     def find(self, volume: str, path: bytes, ino: int = 0) -> tuple[Inode, GrantScope]:
         """An inode by number, or else by path."""
@@ -132,6 +147,8 @@ class Tenant:
 
     def account(self, whose: admin_pb2.QuotaRequest, *, changes: bool) -> int:
         """Check a request about an account. Returns its number: an inode, a uid or a gid."""
+        if changes and self.wider:
+            raise Denied("a token cannot change quotas; use a certificate whose grant has --quotas")
         if whose.kind != QUOTA_DIRECTORY:
             is_whole = any(one.subtree.is_whole for one in self.scopes(whose.volume))
             if changes or not (is_whole or (whose.kind, whose.number) in self.owners(whose.volume)):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Iterable
-from functools import partial
 
 from keelfs.core.access.grant import ALL_VOLUMES, Grant, Role
 from keelfs.core.cluster import catalog
@@ -66,9 +65,7 @@ def for_attach(resources: ServerResources, raw: bytes, caller: RemoteCaller) -> 
         attach, policy = wire.decode_frame(raw).attach, resources.policy
         if home := other_home(resources, attach.volume):
             if attach.token and not caller.insecure:
-                from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
-
-                caller = policy.verified(partial(tokens.verify, volume=attach.volume), attach.token, caller.address)
+                caller = policy.bearer(caller, attach.token, attach.volume)
             if may_know(policy.grants(caller), attach.volume) and (not caller.limit or may_know([caller.limit], attach.volume)):
                 return for_stream(resources, home)
     return None

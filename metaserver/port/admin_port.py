@@ -9,13 +9,18 @@ forwards only requests that gRPC survives. If the gRPC server stops all the same
 gRPC does not see a client's certificate. So the proxy binds its end of each Unix socket to a random name, which gRPC reports as
 the peer, and keeps the caller under that name. Nothing that a client sends has a part in this.
 
-With a dashboard, TLS lets clients in without a certificate. A connection that begins like HTTP/1 is relayed to the dashboard's
-process, and stays an opening, so that browsers cannot take the places of administrators. Any other one needs a certificate.
+TLS lets clients in without a certificate. gRPC gets no byte from such a client until the head of its first call has shown a
+token with a grant. Until then the connection is an opening, and the proxy itself answers a refusal. The gate still
+authenticates every call.
+
+With a dashboard, a connection that begins like HTTP/1 is relayed to the dashboard's process. It stays an opening, so that
+browsers cannot take the places of administrators.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import secrets
 import socket
@@ -31,11 +36,14 @@ from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.access.caller import RemoteCaller, of_connection
+from keelfs.metaserver.admin.base_service import code_of
 from keelfs.metaserver.admin.call import AdminConnection
 from keelfs.metaserver.admin.gate import Gate
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.limits.call_shares import NAMES, CallShares, accounts_of
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
-from keelfs.metaserver.port.request_heads import SETTINGS, BadHead, NotHttp2, RequestHeads
+from keelfs.metaserver.port.request_heads import SETTINGS, BadHead, FirstHead, NotHttp2, RequestHeads
 from keelfs.raft.consensus.notices import Notices
 
 if TYPE_CHECKING:
@@ -72,8 +80,10 @@ class AdminPort:
         tls: Callable[[], ssl.SSLContext] | None = None,
         dashboard: bool = False,
     ) -> None:
-        self._gate = gate
-        self._unfinished: dict[str, int] = {}  # bytes, by name
+        self.gate: Final = gate
+        self._unfinished = CallShares()  # bytes
+        self._token_connections = CallShares()
+        self._bearers: dict[_Client, RemoteCaller] = {}  # of the connections that a token has opened
         self.has_dashboard: Final = dashboard
         self.connections: Final = gate.connections
         self._make = make
@@ -108,17 +118,39 @@ class AdminPort:
             self._inside = -1
 
     def review(self, accepts: Callable[[Verified | None], bool]) -> None:
-        """End the connections whose certificate is no longer accepted."""
-        for shown, close in tuple(self.connections.values()):
+        """End the connections whose certificate or token is no longer accepted."""
+        for shown, close, _ in tuple(self.connections.values()):
             if not accepts(shown.certificate):
                 self.refused(shown.address, "its certificate has expired, or its CA is no longer trusted")
                 close()
+        for client, bearer in self._bearers.items():
+            if not self.gate.has_grant(bearer):
+                client.close_unless_renewed()
+
+    def add_bearer(self, client: _Client, bearer: RemoteCaller) -> None:
+        """Count a connection for a token. All tokens together get half of the port's connections. Raises AdminError."""
+        if not self._token_connections.has_room(bearer, 1, max(self._listener.limits.settled // (2 * NAMES), 2)):
+            why = "this node has too many connections with tokens; use one channel for many calls, or ask another node"
+            raise AdminError(errno.EAGAIN, "too-many-connections", why)
+        self._token_connections.add(bearer, 1)
+        self._bearers[client] = bearer
+
+    def renew_bearer(self, client: _Client, bearer: RemoteCaller) -> bool:
+        """Let a token keep a connection open, if it has the same owner as the token for which the connection counts."""
+        if is_renewal := client in self._bearers and accounts_of(self._bearers[client]) == accounts_of(bearer):
+            self._bearers[client] = bearer
+        return is_renewal
+
+    def remove_bearer(self, client: _Client) -> None:
+        if (bearer := self._bearers.pop(client, None)) is not None:
+            self._token_connections.add(bearer, -1)
 
     def hold(self, caller: RemoteCaller, more: int) -> bool:
-        """Count more or fewer bytes of unfinished requests. False if the caller's name has grown beyond its limit."""
-        if held := self._unfinished.pop(caller.name, 0) + more:
-            self._unfinished[caller.name] = held
-        return more <= 0 or held <= UNFINISHED_BYTES_MAX or (held <= TRUSTED_BYTES_MAX and self._gate.is_trusted(caller))
+        """Count more or fewer bytes of unfinished requests. False if the caller has grown beyond its limit."""
+        self._unfinished.add(caller, more)
+        if more <= 0 or self._unfinished.has_room(caller, 0, UNFINISHED_BYTES_MAX):
+            return True
+        return self._unfinished.has_room(caller, 0, TRUSTED_BYTES_MAX) and self.gate.is_trusted(caller)
 
     def counts(self) -> tuple[int, int, int]:
         return self._listener.counts()
@@ -132,8 +164,9 @@ class AdminPort:
     def dashboard_path(self) -> str:
         return f"/proc/self/fd/{self._inside}/{DASHBOARD_SOCKET}"
 
-    def refused(self, peer: str, why: str) -> None:
-        if self._notices.due(why):
+    def refused(self, peer: str, why: str, kind: str = "") -> None:
+        """Log a refusal, unless one of its kind is recent. Give a `kind` if the client can vary `why`."""
+        if self._notices.due(kind or why):
             _log.warning("a connection to the admin port was refused", peer=peer, reason=why)
 
     async def _serve(self) -> None:
@@ -208,7 +241,10 @@ class _Client(_Side):
         self._opening = opening
         self._port = port
         self._name = f"keelfs-{secrets.token_hex(16)}"
-        self._caller = RemoteCaller("")
+        self._caller = RemoteCaller("")  # for whom the connection counts; a token here authenticates no call
+        self._first_head: FirstHead | None = None  # while the client has shown neither a certificate nor a valid token
+        self._withheld = bytearray()  # what it has sent meanwhile
+        self._is_closing = False
         self._has_chosen = not port.has_dashboard  # between the dashboard and gRPC
         self._is_browser = False
         self._heads = RequestHeads()
@@ -222,7 +258,9 @@ class _Client(_Side):
         self._caller = caller = of_connection(transport)
         self._opening.made(cast("asyncio.Transport", transport), caller.name)
         self._deadline.set(self._opening.limits.opening_s)
-        self._port.connections[_ABSTRACT + self._name] = AdminConnection(caller, self.abort)
+        self._port.connections[_ABSTRACT + self._name] = AdminConnection(caller, self.abort, self._on_token)
+        if not (caller.insecure or caller.name):
+            self._first_head = FirstHead()
         if (name := caller.name) and not self._opening.identify(name):
             self._port.refused(self._opening.peer, f"{name} has half of the port's connections, which is the limit")
             self.abort()
@@ -236,11 +274,8 @@ class _Client(_Side):
         if self._is_browser:  # the dashboard reads the client's address from the name
             name = f"{self._name} {self._caller.address}"
             self._port.reaching.start(self._reach(name, self._port.dashboard_path))
-        elif self._caller.insecure or self._caller.certificate is not None:
-            self._port.reaching.start(self._reach(self._name, self._port.path))
         else:
-            self._port.refused(self._opening.peer, "it has shown no certificate")
-            self.abort()
+            self._port.reaching.start(self._reach(self._name, self._port.path))
 
     async def _reach(self, name: str, path: str) -> None:
         """Connect to gRPC or the dashboard, then read."""
@@ -269,6 +304,8 @@ class _Client(_Side):
             self.data_received(early)
 
     def data_received(self, data: bytes) -> None:
+        if self._is_closing:
+            return
         if self._early is not None:  # nowhere to forward it yet; pausing bounds the buffer to one read
             self._early += data
             self.pause()
@@ -280,9 +317,12 @@ class _Client(_Side):
             self._server.write(data)
             return
         try:
+            if self._first_head is not None:
+                self._withhold(self._first_head, data)
+                return
             passed = self._heads.passable(data)
         except BadHead as error:
-            self._port.refused(self._opening.peer, str(error))
+            self._port.refused(self._opening.peer, str(error), type(error).__name__)
             if isinstance(error, NotHttp2):
                 self.write(SETTINGS)  # this tells a mount that it uses the wrong port
                 self.close()
@@ -295,11 +335,48 @@ class _Client(_Side):
             self.abort()
             return
         # Only a whole request proves a real client. Until then, the connection has a time limit and can be displaced.
-        if self._heads.begun and self._deadline.is_set:
+        if self._heads.begun and self._deadline.is_set and self._caller.token is None:
             self._deadline.cancel()
             self._opening.settled()
         if passed:
             self._server.write(passed)
+
+    def _withhold(self, head: FirstHead, data: bytes) -> None:
+        """Keep data from gRPC, and have the token checked once it has arrived. Raises BadHead."""
+        self._withheld += data
+        if head.begun:
+            self.pause()
+        elif head.read(data):
+            self._opening.is_served = True
+            self._port.reaching.start(self._admit(head))
+
+    async def _admit(self, head: FirstHead) -> None:
+        """Let the client through to gRPC if its token has a grant, or else answer its first call with the reason."""
+        try:
+            bearer = await self._port.gate.admit(self._caller, head.authorization)
+            if self._transport is None or self._is_closing:
+                return
+            self._port.add_bearer(self, bearer)
+        except AdminError as error:
+            # The client closes, or the deadline does. Closing now could reset the connection before it has read the answer.
+            self._is_closing, self._opening.is_served = True, False
+            self._server.pause()
+            self.write(head.refusal(code_of(error).value[0], error))
+        else:
+            self._caller, self._first_head = bearer, None
+            self._deadline.cancel()
+            self._opening.settled()
+        withheld, self._withheld = bytes(self._withheld), bytearray()
+        self.resume()
+        self.data_received(withheld)
+
+    def close_unless_renewed(self) -> None:
+        """Give the client as long to show a new token as it had for its first."""
+        self._deadline.set(self._opening.limits.opening_s)
+
+    def _on_token(self, bearer: RemoteCaller) -> None:
+        if not self._is_closing and self._port.renew_bearer(self, bearer):
+            self._deadline.cancel()
 
     def pause_writing(self) -> None:
         self._server.pause()
@@ -312,6 +389,7 @@ class _Client(_Side):
         self._deadline.cancel()
         self._port.connections.pop(_ABSTRACT + self._name, None)
         self._port.hold(self._caller, -self._counted_bytes)
+        self._port.remove_bearer(self)
         self._opening.gone()
         self._server.abort()  # closing would wait forever if the other process does not read
 
@@ -325,6 +403,7 @@ class _Client(_Side):
     def close(self) -> None:
         """Close the connection after gRPC has closed its own. Unsent data may still go out within LINGER_S."""
         if self._transport is not None:
+            self._is_closing = True
             self._transport.close()
             self._deadline.reset(LINGER_S)
 

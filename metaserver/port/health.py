@@ -6,7 +6,9 @@ and whose state is nearly as new as the log that it knows of.
 
 from __future__ import annotations
 
-from typing import Final
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any, Final
 
 from grpc_health.v1 import health, health_pb2
 
@@ -32,11 +34,32 @@ def can_vote(status: ReplicatorStatus) -> bool:
     return is_close(status) and status.role in ("leader", "follower")
 
 
+class _Answers(health.aio.HealthServicer):
+    """The library's Watch writes under a lock that `set` needs. So one client that does not read would freeze the answers."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._changed = asyncio.Event()
+
+    def wake_watchers(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def Watch(self, request: health_pb2.HealthCheckRequest, context: Any) -> AsyncIterator[Any]:
+        sent = None
+        while True:
+            status = self._server_status.get(request.service, health_pb2.HealthCheckResponse.SERVICE_UNKNOWN)
+            if status == sent:
+                await self._changed.wait()
+            else:
+                yield health_pb2.HealthCheckResponse(status=(sent := status))
+
+
 class HealthService:
     """The answers of the health service. They are NOT_SERVING until `tell` changes them."""
 
     def __init__(self) -> None:
-        self.answers = health.aio.HealthServicer()
+        self.answers = _Answers()
         self._told: tuple[bool, bool] | None = None
 
     async def tell(self, *, clients: bool, admin: bool) -> None:
@@ -46,7 +69,9 @@ class HealthService:
         self._told = (clients, admin)
         for service, serving in (("", clients), (CLIENTS, clients), (ADMIN_SERVICE, admin)):
             await self.answers.set(service, _SERVING if serving else _NOT_SERVING)
+        self.answers.wake_watchers()
 
     async def stop(self) -> None:
         """Answer NOT_SERVING from now on, whatever `tell` says."""
         await self.answers.enter_graceful_shutdown()
+        self.answers.wake_watchers()

@@ -1,8 +1,8 @@
 """The two ports: framed streams for clients (client_port.py), gRPC for administration (admin_port.py), with or without TLS.
 
 The admin port answers Admin, Activity, Changelog, Mirror, health and reflection. With certificates both ports speak TLS.
-Callers show a certificate of the cluster's own CA; on the client port a token can replace it. Renewed files are used for the
-next connection.
+Callers show a certificate of the cluster's own CA; for mounts and public calls a token can replace it.
+Renewed files are used for the next connection.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
 from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.metaserver.port.request_heads import FIRST_BYTES_MAX
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc, decoding
 from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
@@ -47,6 +48,7 @@ _GRPC_OPTIONS: Final = (
     ("grpc.http2.max_ping_strikes", 0),  # an idle client pings every few seconds, to notice soon that we are gone
     ("grpc.max_connection_idle_ms", 300_000),  # a connection without calls is closed then, and made again with the next one
     ("grpc.http2.hpack_table_size.decoder", 4096),  # what request_heads.py reads along with
+    ("grpc.max_metadata_size", FIRST_BYTES_MAX),  # by default, gRPC refuses a long token
     decoding.NO_COMPRESSION,
 )
 
@@ -86,7 +88,7 @@ class Ports:
         """Bind both ports, then serve. Raises ServerError."""
         config, on_fatal = self._resources.config, self._resources.on_fatal
         contexts, refer = _contexts(config.tls), partial(referrals.for_attach, self._resources)
-        for_clients, tls = (contexts.client_port, contexts.server) if contexts is not None else (None, None)
+        for_clients = tls = contexts.client_port if contexts is not None else None
         if contexts is not None and config.dashboard_command:
             tls = contexts.browsers
         limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
@@ -126,6 +128,7 @@ class Ports:
             await self._clients.close(grace_s)
         if self._grpc is not None:
             await self._grpc.stop(grace_s)
+        await self._gate.relay.close()
 
 
 def _contexts(files: TlsFiles | None) -> Contexts | None:

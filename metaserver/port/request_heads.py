@@ -11,19 +11,25 @@ from __future__ import annotations
 
 import re
 from typing import Final
+from urllib.parse import quote
 
-from hpack import Decoder, HPACKError
+from hpack import Decoder, Encoder, HPACKError
 
-from keelfs.metaserver.errors import MetaserverError
+from keelfs.metaserver.errors import AdminError, MetaserverError
+from keelfs.protos.framing import TOKEN_BYTES_MAX
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS: Final = b"\0\0\0\4\0\0\0\0\0"  # an empty frame, which a server sends first
-HEAD_BYTES_MAX: Final = 64 << 10  # gRPC takes 16 KiB
+HEAD_BYTES_MAX: Final = 64 << 10
+#: What a client without a certificate may send up to the end of its first head.
+FIRST_BYTES_MAX: Final = TOKEN_BYTES_MAX + (4 << 10)
+_FRAMES_MAX: Final = 64  # of one head, which is scanned again whenever more of it arrives
 
 # RFC 9113, section 6
 _DATA: Final = 0
 _HEADERS: Final = 1
 _RST_STREAM: Final = 3
+_GOAWAY: Final = 7
 _CONTINUATION: Final = 9
 _END_STREAM: Final = 0x1
 _END_HEADERS: Final = 0x4
@@ -46,6 +52,7 @@ class RequestHeads:
 
     def __init__(self) -> None:
         self.begun = False
+        self.authorization: str | None = None  # in the first head
         self._decoder = Decoder(HEAD_BYTES_MAX)
         self._held = b""  # the beginning of a frame, or of a head that takes several
         self._ahead = 0  # bytes to come that belong to a frame without a head
@@ -96,7 +103,9 @@ class RequestHeads:
     def _end(self, data: bytes, at: int) -> int | None:
         """Where the frame that begins at `at` ends, or the head, with all its frames; None: it cannot be judged yet."""
         block, kind = b"", _HEADERS
-        while len(data) - at >= _FRAME_HEADER:
+        for _ in range(_FRAMES_MAX):
+            if len(data) - at < _FRAME_HEADER:
+                return None
             end = at + _FRAME_HEADER + int.from_bytes(data[at : at + 3], "big")
             flags = data[at + 4]
             if data[at + 3] != kind:
@@ -110,20 +119,55 @@ class RequestHeads:
             if flags & _END_HEADERS:
                 self._check(block)
                 return at
-        return None
+        raise BadHead(f"the head of a request has more than {_FRAMES_MAX} frames")
 
     def _check(self, block: bytes) -> None:
         """Decode and check a request's head. HPACK keeps a table across heads, so decode each exactly once, in order."""
         try:
             head = self._decoder.decode(block, raw=True)
-        except HPACKError as error:
-            raise BadHead(f"the head of a request cannot be read: {error}") from error
+        except HPACKError as error:  # its text may quote a token
+            raise BadHead(f"the head of a request cannot be read: {type(error).__name__}") from error
         for name, value in head:
             if _NOT_PRINTABLE.search(name) or (_NOT_PRINTABLE.search(value) and not name.endswith(b"-bin")):
-                raise BadHead(
-                    f"the head of a request holds {bytes(name[:40])!r}: {bytes(value[:80])!r}, which is not ASCII text"
-                )
+                raise BadHead(f"the head of a request holds {bytes(name[:40])!r}, whose name or value is not ASCII text")
+            if name == b"authorization" and not self.begun:
+                self.authorization = bytes(value).decode()
         self.begun = True
+
+
+class FirstHead(RequestHeads):
+    """Reads a connection only up to the end of its first head, so that an unknown client causes little work."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._bytes_left = FIRST_BYTES_MAX
+        self._stream = bytes(4)
+
+    def read(self, data: bytes) -> bool:
+        """Process received data, and return whether the head is complete. Raises BadHead."""
+        self.passable(data[: self._bytes_left])
+        self._bytes_left -= len(data)
+        if not self.begun and self._bytes_left <= 0:
+            raise BadHead(f"it has shown neither a certificate nor, within {FIRST_BYTES_MAX} bytes, a token")
+        return self.begun
+
+    def _end(self, data: bytes, at: int) -> int | None:
+        if self.begun:
+            return None
+        self._stream = data[at + 5 : at + _FRAME_HEADER]
+        return super()._end(data, at)
+
+    def refusal(self, code: int, error: AdminError) -> bytes:
+        """The frames that fail the first call with a gRPC status, and send later calls to a new connection."""
+        head = {":status": 200, "content-type": "application/grpc", "grpc-status": code}
+        head |= {"grpc-message": quote(str(error)[:1000], errors="replace")}
+        head |= {"keelfs-errno": error.errno, "keelfs-reason": error.reason}
+        trailers = _frame(_HEADERS, _END_HEADERS | _END_STREAM, self._stream, Encoder().encode(head, huffman=False))
+        return SETTINGS + _frame(_GOAWAY, 0, bytes(4), self._stream + bytes(4)) + trailers
+
+
+def _frame(kind: int, flags: int, stream: bytes, payload: bytes) -> bytes:
+    return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream + payload
 
 
 def _fragment(payload: bytes, flags: int) -> bytes:

@@ -83,7 +83,9 @@ class Permits:
 
     def _client(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:
         if attach.token:
-            return self._token_bearer(attach, connected)
+            if attach.relayed:
+                raise Denied("a token does not allow relaying; a mirror needs a certificate")
+            return self.policy.bearer(connected, attach.token, attach.volume)
         if not attach.relayed or connected.insecure:
             return connected
         self.policy.mirror_mode(connected)
@@ -105,15 +107,6 @@ class Permits:
             issuer=client.issuer,
             token_id=client.token_id,
         )
-
-    def _token_bearer(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:
-        if connected.insecure:
-            raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
-        if attach.relayed:
-            raise Denied("a token does not allow relaying; a mirror needs a certificate")
-        from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
-
-        return self.policy.verified(partial(tokens.verify, volume=attach.volume), attach.token, connected.address)
 
     def outer_grants(self, caller: RemoteCaller, volume: str, path: bytes) -> list[Grant]:
         """The wider grants that a token or a delegation narrows, the widest first, if they limit users or paths. Raises Denied.

@@ -193,7 +193,7 @@ def admin_port_failure(files: ClientTlsFiles, node: str, details: str) -> Client
         return ClientError(why, exit_code=ExitCode.DENIED)
     if files.cert is None:
         why = (
-            f"the admin port {node} needs a client certificate; give --tls-cert and --tls-key. Tokens do not work there. "
+            f"the admin port {node} needs a client certificate; give --tls-cert and --tls-key. A token is not enough. "
             "Plain users name a path on a mount instead of a URL, or ask an administrator"
         )
         return ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)

@@ -267,13 +267,13 @@ def test_the_admin_port_knows_the_address_of_a_browser(cluster, on_admin_port):
         assert (reply.status, "Secure" in reply.headers.get("Set-Cookie", "")) == (status, status == 303)
 
 
-def test_grpc_still_needs_a_certificate(cluster, on_admin_port):
+def test_grpc_still_needs_credentials(cluster, on_admin_port):
     address = cluster.place("n1").admin
     with grpc.secure_channel(address, grpc.ssl_channel_credentials((CERTS / "ca.crt").read_bytes())) as channel:
         with pytest.raises(grpc.RpcError) as refused:
             admin_pb2_grpc.AdminStub(channel).Status(admin_pb2.StatusRequest(), timeout=60)
-        assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert "it has shown no certificate" in cluster.log("n1")
+        assert refused.value.code() is grpc.StatusCode.UNAUTHENTICATED
+    assert "a call needs a client certificate" in cluster.log("n1")
 
 
 def children(pid):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc
@@ -78,6 +79,20 @@ class Line:
 async def line(client: Harness) -> AsyncIterator[Line]:
     async with channel(client.admin, client.credentials) as opened:
         yield Line(opened)
+
+
+def bearing(token: str) -> tuple[tuple[str, str], ...]:
+    return (("authorization", f"Bearer {token}"),) if token else ()
+
+
+@asynccontextmanager
+async def token_line(address: str, certs: Path, token: str) -> AsyncIterator[Line]:
+    """A connection of its own without a certificate."""
+    credentials = grpc.ssl_channel_credentials((certs / "ca.crt").read_bytes())
+    async with grpc.aio.secure_channel(address, credentials, [("grpc.use_local_subchannel_pool", 1)]) as opened:
+        call = Line(opened)
+        call.metadata = bearing(token)
+        yield call
 
 
 async def changes(call, **fields):

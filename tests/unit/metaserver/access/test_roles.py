@@ -111,7 +111,7 @@ EXPECTED = {
     "Health.Check": ("operator mirror reader mount", {}),
     "Health.List": ("", {}),
     "Health.Watch": ("operator mirror reader mount", {}),
-    "ServerReflection.ServerReflectionInfo": ("operator", {"list_services": ""}),
+    "ServerReflection.ServerReflectionInfo": ("operator mirror reader mount", {"list_services": ""}),
 }
 #: The library does not implement it, so it has no rule: even an administrator is denied.
 WITHOUT_RULE = "Health.List"

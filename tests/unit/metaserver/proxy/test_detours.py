@@ -104,8 +104,8 @@ async def test_a_relayed_call_has_the_callers_rights_and_only_nodes_may_relay(si
 
 
 async def test_a_call_that_the_follower_could_not_send_is_repeated(site: Site, monkeypatch) -> None:
-    targets, open_channel = [CLOSED], relay.open_channel
-    monkeypatch.setattr(relay, "open_channel", lambda to, *rest: open_channel(targets.pop() if targets else to, *rest))
+    targets, route = [(CLOSED,)], relay.Route
+    monkeypatch.setattr(relay, "Route", lambda to, *rest: route(targets.pop() if targets else to, *rest))
     with admin_client(site) as admin:
         await asyncio.to_thread(admin.finalize)
     assert not targets

@@ -1,0 +1,238 @@
+"""Clients without a certificate at the admin port: what a token allows there, and what a stranger can cost."""
+
+# ruff: noqa: SLF001
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import ssl
+import time
+from dataclasses import replace
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2
+from hpack import Encoder
+
+from keelfs.metaserver.admin import gate, relay
+from keelfs.metaserver.port import admin_port
+from keelfs.metaserver.port.health import HealthService
+from keelfs.metaserver.port.request_heads import FIRST_BYTES_MAX, PREFACE, SETTINGS, BadHead, FirstHead
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import TOKEN_BYTES_MAX
+from keelfs.protos.visitor import ADDRESS_KEY
+from tests.kit.servers.samples import mkdir
+from tests.kit.servers.stream_peer import channel
+from tests.kit.waiting import until
+from tests.unit.metaserver.access.token_site import LIMIT, signed, site
+from tests.unit.metaserver.admin_calls import METHODS, bearing, changes, is_denied, line, outcome_of, refused, token_line
+
+__all__ = ["site"]  # a fixture
+
+UNAUTHENTICATED = (grpc.StatusCode.UNAUTHENTICATED, "unauthenticated")
+OWN = {"volume": "vol", "path": b"a"}
+ALLOWED = {
+    "Admin.GetQuota": OWN,
+    "Admin.ListQuotas": OWN,
+    "Changelog.Watch": OWN,
+    "Changelog.Sync": {"volume": "vol"},
+    "Changelog.Stat": {},
+    "Health.Check": {},
+    "Health.Watch": {},
+    "ServerReflection.ServerReflectionInfo": {"list_services": ""},
+}
+
+
+def token(site, issuer="team", limit=None, **claims) -> str:
+    site.client(issuer)
+    return signed(site.certs, issuer, limit=LIMIT | {"name": issuer, "path": "a"} | (limit or {}), **claims)
+
+
+def bearer(site, text):
+    return token_line(site.admin.admin, site.certs, text)
+
+
+def set_limits(site, **limits) -> admin_port.AdminPort:
+    port = site.server.ports._grpc
+    port._listener.limits = replace(port._listener.limits, **limits)
+    return port
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_certificate", [False, True])
+async def test_an_administrators_token_makes_only_the_public_calls_in_its_directory(site, has_certificate):
+    async with line(site.admin) if has_certificate else bearer(site, "") as call:
+        call.metadata = bearing(token(site, "admin"))
+        for method in METHODS:
+            if method in ALLOWED:
+                await call.ok(method, **ALLOWED[method])
+            elif not method.startswith("Meta."):
+                assert is_denied(await call(method)), method
+        assert "a token cannot" in (await call("Admin.SetQuota", whose=OWN, inodes=1)).text
+        for place in ({}, {"volume": "vol"}, OWN | {"path": b"b"}, OWN | {"path": b"a/../b"}, OWN | {"volume": "*"}):
+            for method in ("Admin.GetQuota", "Changelog.Watch"):
+                assert is_denied(await call(method, **place)), (method, place)
+        assert is_denied(await call("Changelog.Sync"))
+        for forged in ((relay.CALLER_KEY, "127.0.0.1 admin"), (ADDRESS_KEY, "127.0.0.1")):
+            call.metadata = (call.metadata[0], forged)
+            assert is_denied(await call("Changelog.Stat"))
+
+
+async def test_bad_credentials_never_reach_grpc_and_gain_nothing_from_an_open_connection(site, monkeypatch, caplog):
+    good, passed = token(site), []
+    invalid = ["", "nonsense", token(site, nbf=1, exp=2), token(site, key="admin"), token(site, aud="keelfs-dashboard")]
+    useless = [token(site, "eve"), token(site, "eve", {"name": "team"}), token(site, limit={"networks": ["10.0.0.0/8"]})]
+
+    async def require_refusal(call, text):
+        call.metadata = bearing(text)
+        outcome = await call("Health.Check")
+        assert outcome[:2] == UNAUTHENTICATED if text in invalid else is_denied(outcome), outcome
+
+    async with bearer(site, "") as call:
+        with monkeypatch.context() as patch:
+            patch.setattr(admin_port._Server, "write", lambda _, data: passed.append(data))
+            for text in invalid + useless:
+                await require_refusal(call, text)
+        assert not passed
+        call.metadata = bearing(good)
+        await call.ok("Health.Check")
+        for text in invalid + useless:
+            await require_refusal(call, text)
+    assert good[:40] not in repr([vars(record) for record in caplog.records])
+
+
+async def test_a_new_connection_takes_a_burst_of_calls_with_the_longest_token(site):
+    text = token(site, padding="x" * ((TOKEN_BYTES_MAX - len(token(site))) * 3 // 4 - 20))
+    async with bearer(site, text) as call:
+        await asyncio.gather(*(call.ok("Health.Check") for _ in range(4)))
+
+
+async def test_a_token_that_is_wider_than_its_grant_gets_the_grant(site):
+    await site.grant("narrow", path=b"a")
+    async with bearer(site, token(site, "narrow", {"path": ""}, attached=["*"])) as call:
+        await call.ok("Admin.GetQuota", **OWN)
+        assert is_denied(await call("Admin.GetQuota", volume="vol"))
+
+
+async def test_a_token_does_not_lead_past_a_directory_that_its_users_may_not_search(site):
+    admin = await site.admin.peer()
+    await site.grant("user", users=(7,), groups=(7,))
+    outer = await mkdir(admin, b"outer")
+    inner = await mkdir(admin, b"inner", outer)
+    assert not (await admin.change(setattr=pb.SetAttr(ino=inner, uid=7))).errno
+    place = {"volume": "vol", "path": b"outer/inner"}
+    async with bearer(site, token(site, "user", {"path": "outer/inner"})) as call:
+        await call.ok("Admin.GetQuota", **place)
+        watch = call.start("Changelog.Watch", now=True, **place)
+        await watch.read()
+        assert not (await admin.change(setattr=pb.SetAttr(ino=outer, mode=0o700))).errno
+        assert (await call("Admin.GetQuota", **place)).code is grpc.StatusCode.NOT_FOUND
+        assert (await outcome_of(watch)).code is grpc.StatusCode.NOT_FOUND
+
+
+async def test_a_token_does_not_see_the_sessions_of_its_name(site):
+    await mkdir(await site.client("team").peer(subdir=b"a"), b"new")
+    async with bearer(site, token(site)) as call, line(site.client("team")) as owner:
+        assert [bool((await changes(reader, **OWN))[-1].session) for reader in (owner, call)] == [True, False]
+
+
+@pytest.mark.parametrize("end", ["expiry", "token", "grant"])
+async def test_a_watch_and_then_its_connection_end_with_the_token(site, monkeypatch, end):
+    monkeypatch.setattr(gate, "REVIEW_S", 0.01)
+    monkeypatch.setattr(gate, "GRACE_S", 600)
+    monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
+    port = set_limits(site, opening_s=600)
+    async with bearer(site, text := token(site)) as call, line(site.admin) as admin:
+        watch = call.start("Changelog.Watch", **OWN)
+        await watch.read()
+        if end == "expiry":
+            monkeypatch.setattr(site.server.policy, "clock", lambda: time.time() + 601)
+        else:
+            await (admin.ok("Admin.RevokeToken", token=text) if end == "token" else site.revoke("team"))
+        assert (await outcome_of(watch)).reason == ("denied" if end == "grant" else "unauthenticated")
+        (client,) = port._bearers
+        port.review(lambda _: True)
+        assert client._deadline.is_set
+        call.metadata = bearing(token(site, exp=int(time.time()) + 9000))
+        await call("Health.Check")
+        port.review(lambda _: True)
+        assert client._deadline.is_set == (end == "grant"), "a renewed token keeps the connection"
+
+
+async def test_a_token_leaves_connections_and_calls_to_its_siblings_and_its_certificate(site, monkeypatch):
+    monkeypatch.setattr(gate, "CALLS_PER_NAME_MAX", 2)
+    port, watches = set_limits(site, settled=16), []
+    async with contextlib.AsyncExitStack() as stack:
+        for label, fits in (("x", True), ("x", False), ("y", True), ("z", False)):
+            call = await stack.enter_async_context(bearer(site, token(site, "admin", label=label)))
+            if fits:
+                watches.append(call.start("Health.Watch"))
+                await watches[-1].read()
+            assert (await call("Health.Check")).reason == ("too-many-calls" if fits else "too-many-connections")
+        for other in (line(site.admin), bearer(site, token(site))):
+            await (await stack.enter_async_context(other)).ok("Health.Check")
+        for connection in tuple(port.connections.values()):
+            connection.close()
+    await until(lambda: not (port._bearers or port._token_connections or port._unfinished or port.gate._running))
+
+
+async def test_strangers_displace_only_each_other(site):
+    port, (host, _, number) = set_limits(site, openings=4, settled=8, opening_s=600), site.admin.admin.rpartition(":")
+    tls = ssl.create_default_context(cafile=site.certs / "ca.crt")
+    async with bearer(site, token(site)) as call, line(site.admin) as admin, contextlib.AsyncExitStack() as stack:
+        await call.ok("Health.Check")
+        for _ in range(12):
+            reader, writer = await asyncio.open_connection(host, int(number), ssl=tls)
+            stack.callback(writer.transport.abort)
+            writer.write(PREFACE + SETTINGS + headers(b"\x83"))
+            await reader.readuntil(b"unauthenticated")
+        assert len(port._bearers) == 1
+        await until(lambda: port.counts()[1] <= 4 + 1)
+        await admin.ok("Admin.Status")
+
+
+def headers(block: bytes, flags: int = 4) -> bytes:
+    return len(block).to_bytes(3, "big") + bytes([1, flags, 0, 0, 0, 1]) + block
+
+
+def test_only_the_first_head_of_a_stranger_is_decoded():
+    head, sent = FirstHead(), PREFACE + SETTINGS + headers(Encoder().encode({"authorization": "first"}))
+    assert not any(head.read(bytes([byte])) for byte in sent[:-1])
+    assert head.read(sent[-1:] + headers(b"\xff") + bytes(1 << 20))
+    assert head.authorization == "first"
+
+
+HOSTILE = {
+    "no head": SETTINGS * FIRST_BYTES_MAX,
+    "long head": headers(bytes(FIRST_BYTES_MAX)),
+    "many frames": headers(b"", 0) + b"\0\0\0\x09\0\0\0\0\1" * 100,
+    "no HPACK": headers(b"\xff" * 20 + b"secret"),
+    "no text": headers(Encoder().encode({"authorization": "secret\n"})),
+}
+
+
+@pytest.mark.parametrize("case", HOSTILE)
+def test_a_stranger_may_send_little_and_no_error_quotes_its_token(case):
+    with pytest.raises(BadHead) as refusal:
+        FirstHead().read(PREFACE + HOSTILE[case])
+    assert "secret" not in str(refusal.value)
+
+
+async def test_an_undecodable_request_costs_one_call(site):
+    async with channel(site.admin.admin, site.admin.credentials) as opened:
+        for path in ("/grpc.health.v1.Health/Check", "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"):
+            for raw, number in ((b"\xff", errno.EINVAL), (b"\n\1\xff", errno.EINVAL), (bytes(300_000), errno.E2BIG)):
+                assert await refused(opened.unary_unary(path)(raw)) == (grpc.StatusCode.INVALID_ARGUMENT, "bad-request", number)
+            await opened.unary_unary(path)(b"")
+
+
+async def test_a_health_watcher_that_does_not_read_blocks_no_change():
+    health = HealthService()
+    await health.tell(clients=True, admin=True)
+    async with contextlib.aclosing(health.answers.Watch(health_pb2.HealthCheckRequest(), None)) as watch:
+        assert (await anext(watch)).status == health_pb2.HealthCheckResponse.SERVING
+        await health.tell(clients=False, admin=True)
+        assert (await anext(watch)).status == health_pb2.HealthCheckResponse.NOT_SERVING
+        reply, _ = await asyncio.gather(anext(watch), health.tell(clients=True, admin=True))
+        assert reply.status == health_pb2.HealthCheckResponse.SERVING

@@ -1,0 +1,94 @@
+"""Any node answers the public calls of a client that has only generated code."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc
+import pytest
+
+from keelfs.metaserver.admin import relay
+from keelfs.metaserver.admin.changelog_service import ChangelogService
+from keelfs.protos.referral import NO_RELAY
+from tests.kit.servers.raft_groups import groups
+from tests.unit.metaserver.access.token_site import signed
+from tests.unit.metaserver.admin_calls import Line, is_denied, line, token_line
+from tests.unit.metaserver.proxy_site import Site, site
+
+__all__ = ["site"]  # a fixture
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+def bearer(address, certs, volume, path=""):
+    limit = {"name": "admin", "role": "mount", "volume": volume, "path": path}
+    return token_line(address, certs, signed(certs, "admin", limit=limit))
+
+
+def at_follower(site: Site, path=""):
+    return bearer(site.followers[0].admin, site.leader.data.parent / "certs", site.volume, path)
+
+
+async def test_a_follower_relays_over_one_channel_and_the_token_stays_confined(site: Site, monkeypatch) -> None:
+    opened, open_channel = [], relay.open_channel
+    monkeypatch.setattr(relay, "open_channel", lambda *given: opened.append(given) or open_channel(*given))
+    await (await site.mount(site.leader)).mkdir(b"a")
+    async with at_follower(site, "a") as call:
+        for _ in range(20):
+            await call.ok("Admin.GetQuota", volume=site.volume, path=b"a")
+        assert len(opened) <= 1
+        assert is_denied(await call("Admin.GetQuota", volume=site.volume))
+        call.metadata += (NO_RELAY,)
+        assert (await call("Admin.GetQuota", volume=site.volume, path=b"a")).reason == "not-leader"
+
+
+async def test_hops_are_limited_and_only_nodes_count_them(site: Site) -> None:
+    hops, pem = (relay.HOPS_KEY, "+" * relay.HOPS_MAX), relay.certificates(site.leader.server.config.tls)
+    async with at_follower(site) as call, relay.open_channel(site.followers[0].admin, pem) as channel:
+        call.metadata += (hops,)
+        await call.ok("Changelog.Sync", volume=site.volume)
+        node = Line(channel)
+        node.metadata = (*call.metadata, (relay.CALLER_KEY, "127.0.0.1"))
+        assert "do not agree" in (await node("Changelog.Sync", volume=site.volume)).text
+
+
+@pytest.mark.parametrize("end", ["cancelled", "new leader"])
+async def test_a_call_that_hangs_at_the_leader_is_cancelled_there(site: Site, monkeypatch, end: str) -> None:
+    events: asyncio.Queue[str] = asyncio.Queue()
+
+    async def hang(*_) -> None:
+        events.put_nowait("began")
+        try:
+            await asyncio.Future()
+        finally:
+            events.put_nowait("ended")
+
+    monkeypatch.setattr(ChangelogService, "_reported", hang)
+    async with at_follower(site) as call, asyncio.timeout(50):
+        syncing = asyncio.create_task(call("Changelog.Sync", volume=site.volume))
+        assert await events.get() == "began"
+        if end == "cancelled":
+            syncing.cancel()
+        else:
+            await site.transfer_leadership(site.followers[1])
+            assert (await syncing)[:2] == (grpc.StatusCode.UNAVAILABLE, "no-quorum")
+        assert await events.get() == "ended"
+        assert events.empty()
+
+
+async def test_a_call_reaches_another_raft_group_past_a_dead_node(tmp_path, monkeypatch) -> None:
+    route = relay.Route
+    monkeypatch.setattr(relay, "Route", lambda addresses: route(("127.0.0.1:1", *addresses)))
+    async with groups(tmp_path, 2) as cluster:
+        first = cluster.sites[1]
+        for name in ("far", "secret"):
+            await cluster.create(name, 2)
+        async with line(first.admin) as admin, bearer(first.admin.admin, first.certs, "far") as call:
+            await admin.ok("Admin.SetQuota", whose={"volume": "far"}, inodes=50)
+            for method in ("Admin.GetQuota", "Changelog.Watch"):
+                await call.ok(method, volume="far")
+                assert is_denied(hidden := await call(method, volume="secret"))
+                assert hidden == await call(method, volume="missing")
+            assert (await admin("Admin.Summary", volume="far")).reason == "elsewhere"
+            await cluster.stop(2)
+            assert (await call("Admin.GetQuota", volume="far")).code is grpc.StatusCode.UNAVAILABLE
