@@ -31,8 +31,9 @@ Paths and inodes
   file exists.
 
   Symbolic links are never followed. At the end of a path, the call applies to the link itself; elsewhere it gives ENOTDIR.
-  Junctions are never crossed. Lookup, GetAttr and the parent's listing show the junction itself. Any other path to or through
-  one gives EXDEV, with a message that names the attached volume. Snapshots are read-only, below DIRECTORY/.snapshots.
+  Junctions are never crossed. Lookup, GetAttr and the parent's listing show the junction itself, and like a mountpoint
+  it cannot be removed or replaced. Any other use of it, or a path through it, gives EXDEV with the reason "junction" and a
+  message that names the attached volume. Snapshots are read-only, below DIRECTORY/.snapshots.
 
   Names need not be UTF-8, so each text field that holds one has a `raw_` twin. In a request, set one of the two. In a
   response, the twin is set only if the name is not UTF-8, and the text then has U+FFFD in place of the invalid bytes.

@@ -271,12 +271,14 @@ class OpenSession(_message.Message):
     ROOT_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
     WAKES_FIELD_NUMBER: _builtins.int
+    STATELESS_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
     secret: _builtins.bytes
     client: _builtins.str
     root: _builtins.int
     identity: _builtins.str
     wakes: _builtins.int
+    stateless: _builtins.bool
     def __init__(
         self,
         *,
@@ -286,10 +288,11 @@ class OpenSession(_message.Message):
         root: _builtins.int = ...,
         identity: _builtins.str = ...,
         wakes: _builtins.int = ...,
+        stateless: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "identity", b"identity", "root", b"root", "secret", b"secret", "volume_id", b"volume_id", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "identity", b"identity", "root", b"root", "secret", b"secret", "stateless", b"stateless", "volume_id", b"volume_id", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,7 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, lacks_xattrs, mode_of
 from keelfs.client.files.namespace import cred_of
 from keelfs.core.inode.inode_flags import JUNCTION
+from keelfs.core.inode.permission import others_may_link
 from keelfs.core.snapshots.namespace import spelled_out
 from keelfs.protos import meta_pb2 as pb
 
@@ -212,10 +213,9 @@ class PathResolver:
 
     async def require_linkable(self, attr: Attr) -> None:
         """Raise EPERM if protected_hardlinks of proc_sys_fs(5) forbids a link to this file."""
-        mode, set_gid = mode_of(attr), stat.S_ISGID | stat.S_IXGRP
         if self.caller.uid in (0, attr.fields.uid) or not _protection("hardlinks"):
             return
-        if not stat.S_ISREG(mode) or mode & stat.S_ISUID or mode & set_gid == set_gid:
+        if not others_may_link(mode_of(attr)):
             raise FsError(errno.EPERM)
         try:
             await self.require(attr, os.R_OK | os.W_OK)

@@ -521,7 +521,7 @@ def account_fields(value: bytes) -> AccountFields:
 # --- records with text ------------------------------------------------------------------------------------------------
 
 
-_SESSION: Final = struct.Struct(">BIQqHH")
+_SESSION: Final = struct.Struct(">BIQq?HH")
 _VOLUME: Final = struct.Struct(">BBQqHI")
 _DESTROYED: Final = 1
 _LOADING: Final = 2
@@ -534,8 +534,8 @@ def encode_session(session: SessionRecord) -> bytes:
     """The session without its number (the key) and acked_seq (which has its own key). The identity follows the client's name
     after a byte that UTF-8 does not use."""
     client = session.client.encode() + (b"\xff" + session.identity.encode() if session.identity else b"")
-    head = _SESSION.pack(VERSION, session.volume, session.root, session.opened_index, len(session.secret), len(client))
-    return head + session.secret + client
+    fixed = session.volume, session.root, session.opened_index, session.stateless
+    return _SESSION.pack(VERSION, *fixed, len(session.secret), len(client)) + session.secret + client
 
 
 def root_of_session(value: bytes) -> tuple[int, int]:
@@ -544,9 +544,11 @@ def root_of_session(value: bytes) -> tuple[int, int]:
 
 
 def decode_session(number: int, value: bytes, acked_seq: int) -> SessionRecord:
-    (volume, root, opened_index), (secret, names) = _with_tails(_SESSION, value, f"session {number}")
+    (volume, root, opened_index, stateless), (secret, names) = _with_tails(_SESSION, value, f"session {number}")
     client, _, identity = names.partition(b"\xff")
-    return SessionRecord(number, volume, Ino(root), secret, _text(client), opened_index, acked_seq, _text(identity))
+    return SessionRecord(
+        number, volume, Ino(root), secret, _text(client), opened_index, acked_seq, _text(identity), stateless=bool(stateless)
+    )
 
 
 def encode_volume(volume: Volume) -> bytes:

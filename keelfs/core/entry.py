@@ -57,6 +57,9 @@ from keelfs.core.model import ClonePiece, CopiedRange, Correction, Ino, KeyChang
 from keelfs.core.result import Arrivals as Arrivals
 from keelfs.core.result import Granted as Granted
 from keelfs.core.result import Result as Result
+from keelfs.core.session_entry import CloseSession as CloseSession
+from keelfs.core.session_entry import OpenSession as OpenSession
+from keelfs.core.session_entry import SetClaims as SetClaims
 
 
 class SetAttrValid(enum.IntFlag):
@@ -547,33 +550,6 @@ class ScheduleSnapshots(Op):
     daily: int
     weekly: int
     cred: Cred
-
-
-@operation("open_session", "ops.session.open_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
-    visible=True, since=0, volume="stated", sent=None)  # fmt: skip
-class OpenSession(Op):
-    volume: int
-    root: Ino
-    secret: bytes
-    client: str
-    identity: str = ""
-    wakes: int = 0  # a dormant session, to open instead of a new one
-
-
-@operation("close_session", "ops.session.close_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
-    visible=True, since=0, volume="of_session", fallback="ops.session.abandon", sent=None)  # fmt: skip
-class CloseSession(Op):
-    session: int
-    expired: bool
-    keep: bool = False  # the session becomes dormant
-
-
-@operation("set_claims", "lock.claims.set_claims", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
-    volume="of_session", sent=None)  # fmt: skip
-class SetClaims(Op):
-    session: int
-    added: tuple[int, ...]
-    removed: tuple[int, ...]
 
 
 @operation("create_volume", "ops.create_volume.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,

@@ -155,6 +155,7 @@ class SessionRecord(NamedTuple):
     acked_seq: int
     identity: str = ""  # authenticated, unlike `client`; empty on a server without TLS
     dormant: int = 0  # 0: it is open; otherwise 1 + the number of its results, or CLOSING
+    stateless: bool = False  # its client caches and holds nothing, and never resumes it
 
 
 class Volume(NamedTuple):

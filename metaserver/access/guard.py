@@ -24,7 +24,7 @@ from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, RENAME_NOREPLACE, SetAttr
 from keelfs.core.errors import FsError
 from keelfs.core.inode.ancestors import REACH
 from keelfs.core.inode.inode_flags import APPEND, require_unprotected
-from keelfs.core.inode.permission import EXEC, READ, WRITE, without_suid
+from keelfs.core.inode.permission import EXEC, READ, WRITE, others_may_link
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import NAME_MAX, RENAME_RESTORE, Inode
 from keelfs.core.operations import REQUESTS
@@ -146,24 +146,30 @@ class Guard:
         return error if is_removed else Forbidden(error.errno, error.detail)
 
     def _replace_user(self, kind: str, message: Any) -> None:
-        grant = self.grant
         if hasattr(message, "kill_priv") and self.excludes_root:
             message.kill_priv = True
         if not hasattr(message, "cred"):
             return
         cred = message.cred
-        if grant.squash:
-            cred.uid = grant.users[0]
-        elif cred.uid not in grant.users:
-            raise Forbidden(errno.EACCES, f"the grant does not allow changes as uid {cred.uid}")
-        if grant.squash or cred.gid not in grant.groups:
-            cred.gid = grant.groups[0]
-        cred.groups[:], cred.barring[:] = grant.groups, grant.barring
+        apply_grant(self.grant, cred)
         if kind == "setattr" and _is_truncation(message) and not cred.enforce:
             # ftruncate works on a read-only file that is open for writing. RULES has checked the owner or write permission.
             message.valid |= _V.KILL_SUIDGID if cred.uid else 0
         else:
             cred.enforce = True
+
+
+def apply_grant(grant: Grant, cred: pb.Cred) -> None:
+    """Replace the user and groups that a client claims by those that its grant allows. Raises Forbidden."""
+    if not grant.users:
+        return
+    if grant.squash:
+        cred.uid = grant.users[0]
+    elif cred.uid not in grant.users:
+        raise Forbidden(errno.EACCES, f"the grant does not allow acting as uid {cred.uid}")
+    if grant.squash or cred.gid not in grant.groups:
+        cred.gid = grant.groups[0]
+    cred.groups[:], cred.barring[:] = grant.groups, grant.barring
 
 
 def _is_truncation(m: pb.SetAttr) -> bool:
@@ -231,8 +237,7 @@ def _link(guard: Guard, m: pb.Link) -> None:
         return
     if inode.nlink and not guard.subtree.contains(inode):
         raise Forbidden(errno.ENOENT, f"inode {m.ino} has no name any more")
-    # As protected_hardlinks in proc_sys_fs(5).
-    if not (guard.subtree.owns(inode) or (inode.is_reg and without_suid(inode.mode) == inode.mode)):
+    if not (guard.subtree.owns(inode) or others_may_link(inode.mode)):
         raise Forbidden(errno.EPERM, f"inode {m.ino} is set-id or not a regular file, so only its owner may link it")
     if not guard.subtree.permits(inode, READ | WRITE):
         raise Forbidden(errno.EPERM, f"the grant's users neither own inode {m.ino} nor may they write it")

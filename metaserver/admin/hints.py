@@ -71,6 +71,8 @@ class HintRule(NamedTuple, Generic[_T]):
 
 
 def _silence_s(it: Seen) -> float:
+    if it.session.is_stateless:
+        return 0.0
     return it.silent_s if it.session.stream is None or it.silent_s > it.ttl_s / 2 else 0.0
 
 

@@ -38,9 +38,14 @@ async def require_keys(resources: ServerResources, settings_json: str, changes_j
             raise AdminError(errno.EINVAL, "bad-settings", f"presigned URLs do not work: {error.detail}") from error
 
 
+def _mounts(leader_state: LeaderState, volume: Volume) -> int:
+    """Count the sessions that may use the volume's files."""
+    return sum(session.volume == volume.id and not session.is_stateless for session in leader_state.sessions)
+
+
 def require_no_mounts_to_encrypt(leader_state: LeaderState, volume: Volume, changes_json: str) -> None:
     if "encryption" in encodings_in(changes_json) - encodings_in(volume.settings_json):
-        clients = sum(session.volume == volume.id for session in leader_state.sessions)
+        clients = _mounts(leader_state, volume)
         if clients:  # they have no key, and could write no more
             raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has mounts ({clients}); unmount them first")
 
@@ -88,7 +93,7 @@ def _require_destroyable(txn: ReadTxn, leader_state: LeaderState, volume: Volume
     if moves.find(txn, volume.id).is_under_way:
         raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is moving to another Raft group; wait for that")
     if not force and not volume.destroyed:
-        _require_unused(txn, volume, sum(session.volume == volume.id for session in leader_state.sessions))
+        _require_unused(txn, volume, _mounts(leader_state, volume))
 
 
 def _require_unused(txn: ReadTxn, volume: Volume, attached: int) -> None:

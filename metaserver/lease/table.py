@@ -126,6 +126,8 @@ class LeaseTable:
         """Begin the grace period for these sessions of an earlier leadership. All mounts wait for this loop, so it
         allocates little."""
         for session in sessions:
+            if session.stateless:
+                continue
             self._late.add(session.session)
             self.claims.unsettle(session.session, session.volume, claims.of_session(self._txn, session.session))
             self._awaited.setdefault(session.volume, {})[session.session] = None

@@ -1,6 +1,6 @@
 """The two ports: framed streams for clients (client_port.py), gRPC for administration (admin_port.py), with or without TLS.
 
-The admin port answers Admin, Activity, Changelog, Mirror, health and reflection. With certificates both ports speak TLS.
+The admin port answers Meta, Admin, Activity, Changelog, Mirror, health and reflection. With certificates both ports speak TLS.
 Callers show a certificate of the cluster's own CA; on the client port a token can replace it. Renewed files are used for the
 next connection.
 """
@@ -25,17 +25,19 @@ from keelfs.metaserver.admin.mirror_service import MirrorService
 from keelfs.metaserver.config import SOCKETS, ServerError, split_address
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.meta_api.service import MetaService
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.resources import ServerResources
-from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc, decoding
+from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc, decoding, meta_service_pb2_grpc
 from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
     from keelfs.tls.contexts import Contexts, TlsFiles
     from keelfs.tls.verified import Verified
 
+META_SERVICE: Final = "keelfs.meta.v1.Meta"
 ADMIN_SERVICE: Final = "keelfs.admin.v1.Admin"
 ACTIVITY_SERVICE: Final = "keelfs.activity.v1.Activity"
 CHANGELOG_SERVICE: Final = "keelfs.changelog.v1.Changelog"
@@ -74,6 +76,7 @@ class Ports:
         self._resources = resources
         self._leadership = leadership
         self._gate = Gate(resources, leadership)
+        self._meta = MetaService(resources, leadership)
         self._admin = admin
         self._activity = activity
         self._feed = feed
@@ -101,12 +104,13 @@ class Ports:
 
     def _make_grpc(self) -> grpc.aio.Server:
         server = grpc.aio.server(interceptors=[self._gate], options=_GRPC_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
+        meta_service_pb2_grpc.add_MetaServicer_to_server(self._meta, server)
         admin_pb2_grpc.add_AdminServicer_to_server(self._admin, server)
         activity_pb2_grpc.add_ActivityServicer_to_server(self._activity, server)
         changelog_pb2_grpc.add_ChangelogServicer_to_server(self._feed, server)
         changelog_pb2_grpc.add_MirrorServicer_to_server(self._mirror, server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        ours = (ADMIN_SERVICE, ACTIVITY_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE)
+        ours = (META_SERVICE, ADMIN_SERVICE, ACTIVITY_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE)
         reflection.enable_server_reflection((*ours, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
         return server
 

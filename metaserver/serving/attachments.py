@@ -91,6 +91,8 @@ class Attachments:
             raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
         if len(attach.subdir) > wire.PATH_BYTES_MAX:
             raise wire.FrameError(f"a subdir of {len(attach.subdir)} bytes; the limit is {wire.PATH_BYTES_MAX}")
+        if attach.stateless and (attach.session or attach.acknowledges or attach.leases or attach.HasField("delegation")):
+            raise wire.FrameError("a stateless session cannot be resumed or delegated, and has no caches or leases")
         if self._role.barrier is not None:
             if self._sessions.is_crowd:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % _GATHER_S)
@@ -170,12 +172,13 @@ class Attachments:
     def connect(self, attach: meta_pb2.Attach, accepted: AcceptedClient, stream: Stream) -> None:
         """Queue `attached` in a frame of its own, and make the new stream its session's current one."""
         session = accepted.session
-        session.is_transient = attach.transient
+        session.is_transient = attach.transient or attach.stateless
         session.reports.is_new |= not attach.session
         stream.cut()
         self._budgets.join(stream.budget, stream)
         self._tables.streams.add(stream)
-        self._tables.interest.join(stream)
+        if not attach.stateless:
+            self._tables.interest.join(stream)
         self._sessions.connect(session, stream)
         self._role.join(stream, accepted.forwarded)
 
@@ -302,7 +305,8 @@ class Attachments:
                 attach.new_secret,
                 permit,
                 limits,
-                replaces=not (attach.diagnostic or attach.HasField("delegation")),
+                replaces=not (attach.diagnostic or attach.stateless or attach.HasField("delegation")),
+                stateless=attach.stateless,
             )
             session.accept(attach)
             self._role.opened_here(session, attach)

@@ -325,9 +325,9 @@ def _getxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.
 
 
 def _listxattr(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    _shown(query, session, stream, r.listxattr.ino)
+    inode = _shown(query, session, stream, r.listxattr.ino)
     names = b"".join([name + b"\0" for name in reads.listxattr(query.txn, r.listxattr.ino)])
-    stream.frame.responses.add(id=r.id, data=names)
+    stream.frame.responses.add(id=r.id, data=names, attr=wire.encode_attr(inode) if r.listxattr.with_attr else b"")
     return len(names)
 
 

@@ -204,7 +204,7 @@ class SessionStreams:
             self._relief = None
 
     def leave(self, session: LiveSession, stream: Stream) -> None:
-        """Clean up after a stream that has ended for any reason. The session continues until it expires."""
+        """Clean up after a stream that has ended for any reason. A stateless session closes; others may be resumed."""
         stream.end(GONE)  # late answers must not touch tables that the stream has left
         self._streams.discard(stream)
         self._admin_calls.leave(stream)
@@ -218,6 +218,12 @@ class SessionStreams:
             self._forget(stream)
         self._sessions.disconnect(session, stream)
         self._role.left(stream)
+        if session.is_stateless and self._streams.closed is None and self._sessions.get(session.id) is session:
+            self._supervision.detach(session, stream)
+
+    def review(self, session: LiveSession) -> None:
+        """End the session's stream now if its grant has changed, instead of at the next periodic review."""
+        self._supervision.review(session)
 
     def _forget(self, stream: Stream) -> None:
         """Drop a stream's watches, and stop waiting for its acknowledgements."""

@@ -160,7 +160,7 @@ class Deletes:
         waiting = self._survey()
         by_volume: dict[int, list[LiveSession]] = {}
         for session in sessions if waiting else ():
-            if session.stream is not None:
+            if session.stream is not None and not session.is_stateless:
                 by_volume.setdefault(session.volume, []).append(session)
         for volume, due in waiting.items():
             candidates, last = by_volume.get(volume, []), self._turn.get(volume, 0)

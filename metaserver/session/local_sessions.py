@@ -28,7 +28,9 @@ class LocalSessions:
     async def call(self, op: ops.Op) -> Result:
         if isinstance(op, ops.OpenSession):
             number = next(self._numbers)
-            self.records[number] = SessionRecord(number, op.volume, op.root, op.secret, op.client, 0, 0, op.identity)
+            self.records[number] = SessionRecord(
+                number, op.volume, op.root, op.secret, op.client, 0, 0, op.identity, stateless=op.stateless
+            )
             result = Result(first=number)
         else:
             assert isinstance(op, ops.CloseSession)

@@ -11,6 +11,7 @@ Abandoned sessions do not lock new clients out:
  - A client that got no answer asks again with the same secret and gets the same session.
  - When the table is full, the session that has been silent longest is closed, unless its client would lose something.
  - At the limit of a grant or name, its own abandoned session is closed even then, because a new mount usually replaces it.
+ - Before that, it closes one of its stateless sessions that has no request under way, because that loses nothing.
 """
 
 from __future__ import annotations
@@ -80,6 +81,7 @@ class LiveSession:
         "identity",
         "is_returning",
         "is_searching",
+        "is_stateless",
         "is_transient",
         "is_unlisted",
         "is_vouched",
@@ -99,7 +101,8 @@ class LiveSession:
 
     def __init__(self, record: SessionRecord, last_contact_s: float, *, awaited: bool) -> None:
         self.id = record.session
-        self.is_transient = False  # as its last attach has said
+        self.is_stateless = record.stateless
+        self.is_transient = record.stateless  # or as its last attach has said
         self.volume = record.volume
         self.root = record.root
         self.secret = record.secret
@@ -130,6 +133,11 @@ class LiveSession:
     def certificate(self) -> Verified | None:
         """The certificate that authenticated the session's last stream at this leader."""
         return self.permit.caller.certificate if self.permit is not None else None
+
+    @property
+    def is_spare(self) -> bool:
+        """Whether the session is stateless, and has answered the requests for which it was opened."""
+        return self.is_stateless and self.used and (self.stream is None or not self.stream.in_flight)
 
     def require_current(self, attach: Attach) -> None:
         """Raise AttachRefused if the attach belongs to a search that is over, or to an earlier process. A busy node may take
@@ -202,10 +210,13 @@ class Sessions:
         for record in records:
             if record.dormant:
                 self.dormant.add(record, now)
-                continue
-            self._add(LiveSession(record, now, awaited=True))
-            self._awaited += 1
-            self._unlisted.add(self._live[record.session])
+            elif record.stateless:  # its client will not come back, so nothing waits for it, and the next sweep closes it
+                self._add(session := LiveSession(record, now - self.ttl_s, awaited=False))
+                session.used = True
+            else:
+                self._add(session := LiveSession(record, now, awaited=True))
+                self._awaited += 1
+                self._unlisted.add(session)
         if not self._unlisted:
             self._owner.on_all_back()
 
@@ -266,6 +277,7 @@ class Sessions:
         limits: Sequence[SessionLimit] = (),
         *,
         replaces: bool = True,
+        stateless: bool = False,
     ) -> LiveSession:
         """Open a session through the log. A client that sends the same `secret` again gets the session it opened before, unless
         that one is in use. `replaces`: at a limit, it may close an abandoned one.
@@ -274,11 +286,13 @@ class Sessions:
         while (under_way := self._places.opening.get(secret)) is not None:
             await asyncio.wait([under_way])
         before = self.with_secret(secret)
-        if before is not None and not before.used and not before.closing and (before.root, before.identity) == (root, identity):
+        is_same = before is not None and (before.root, before.identity, before.is_stateless) == (root, identity, stateless)
+        if before is not None and is_same and not before.used and not before.closing:
             return before
         secret = secret if secret and before is None else secrets.token_bytes(RANDOM_BYTES)
         async with self._places.keeping(secret, Occupant(identity, volume, permit), limits, replaces=replaces):
-            result = await self._writes.call(ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity))
+            op = ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity, stateless=stateless)
+            result = await self._writes.call(op)
         if result.errno:
             detail = result.detail or "the session was refused"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, result.errno))
@@ -339,7 +353,8 @@ class Sessions:
     def resume(self, number: int, secret: bytes, volume: int, identity: str = "") -> LiveSession:
         """Resume a session. Raises AttachRefused."""
         live = self._live.get(number)
-        if live is None or live.closing or live.fenced or live.volume != volume or live.identity not in (identity, ""):
+        is_over = live is None or live.closing or live.fenced or live.is_stateless
+        if live is None or is_over or live.volume != volume or live.identity not in (identity, ""):
             detail = f"session {number} is not open on this volume: it has expired, was evicted or closed, or never existed"
             raise AttachRefused(Ending(End.NOT_FOUND, "no-session", detail))
         if not hmac.compare_digest(live.secret, secret):
@@ -548,8 +563,10 @@ class _Places:
         return None
 
     def _replaceable(self, own: list[LiveSession | None], why: str, replaces: bool) -> LiveSession:
-        """An abandoned one of these sessions; None stands for one that is being opened. Raises AttachRefused."""
+        """A spare or abandoned one of these sessions; None stands for one that is being opened. Raises AttachRefused."""
         opened = [one for one in own if one is not None]
+        if spare := [session for session in opened if session.is_spare]:
+            return min(spare, key=lambda session: session.last_contact_s)
         abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
         if replaces and abandoned:
             return min(abandoned, key=lambda one: (self._owner.is_needed(one), one.last_contact_s))

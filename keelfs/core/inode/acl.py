@@ -115,6 +115,11 @@ def mode_bits(acl: Acl) -> int:
     return sum(one.perm << shift for one, shift in _places(acl) if shift is not None)
 
 
+def of_mode(mode: int) -> Acl:
+    """The ACL that is equivalent to a mode."""
+    return tuple([AclEntry(tag, mode >> shift & _ALL) for tag, shift in _SHIFT.items()])
+
+
 def with_mode(acl: Acl, mode: int) -> Acl:
     """The ACL after a chmod: the owner's and others' entries get their bits; the group bits go to the mask, if there is one."""
     return tuple([one if shift is None else one._replace(perm=mode >> shift & _ALL) for one, shift in _places(acl)])

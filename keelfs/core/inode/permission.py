@@ -7,6 +7,7 @@ with CAP_DAC_OVERRIDE, it may execute a file only if some execute bit is set, an
 from __future__ import annotations
 
 import errno
+import stat
 from typing import TYPE_CHECKING, Final
 
 from keelfs.core.errors import FsError
@@ -100,6 +101,11 @@ def require_removal(txn: ReadTxn, directory: Inode, victim: Inode, cred: Cred, *
 def may_set_setgid(gid: int, cred: Cred) -> bool:
     """Whether the caller may set the setgid bit on an inode with group `gid`."""
     return not cred.enforce or cred.uid == 0 or in_group(cred, gid)
+
+
+def others_may_link(mode: int) -> bool:
+    """Whether protected_hardlinks of proc_sys_fs(5) lets all users who may read and write such a file link it."""
+    return stat.S_ISREG(mode) and without_suid(mode) == mode
 
 
 def without_suid(mode: int) -> int:

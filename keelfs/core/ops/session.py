@@ -44,7 +44,7 @@ def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
     number = numbers.next_free(txn, keys.NEXT_SESSION)
     if (view := shown.view_of(root.ino)) is not None and not view.snapshot.was_mounted:
         catalog.store(txn, view.snapshot._replace(was_mounted=True))
-    session = SessionRecord(number, op.volume, root.ino, op.secret, client, ctx.version, 0, op.identity)
+    session = SessionRecord(number, op.volume, root.ino, op.secret, client, ctx.version, 0, op.identity, stateless=op.stateless)
     txn.put(keys.NEXT_SESSION, codec.encode_counter(number + 1))
     txn.put(keys.session(number), codec.encode_session(session))
     txn.put(keys.session_acked(number), codec.encode_acked(0, op.volume))

@@ -1,0 +1,222 @@
+"""The calls of the service. Each validates its arguments first, and makes at most one change."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import os
+import stat
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import replace
+from typing import Any, Final
+
+from keelfs.base.paced import paced
+from keelfs.core import reads
+from keelfs.core.access.grant import Mode, components
+from keelfs.core.context import gone
+from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, XATTR_CREATE, XATTR_REPLACE
+from keelfs.core.errors import FsError
+from keelfs.core.naming import require_volume_name
+from keelfs.core.snapshots.namespace import WithSnapshots
+from keelfs.metaserver.admin.base_service import AdminPortService, answering
+from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.meta_api import arguments, replies
+from keelfs.metaserver.meta_api.arguments import Location
+from keelfs.metaserver.meta_api.sessions import CallSession, CallSessions
+from keelfs.metaserver.meta_api.user import AT_JUNCTION, User
+from keelfs.metaserver.resources import ServerResources
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import meta_service_pb2 as api
+from keelfs.protos import meta_service_pb2_grpc, text_names
+
+_Handler = Callable[[Any, Any, Any], Awaitable[Any]]
+
+#: The public errno and reason for the errnos that have a special meaning here.
+_SPECIAL_ERRORS: Final = {AT_JUNCTION: (errno.EXDEV, "junction")}
+
+
+def _public(handler: _Handler) -> _Handler:
+    """Decorate a call, so that it fails with the status, errno and reason that the contract promises."""
+
+    @functools.wraps(handler)
+    async def answer(service: MetaService, request: Any, call: Call) -> Any:
+        try:
+            return await handler(service, request, call)
+        except FsError as error:
+            number, reason = _SPECIAL_ERRORS.get(error.errno, (error.errno, "refused"))
+            raise AdminError(number, reason, str(FsError(number, error.detail or os.strerror(number)))) from error
+
+    return answering(answer)
+
+
+class MetaService(AdminPortService, meta_service_pb2_grpc.MetaServicer):
+    """Answers at the leader, to which the gate (admin/gate.py) relays the calls that it has authenticated."""
+
+    def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
+        super().__init__(resources, leadership)
+        self._sessions = CallSessions(leadership)
+
+    # --- reads ---
+
+    @_public
+    async def Lookup(self, request: api.LookupRequest, call: Call) -> api.LookupResponse:
+        if not (request.path or request.raw_path):
+            raise FsError(errno.EINVAL, "Lookup needs a path; for an inode alone, use GetAttr")
+        user, file = await self._reader(request, call)
+        return api.LookupResponse(attributes=replies.attributes(await user.stat(file)))
+
+    @_public
+    async def GetAttr(self, request: api.GetAttrRequest, call: Call) -> api.GetAttrResponse:
+        user, file = await self._reader(request, call)
+        return api.GetAttrResponse(attributes=replies.attributes(await user.stat(file)))
+
+    @_public
+    async def ReadDir(self, request: api.ReadDirRequest, call: Call) -> api.ReadDirResponse:
+        read = arguments.page(request)
+        user, directory = await self._reader(request, call)
+        page = await user.read_directory(directory, read)
+        entries = [replies.directory_entry(entry) async for entry in paced(page.entries, turns=self._walk_turns)]
+        return api.ReadDirResponse(entries=entries, next_page_token="" if page.eof else str(page.entries[-1].cookie))
+
+    @_public
+    async def ReadLink(self, request: api.ReadLinkRequest, call: Call) -> api.ReadLinkResponse:
+        user, link = await self._reader(request, call)
+        return api.ReadLinkResponse(**text_names.fields("target", await user.read_link(link)))
+
+    @_public
+    async def GetXattr(self, request: api.GetXattrRequest, call: Call) -> api.GetXattrResponse:
+        name = arguments.xattr_name(request)
+        user, file = await self._reader(request, call)
+        return api.GetXattrResponse(value=await user.get_xattr(file, name))
+
+    @_public
+    async def ListXattr(self, request: api.ListXattrRequest, call: Call) -> api.ListXattrResponse:
+        user, file = await self._reader(request, call)
+        names = await user.list_xattrs(file)
+        return api.ListXattrResponse(names=[api.XattrName(**text_names.fields("name", name)) for name in names])
+
+    @_public
+    async def GetAcl(self, request: api.GetAclRequest, call: Call) -> api.GetAclResponse:
+        user, file = await self._reader(request, call)
+        return api.GetAclResponse(entries=map(replies.acl_entry, await user.get_acl(file, arguments.acl_name(request))))
+
+    # --- changes of names ---
+
+    @_public
+    async def Create(self, request: api.CreateRequest, call: Call) -> api.CreateResponse:
+        parent, name = arguments.entry(request)
+        mode, umask = arguments.mode_and_umask(request.mode, default=0o666)
+        change = pb.Request(mknod=pb.MkNod(name=name, mode=stat.S_IFREG | mode, umask=umask))  # `create` would open the file
+        return api.CreateResponse(attributes=await self._change(request, call, change, parent=parent))
+
+    @_public
+    async def MkDir(self, request: api.MkDirRequest, call: Call) -> api.MkDirResponse:
+        parent, name = arguments.entry(request)
+        mode, umask = arguments.mode_and_umask(request.mode, default=0o777)
+        change = pb.Request(mkdir=pb.MkDir(name=name, mode=mode, umask=umask))
+        return api.MkDirResponse(attributes=await self._change(request, call, change, parent=parent))
+
+    @_public
+    async def Symlink(self, request: api.SymlinkRequest, call: Call) -> api.SymlinkResponse:
+        parent, name = arguments.entry(request)
+        change = pb.Request(symlink=pb.SymLink(name=name, target=arguments.symlink_target(request)))
+        return api.SymlinkResponse(attributes=await self._change(request, call, change, parent=parent))
+
+    @_public
+    async def Link(self, request: api.LinkRequest, call: Call) -> api.LinkResponse:
+        file = arguments.location(request)
+        parent, name = arguments.entry(request, "new_")
+        change = pb.Request(link=pb.Link(name=name))
+        return api.LinkResponse(attributes=await self._change(request, call, change, ino=file, parent=parent))
+
+    @_public
+    async def Rename(self, request: api.RenameRequest, call: Call) -> api.RenameResponse:
+        parent, name = arguments.entry(request)
+        new_parent, new_name = arguments.entry(request, "new_")
+        flags = (RENAME_NOREPLACE if request.no_replace else 0) | (RENAME_EXCHANGE if request.exchange else 0)
+        change = pb.Request(rename=pb.Rename(name=name, name2=new_name, flags=flags))
+        return api.RenameResponse(attributes=await self._change(request, call, change, parent=parent, parent2=new_parent))
+
+    @_public
+    async def Unlink(self, request: api.UnlinkRequest, call: Call) -> api.UnlinkResponse:
+        parent, name = arguments.entry(request)
+        await self._change(request, call, pb.Request(unlink=pb.Unlink(name=name)), parent=parent)
+        return api.UnlinkResponse()
+
+    @_public
+    async def RmDir(self, request: api.RmDirRequest, call: Call) -> api.RmDirResponse:
+        parent, name = arguments.entry(request)
+        await self._change(request, call, pb.Request(rmdir=pb.RmDir(name=name)), parent=parent)
+        return api.RmDirResponse()
+
+    # --- changes of attributes ---
+
+    @_public
+    async def SetAttr(self, request: api.SetAttrRequest, call: Call) -> api.SetAttrResponse:
+        change = pb.Request(setattr=arguments.new_attributes(request))
+        return api.SetAttrResponse(attributes=await self._change(request, call, change, ino=arguments.location(request)))
+
+    @_public
+    async def SetXattr(self, request: api.SetXattrRequest, call: Call) -> api.SetXattrResponse:
+        name, value = arguments.xattr_name(request), arguments.xattr_value(request)
+        flags = (XATTR_CREATE if request.create_only else 0) | (XATTR_REPLACE if request.replace_only else 0)
+        change = pb.Request(setxattr=pb.SetXattr(name=name, value=value, flags=flags))
+        return api.SetXattrResponse(attributes=await self._change(request, call, change, ino=arguments.location(request)))
+
+    @_public
+    async def RemoveXattr(self, request: api.RemoveXattrRequest, call: Call) -> api.RemoveXattrResponse:
+        change = pb.Request(removexattr=pb.RemoveXattr(name=arguments.xattr_name(request)))
+        return api.RemoveXattrResponse(attributes=await self._change(request, call, change, ino=arguments.location(request)))
+
+    @_public
+    async def SetAcl(self, request: api.SetAclRequest, call: Call) -> api.SetAclResponse:
+        change = pb.Request(setxattr=pb.SetXattr(name=arguments.acl_name(request), value=arguments.acl_value(request)))
+        return api.SetAclResponse(attributes=await self._change(request, call, change, ino=arguments.location(request)))
+
+    # --- what all calls share ---
+
+    async def _reader(self, request: Any, call: Call) -> tuple[User, Location]:
+        """The user who makes a read, and the file that it names."""
+        cred, location = arguments.cred(request), arguments.location(request)
+        return User(await self._session(call, request.volume, [location]), cred), location
+
+    async def _change(self, request: Any, call: Call, change: pb.Request, **locations: Location) -> api.Attributes:
+        """Make a change, whose inodes are at `locations`. Returns the attributes of its file."""
+        cred = arguments.cred(request)
+        session = await self._session(call, request.volume, locations.values())
+        return replies.attributes(await User(session, cred).change(change, locations))
+
+    async def _session(self, call: Call, volume: str, locations: Iterable[Location]) -> CallSession:
+        """The session of the grant that covers all locations. This only chooses one: its guard confines the call."""
+        require_volume_name(volume)
+        paths = [components(await self._place(call, volume, inode)) if inode else list(names) for inode, names in locations]
+        shared = b"/".join(os.path.commonprefix(paths))  # noqa: RUF071  # these are lists, so it compares whole names
+        grant = self._resources.policy.mount_grant(call.caller, volume, shared)
+        # A token's calls all run at its own directory, to which its request IDs belong.
+        return await self._sessions.get(call.caller, volume, (call.caller.limit or grant).path)
+
+    async def _place(self, call: Call, volume: str, ino: int) -> bytes:
+        """The directory of the grant under which a call uses an inode."""
+        with contextlib.suppress(FsError):
+            return self._granted_directory(call, volume, ino)
+        await self._reported(volume, call)  # a leaseholder may have created the inode, and not sent it yet
+        with contextlib.suppress(FsError):
+            return self._granted_directory(call, volume, ino)
+        # Any session will refuse the inode. But a retry needs a writable one, to learn the outcome of an earlier attempt.
+        if call.tenant is None:
+            return b""
+        if grants := [scope.grant for scope in call.tenant.scopes(volume)]:
+            return min(grants, key=lambda grant: grant.mode is Mode.READ_ONLY).path
+        raise gone(ino)
+
+    def _granted_directory(self, call: Call, volume: str, ino: int) -> bytes:
+        """The innermost directory of the caller's grants that contains an inode. Raises FsError if there is none."""
+        txn = WithSnapshots(self._txn)
+        if call.tenant is None:
+            reads.getattr(txn, ino)
+            return b""
+        _, scope = replace(call.tenant, txn=txn).find(volume, b"", ino)
+        return scope.grant.path

@@ -1,0 +1,192 @@
+"""The sessions on which calls run. They enter SessionStreams as connections do (port/client_port.py), but have no socket.
+
+A session is stateless: it caches and holds nothing, and ends with its stream. It is never resumed and sends nothing twice. The
+calls that were under way then fail with EAGAIN, and their clients retry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final, NamedTuple
+
+from keelfs.base.tasks import BackgroundTasks
+from keelfs.core.errors import FsError
+from keelfs.metaserver.access.caller import RemoteCaller
+from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.serving.session_streams import SessionStreams
+from keelfs.metaserver.session.endings import DETACHED, Ending
+from keelfs.metaserver.session.local_sessions import FIRST_SESSION
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2 as pb
+
+#: A session closes when no call has used it for a whole interval of this length.
+IDLE_S: Final = 5.0
+
+
+class CallSession:
+    """A session that concurrent calls share. `on_end` is called once, after its stream has ended."""
+
+    def __init__(
+        self, streams: SessionStreams, session: LiveSession, stream: Stream, on_end: Callable[[CallSession], None]
+    ) -> None:
+        assert session.permit is not None
+        self.grant: Final = session.permit.grant
+        self.directory: Final = session.permit.path
+        self.root: Final = session.root  # the inode of that directory
+        self._streams = streams
+        self._session = session
+        self._stream = stream
+        self._on_end = on_end
+        self._loop = asyncio.get_running_loop()
+        self._ids = itertools.count(1)
+        self._last_seq = 0
+        self._answers: dict[int, asyncio.Future[pb.Response]] = {}  # of the unanswered requests, by ID
+        self._seqs: dict[int, int] = {}  # of the changes among them, in ascending order
+        self._is_receive_due = False
+        self._was_used = True  # since the last tick
+        self._tick_s = min(IDLE_S, _ttl_s(stream) / 3)
+        self._timer = self._loop.call_later(self._tick_s, self._tick)
+        stream.wake = self._wake
+        self._wake()  # the stream may have ended already
+
+    def is_usable(self) -> bool:
+        """Whether a new call may use the session. This checks its grant and the grant's directory again."""
+        if self._stream.ending is None:
+            self._streams.review(self._session)
+        return self._stream.ending is None
+
+    async def ask(self, request: pb.Request) -> pb.Response:
+        """Send a request and return its answer. Raises FsError for a refusal, and AdminError if the outcome is unknown."""
+        is_change = request.WhichOneof("op") in wire.CHANGES
+        if is_change and self._session.id >= FIRST_SESSION:
+            raise AdminError(errno.EAGAIN, "source-away", "this mirror cannot reach its source for changes; try again later")
+        while self._stream.ending is None and self._streams.busy(self._stream):
+            await self._streams.wait_for_capacity(self._stream)
+        if self._stream.ending is not None:
+            raise _interruption(self._stream.ending)
+        request.id = next(self._ids)
+        if is_change:
+            self._last_seq += 1
+            request.seq = self._seqs[request.id] = self._last_seq
+        answer = self._answers[request.id] = self._loop.create_future()
+        self._send(request.SerializeToString())
+        response = await answer
+        if response.errno:
+            raise FsError(response.errno, response.detail)
+        return response
+
+    def _send(self, *requests: bytes) -> None:
+        first_unanswered = next(iter(self._seqs.values()), self._last_seq + 1)
+        frame = pb.ClientFrame(requests=requests, acked_seq=first_unanswered - 1)
+        self._streams.take(self._session, self._stream, frame.SerializeToString())
+
+    def _wake(self) -> None:
+        # Not at once, because the server may still amend or hold back its last answer.
+        if not self._is_receive_due:
+            self._is_receive_due = True
+            self._loop.call_soon(self._receive)
+
+    def _receive(self) -> None:
+        """Deliver the stream's answers. Its notifications concern only caches, locks and file contents."""
+        self._is_receive_due = False
+        for frame in map(pb.ServerFrame.FromString, self._stream.gather()):
+            for response in frame.responses:
+                self._was_used = True
+                self._seqs.pop(response.id, None)
+                if not (answer := self._answers.pop(response.id)).cancelled():
+                    answer.set_result(response)
+        if self._stream.ending is None:
+            self._stream.relieve()
+        else:
+            self._close(self._stream.ending)
+
+    def _tick(self) -> None:
+        """Keep the session from expiring while calls use it, and otherwise end it."""
+        if self._was_used or not all(answer.cancelled() for answer in self._answers.values()):
+            self._was_used = False
+            self._timer = self._loop.call_later(self._tick_s, self._tick)
+            self._send()
+        else:
+            self._stream.end(DETACHED)
+
+    def _close(self, ending: Ending) -> None:
+        self._stream.wake = lambda: None
+        self._timer.cancel()
+        self._streams.leave(self._session, self._stream)
+        self._on_end(self)
+        for answer in self._answers.values():
+            if not answer.cancelled():
+                answer.set_exception(_interruption(ending))
+
+
+class _Key(NamedTuple):
+    """What calls must have in common to share a session. Their POSIX users may differ, as on a mount."""
+
+    caller: RemoteCaller
+    volume: str
+    directory: bytes
+
+
+class CallSessions:
+    """The pool of sessions. The limits on the sessions of a grant, a name and a server bound its size."""
+
+    def __init__(self, leadership: Leadership) -> None:
+        self._leadership = leadership
+        self._sessions: dict[_Key, CallSession] = {}
+        self._opening: dict[_Key, asyncio.Task[CallSession | Ending]] = {}
+        self._tasks = BackgroundTasks()
+
+    async def get(self, caller: RemoteCaller, volume: str, directory: bytes) -> CallSession:
+        """Find or open the caller's session at a directory. Raises AdminError."""
+        key = _Key(replace(caller, relay=None), volume, directory)  # one session, whichever nodes the calls come through
+        if (session := self._sessions.get(key)) is not None and session.is_usable():
+            return session
+        if key not in self._opening:
+            self._opening[key] = self._tasks.start(self._open(key))
+        opened = await asyncio.shield(self._opening[key])
+        if isinstance(opened, Ending):
+            raise _refusal(opened)
+        return opened
+
+    async def _open(self, key: _Key) -> CallSession | Ending:
+        client = f"gRPC calls from {key.caller.address}"
+        attach = pb.Attach(volume=key.volume, subdir=key.directory, protocol=wire.PROTOCOL, client=client, stateless=True)
+        try:
+            if isinstance(streams := self._leadership.current(), Ending):
+                return streams
+            begun = await streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), key.caller)
+        finally:
+            del self._opening[key]
+        if isinstance(begun, Ending):
+            return begun
+        session = self._sessions[key] = CallSession(streams, *begun, on_end=partial(self._remove, key))
+        return session
+
+    def _remove(self, key: _Key, session: CallSession) -> None:
+        if self._sessions.get(key) is session:
+            del self._sessions[key]
+
+
+def _ttl_s(stream: Stream) -> float:
+    """Take the first frames of a new stream, and return the time after which its session would expire."""
+    return pb.ServerFrame.FromString(b"".join(stream.gather())).attached.ttl_ms / 1000
+
+
+def _refusal(ending: Ending) -> AdminError:
+    """The error for a call whose session could not be opened."""
+    default = errno.ENOBUFS if ending.code == pb.End.RESOURCE_EXHAUSTED else errno.EAGAIN
+    return AdminError(ending.errno or default, ending.reason, ending.detail.replace("resume the session", "try again"))
+
+
+def _interruption(ending: Ending) -> AdminError:
+    """The error for a call whose session has ended. Its reason must not be one that promises that nothing has changed."""
+    message = f"the call was interrupted ({ending.reason or 'session-closed'}); send it again, with the same request ID"
+    return AdminError(errno.EAGAIN, "unavailable", message)

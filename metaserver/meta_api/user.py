@@ -1,0 +1,143 @@
+"""Does for a call what the kernel does for a program on a mount: it resolves paths, and sends requests as one user.
+
+The server checks that user's permissions. Only two rules are here, because mounts leave them to the kernel: protected hard
+links, and that only root sees the names of trusted attributes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from collections.abc import Mapping
+from typing import Final
+
+from keelfs.base.errors import FsError, ignoring
+from keelfs.client.attr import Attr
+from keelfs.core.access.grant import components
+from keelfs.core.inode import acl, junctions, xattrs
+from keelfs.core.inode.permission import EXEC, READ, WRITE, others_may_link
+from keelfs.metaserver.access.guard import apply_grant
+from keelfs.metaserver.meta_api.arguments import Location
+from keelfs.metaserver.meta_api.sessions import CallSession
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import JUNCTION
+
+#: The errno of a path that leads into another volume. Clients get EXDEV, which has other causes too.
+AT_JUNCTION: Final = errno.EMULTIHOP
+
+
+class User:
+    """A POSIX user on a session: `cred`, or else the default user of its grant. Everything raises FsError and AdminError."""
+
+    def __init__(self, session: CallSession, cred: pb.Cred | None) -> None:
+        grant = session.grant
+        self._session = session
+        self._cred = cred or (pb.Cred(uid=grant.users[0], gid=grant.groups[0]) if grant.users else pb.Cred(uid=0, gid=0))
+        self._cred.enforce = True
+        apply_grant(grant, self._cred)  # the guard does this only for changes
+
+    async def stat(self, location: Location) -> Attr:
+        """The attributes of a file, which may be a junction."""
+        return await self._walk(location) or await self._getattr(self._session.root)
+
+    async def read_link(self, location: Location) -> bytes:
+        return (await self._session.ask(pb.Request(readlink=pb.ReadLink(ino=await self._resolve(location))))).data
+
+    async def read_directory(self, location: Location, read: pb.ReadDir) -> pb.Response:
+        """One page of a directory."""
+        read.ino = await self._resolve(location)
+        read.cred.CopyFrom(self._cred)
+        page = await self._session.ask(pb.Request(readdir=read))
+        if read.attrs:
+            await self._require_access(read.ino, EXEC)
+            await asyncio.gather(*[self._add_attributes(entry) for entry in page.entries if not entry.attr])
+        return page
+
+    async def get_xattr(self, location: Location, name: bytes) -> bytes:
+        return await self._getxattr(await self._resolve(location), name)
+
+    async def list_xattrs(self, location: Location) -> list[bytes]:
+        names, _ = await self._listxattr(await self._resolve(location))
+        return sorted(name for name in names if self._cred.uid == 0 or not name.startswith(xattrs.TRUSTED))
+
+    async def get_acl(self, location: Location, name: bytes) -> acl.Acl:
+        """The ACL in an extended attribute. A missing access ACL is derived from the mode."""
+        names, attr = await self._listxattr(await self._resolve(location))
+        if name not in names:
+            return acl.of_mode(attr.fields.mode) if name == acl.ACCESS else ()
+        with ignoring(errno.ENODATA):
+            return acl.decode(await self._getxattr(attr.ino, name))
+        raise FsError(errno.EAGAIN, "the ACL was removed during the call; try again")
+
+    async def change(self, request: pb.Request, locations: Mapping[str, Location]) -> Attr:
+        """Make a change, and return its file's attributes. `locations`: for each field of the change that takes an inode."""
+        message = getattr(request, request.WhichOneof("op") or "")
+        message.cred.CopyFrom(self._cred)
+        for field, location in locations.items():
+            setattr(message, field, await self._resolve(location))
+        if request.HasField("link") and self._cred.uid != 0:
+            await self._require_linkable(request.link.ino)
+        return Attr((await self._session.ask(request)).attr)
+
+    # --- paths ---
+
+    async def _resolve(self, location: Location) -> int:
+        """The inode number of a file that is not a junction."""
+        return await self._enter(await self._walk(location))
+
+    async def _walk(self, location: Location) -> Attr | None:
+        """Look up a path name by name. None stands for the session's root, which needs no request."""
+        if location.inode:
+            attr, names = await self._getattr(location.inode), location.names
+        else:
+            attr, names = None, location.names[len(components(self._session.directory)) :]
+        for name in names:
+            attr = await self._lookup(await self._enter(attr), name)
+        return attr
+
+    async def _enter(self, attr: Attr | None) -> int:
+        """The inode number for a step of `_walk`. Refuses a junction."""
+        if attr is None:
+            return self._session.root
+        if attr.inode_flags & JUNCTION:
+            volume = junctions.decode_target(await self._getxattr(attr.ino, junctions.TARGET))
+            raise FsError(AT_JUNCTION, f"the path leads through a junction to volume {volume!r}; name that volume instead")
+        return attr.ino
+
+    # --- single requests ---
+
+    async def _lookup(self, parent: int, name: bytes) -> Attr:
+        try:
+            return Attr((await self._session.ask(pb.Request(lookup=pb.Lookup(parent=parent, name=name, cred=self._cred)))).attr)
+        except FsError as error:
+            raise FsError(error.errno, f"cannot look up {name.decode(errors='replace')!r}: {error.detail}") from error
+
+    async def _getattr(self, ino: int) -> Attr:
+        return Attr((await self._session.ask(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr)
+
+    async def _getxattr(self, ino: int, name: bytes) -> bytes:
+        return (await self._session.ask(pb.Request(getxattr=pb.GetXattr(ino=ino, name=name, cred=self._cred)))).data
+
+    async def _listxattr(self, ino: int) -> tuple[list[bytes], Attr]:
+        """The names of a file's extended attributes, and its attributes at the same moment."""
+        response = await self._session.ask(pb.Request(listxattr=pb.ListXattr(ino=ino, with_attr=True)))
+        return response.data.split(b"\0")[:-1], Attr(response.attr)
+
+    async def _add_attributes(self, entry: pb.DirEntry) -> None:
+        """Fetch the attributes that a listing has left out, because a mount has leased that subdirectory."""
+        with ignoring(errno.ENOENT):
+            entry.attr = (await self._getattr(entry.ino)).raw
+
+    async def _require_access(self, ino: int, mask: int) -> None:
+        await self._session.ask(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=self._cred)))
+
+    async def _require_linkable(self, ino: int) -> None:
+        """Raise EPERM if protected_hardlinks of proc_sys_fs(5) forbids this user a link to the file."""
+        file = (await self._getattr(ino)).fields
+        if file.uid == self._cred.uid:
+            return
+        if others_may_link(file.mode):
+            with ignoring(errno.EACCES):
+                await self._require_access(ino, READ | WRITE)
+                return
+        raise FsError(errno.EPERM, "to link another user's file, it must be regular, readable, writable and not set-ID")

@@ -1,0 +1,51 @@
+"""A client of the public Meta service, made of its generated code alone."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import grpc
+import pytest
+
+from keelfs.protos import meta_service_pb2 as api
+from keelfs.protos import meta_service_pb2_grpc
+from tests.kit.servers.stream_peer import DEADLINE_S, Harness, channel
+
+
+class MetaCalls:
+    """Has a method for each call, which takes the request's path and its other fields: `meta.MkDir("/a", mode="700")`."""
+
+    def __init__(self, opened: grpc.aio.Channel, token: str) -> None:
+        self._stub = meta_service_pb2_grpc.MetaStub(opened)
+        self._metadata = [("authorization", f"Bearer {token}")] if token else []
+
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        def call(path: str = "", volume: str = "vol", **fields: Any) -> Any:
+            request = getattr(api, f"{method}Request")(volume=volume, path=path, **fields)
+            return getattr(self._stub, method)(request, metadata=self._metadata, timeout=DEADLINE_S)
+
+        return call
+
+    async def inode(self, path: str) -> int:
+        return int((await self.Lookup(path)).attributes.inode)
+
+    async def names(self, path: str = "/") -> list[str]:
+        return sorted(entry.name for entry in (await self.ReadDir(path)).entries)
+
+
+@asynccontextmanager
+async def meta_calls(harness: Harness, token: str = "") -> AsyncIterator[MetaCalls]:
+    async with channel(harness.admin, harness.credentials) as opened:
+        yield MetaCalls(opened, token)
+
+
+async def refused(call: Awaitable[Any], number: int, reason: str = "") -> grpc.aio.AioRpcError:
+    """Assert that a call fails with this errno and, if one is given, this reason."""
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await call
+    trailers = dict(tuple(caught.value.trailing_metadata()))
+    assert trailers.get("keelfs-errno") == str(number), caught.value
+    assert reason in ("", trailers["keelfs-reason"]), caught.value
+    return caught.value

@@ -1,0 +1,197 @@
+"""Each call of the Meta service, and its errors."""
+
+from __future__ import annotations
+
+import errno
+
+import grpc
+
+from keelfs.core import entry as ops
+from keelfs.core.model import Limits
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import meta_service_pb2 as api
+from tests.kit.servers.granted import Site
+from tests.kit.servers.meta_calls import MetaCalls, refused
+
+ALICE, BOB = {"uid": 1000, "gid": 100}, {"uid": 1001, "gid": 101}
+
+
+def acl(text: str) -> list[api.AclEntry]:
+    entries = [entry.split(":") for entry in text.split()]
+    return [api.AclEntry(tag=tag, id=int(who) if who else None, permissions=letters) for tag, who, letters in entries]
+
+
+async def test_names_are_made_moved_and_removed(meta: MetaCalls) -> None:
+    directory = (await meta.MkDir("/d")).attributes
+    file = (await meta.Create("f", inode=directory.inode)).attributes
+    assert (directory.type, directory.mode) == (api.FILE_TYPE_DIRECTORY, "0755")
+    assert (file.type, file.mode, file.link_count) == (api.FILE_TYPE_REGULAR, "0644", 1)
+    assert (await meta.Lookup("//d//f/")).attributes == (await meta.GetAttr(inode=file.inode)).attributes == file
+    assert (await meta.MkDir("open", mode="7777")).attributes.mode == "1777"
+    assert (await refused(meta.Create("d/f"), errno.EEXIST)).code() == grpc.StatusCode.ALREADY_EXISTS
+
+    assert (await meta.Link(inode=file.inode, new_path="g")).attributes.link_count == 2
+    assert (await meta.Rename("g", new_path="d/f")).attributes.inode == file.inode  # two names of one file: nothing happens
+    await refused(meta.Rename("g", new_path="open", no_replace=True), errno.EEXIST)
+    await meta.Rename("g", new_path="open", exchange=True)
+    assert await meta.inode("open") == file.inode
+    await meta.Rename("open", new_path="h", new_inode=directory.inode)
+    assert await meta.names("d") == ["f", "h"]
+
+    await refused(meta.RmDir("d"), errno.ENOTEMPTY)
+    await refused(meta.Unlink("d"), errno.EISDIR)
+    await meta.Unlink("d/f")
+    await meta.Unlink("d/h")
+    await meta.RmDir("d")
+    assert "'d'" in (await refused(meta.Lookup("d/f"), errno.ENOENT)).details()
+    assert await meta.names(".trash")
+
+
+async def test_symbolic_links_are_not_followed(meta: MetaCalls) -> None:
+    await meta.MkDir("d")
+    await meta.Symlink("link", target="d")
+    assert (await meta.Lookup("link")).attributes.type == api.FILE_TYPE_SYMLINK
+    assert (await meta.ReadLink("link")).target == "d"
+    await refused(meta.Create("link/f"), errno.ENOTDIR)
+    await refused(meta.Lookup("link/f"), errno.ENOTDIR)
+    await refused(meta.ReadLink("d"), errno.EINVAL)
+
+
+async def test_names_need_not_be_utf8(meta: MetaCalls) -> None:
+    await meta.Symlink(raw_path=b"\xff", raw_target=b"\xfe")
+    await meta.SetXattr("/", raw_name=b"user.\xfd")
+    [entry] = (await meta.ReadDir("/")).entries
+    assert (entry.name, entry.raw_name) == ("\ufffd", b"\xff")
+    assert (await meta.ReadLink(raw_path=b"\xff")).raw_target == b"\xfe"
+    assert [name.raw_name for name in (await meta.ListXattr("/")).names] == [b"user.\xfd"]
+
+
+async def test_setattr_changes_only_the_fields_that_are_set(site: Site, meta: MetaCalls) -> None:
+    await meta.Create("f", mode="4755")
+    owned = (await meta.SetAttr("f", uid=7, gid=8)).attributes
+    assert (owned.uid, owned.gid, owned.mode) == (7, 8, "0755")
+    dated = (await meta.SetAttr("f", uid=0, mode="0", modify_time={"seconds": -(10**10), "nanos": 5})).attributes
+    assert (dated.uid, dated.gid, dated.mode, dated.access_time) == (0, 8, "0000", owned.access_time)
+    assert (dated.modify_time.seconds, dated.modify_time.nanos) == (-(10**10), 5)
+
+    mount = await site.admin.peer()
+    await mount.change(setattr=pb.SetAttr(ino=dated.inode, valid=ops.SetAttrValid.ATIME, atime_s=1 << 60))
+    assert (await meta.GetAttr("f")).attributes.access_time.ToJsonString() == "9999-12-31T23:59:59Z"
+
+
+async def test_a_listing_continues_across_changes(meta: MetaCalls) -> None:
+    for name in "abcde":
+        await meta.Create(name)
+    first = await meta.ReadDir("/", page_size=2)
+    await meta.Unlink(first.entries[-1].name)
+    rest = await meta.ReadDir("/", page_token=first.next_page_token, with_attributes=True)
+    assert [entry.name for entry in (*first.entries, *rest.entries)] == list("abcde")
+    assert not first.entries[0].HasField("attributes")
+    assert rest.entries[0].attributes == (await meta.GetAttr("c")).attributes
+    assert not rest.next_page_token
+
+
+async def test_extended_attributes(meta: MetaCalls) -> None:
+    await refused(meta.SetXattr("/", name="user.a", replace_only=True), errno.ENODATA)
+    await meta.SetXattr("/", name="user.a", value=b"\0x", create_only=True)
+    await refused(meta.SetXattr("/", name="user.a", create_only=True), errno.EEXIST)
+    await meta.SetXattr("/", name="trusted.b")
+    assert (await meta.GetXattr("/", name="user.a")).value == b"\0x"
+    assert [name.name for name in (await meta.ListXattr("/")).names] == ["trusted.b", "user.a"]
+    assert [name.name for name in (await meta.ListXattr("/", caller=ALICE)).names] == ["user.a"]
+    await refused(meta.GetXattr("/", name="trusted.b", caller=ALICE), errno.ENODATA)
+    await meta.RemoveXattr("/", name="user.a")
+    await refused(meta.GetXattr("/", name="user.a"), errno.ENODATA)
+
+
+async def test_an_acl_is_sorted_masked_enforced_and_inherited(meta: MetaCalls) -> None:
+    await meta.MkDir("d", mode="750")
+    assert (await meta.GetAcl("d")).entries == acl("OWNER::rwx OWNING_GROUP::r-x OTHER::---")
+    assert not (await meta.GetAcl("d", default_acl=True)).entries
+
+    entries = acl("OTHER:: USER:1000:xw USER:0: OWNING_GROUP::r OWNER::rwx")
+    assert (await meta.SetAcl("d", entries=entries)).attributes.mode == "0770"
+    assert (await meta.GetAcl("d")).entries == acl("OWNER::rwx USER:0:--- USER:1000:-wx OWNING_GROUP::r-- MASK::rwx OTHER::---")
+    await meta.SetAcl("d", entries=entries, default_acl=True)
+    assert (await meta.Create("d/f", caller=ALICE)).attributes.mode == "0660"
+    await refused(meta.Create("d/g", caller=BOB), errno.EACCES)
+
+    await meta.SetAcl("d")
+    await refused(meta.Create("d/g", caller=ALICE), errno.EACCES)
+
+
+async def test_the_callers_permissions_are_checked(meta: MetaCalls) -> None:
+    await meta.MkDir("unsearchable", mode="754")
+    await meta.MkDir("unsearchable/open", mode="777")
+    await meta.MkDir("private", mode="700")
+    await meta.ReadDir("unsearchable", caller=ALICE)
+    await refused(meta.ReadDir("unsearchable", with_attributes=True, caller=ALICE), errno.EACCES)
+    await refused(meta.Lookup("unsearchable/missing", caller=ALICE), errno.EACCES)
+    await refused(meta.Create("unsearchable/open/f", caller=ALICE), errno.EACCES)
+    await refused(meta.ReadDir("private", caller=ALICE), errno.EACCES)
+    await refused(meta.GetXattr("private", name="user.a", caller=ALICE), errno.EACCES)
+    await refused(meta.SetAttr("private", mode="777", caller=ALICE), errno.EPERM)
+    await refused(meta.SetAcl("private", caller=ALICE), errno.EPERM)
+    made = (await meta.Create("unsearchable/open/f", caller=ALICE | {"groups": range(1024)})).attributes
+    assert (made.uid, made.gid) == (1000, 100)
+
+
+async def test_hard_links_are_protected(meta: MetaCalls) -> None:
+    await meta.SetAttr("/", mode="777")
+    for mode in ("644", "4666", "666"):
+        await meta.Create(mode, mode=mode, caller=ALICE)
+        await meta.Link(mode, new_path=f"own-{mode}", caller=ALICE)
+    await refused(meta.Link("644", new_path="link", caller=BOB), errno.EPERM)
+    await refused(meta.Link("4666", new_path="link", caller=BOB), errno.EPERM)
+    await meta.Link("666", new_path="link", caller=BOB)
+
+
+async def test_quotas_junctions_and_snapshots_apply(site: Site, meta: MetaCalls) -> None:
+    directory = (await meta.MkDir("d")).attributes.inode
+    await meta.Create("d/f")
+    await site.apply(ops.CreateSnapshot(directory, b"s", ops.ROOT))
+    assert await meta.names("d/.snapshots/s") == ["f"]
+    await refused(meta.Unlink("f", inode=await meta.inode("d/.snapshots/s")), errno.EROFS)
+
+    await site.apply(ops.SetQuota(1, ops.QUOTA_DIRECTORY, directory, Limits(0, 1, 0, 0, 0)))
+    assert (await refused(meta.Create("d/g"), errno.EDQUOT)).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    await site.apply(ops.SetJunction(await meta.inode("/"), b"j", "other"))
+    junction = (await meta.Lookup("j")).attributes
+    assert junction.junction
+    for call in (meta.Lookup("j/f"), meta.ReadDir("j"), meta.Create("f", inode=junction.inode, request_id="1")):
+        assert "'other'" in (await refused(call, errno.EXDEV, "junction")).details()
+    await refused(meta.RmDir("j"), errno.EBUSY)
+
+
+async def test_bad_arguments_cost_one_call(site: Site, meta: MetaCalls) -> None:
+    await meta.Create("f")
+    [session] = site.server.leader_state.sessions
+    base = "OWNER:: OWNING_GROUP:: OTHER:: "
+    for number, calls in {
+        errno.EINVAL: [
+            *[meta.GetAttr(path) for path in ("", ".", "f/..", "a\0b")],
+            *[meta.Create("g", mode=mode) for mode in ("8", "-1", "10000", "0o7", "7\n")],
+            *[meta.ReadDir("/", page_token=token) for token in ("x", "-1", "9" * 20, "9" * 5000)],
+            *[meta.GetAttr("/", caller=caller) for caller in ({}, {"gid": 1}, ALICE | {"groups": range(1025)})],
+            *[meta.SetAcl("f", entries=acl(base + more)) for more in ("OTHER::", "USER::", "MASK:1:", "MASK::7")],
+            *[meta.SetAttr("f", access_time=time) for time in ({"nanos": -1}, {"seconds": 1 << 62})],
+            meta.SetAcl("f", entries=acl("USER:1:r")),
+            meta.SetAcl("f", entries=[{"tag": 99}]),
+            meta.SetAttr("f", uid=2**32 - 1),
+            meta.GetAttr("f", raw_path=b"g"),
+            meta.GetAttr("f", volume="v" * 600),
+            meta.Lookup(inode=2),
+            meta.RmDir("/"),
+            meta.Symlink("g", target="a\0b"),
+            meta.Rename("f", new_path="g", no_replace=True, exchange=True),
+        ],
+        errno.ENAMETOOLONG: [meta.Create("n" * 256), meta.Lookup("n/" * 2049), meta.Symlink("g", target="t" * 5000)],
+        errno.ERANGE: [meta.GetXattr("f"), meta.GetXattr("f", name="user." + "n" * 255)],
+        errno.E2BIG: [meta.SetXattr("f", name="user.a", value=bytes(65537)), meta.SetAcl("f", entries=acl(base * 171))],
+        errno.ENOENT: [meta.GetAttr(inode=2**64 - 1), meta.Create("g", inode=1), meta.GetAttr("/", volume="missing")],
+    }.items():
+        for call in calls:
+            await refused(call, number)
+    assert await meta.names() == ["f"]
+    assert list(site.server.leader_state.sessions) == [session]
