@@ -55,7 +55,7 @@ _MADE: Final = "was made for a follower"  # raft/image/transfer.py
 
 def pairs(small: LayeredStore, files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
     """A state with this many files, in key order. The core creates the first file in `small`; the others are copies of it."""
-    cred = ops.Cred(0, 0)
+    cred = ops.Cred(0, 0, skip_checks=True)
 
     def apply(op: ops.Op) -> ops.Result:
         [result] = machine.apply(small, ops.Entry(1, time.time_ns(), (ops.Item(0, 0, 0, op),)))

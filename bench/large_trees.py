@@ -100,9 +100,7 @@ def cloning(site: Site, files: int) -> Iterator[Row]:
     top = site.fill(b"original", files)
     _, idle_s = site.beside(lambda: time.sleep(_IDLE_S))
     with site.session() as session:
-        clone_s, busy_s = site.beside(
-            lambda: session.do("clone", ino=top, parent=session.attached.root, name=b"copy", cred={"enforce": True})
-        )
+        clone_s, busy_s = site.beside(lambda: session.do("clone", ino=top, parent=session.attached.root, name=b"copy"))
     idle_ms, busy_ms = (percentiles(waits_s)["p99_us"] / 1000 for waits_s in (idle_s, busy_s))
     yield Row(f"a clone of {files:,} files, s", clone_s)
     yield Row(f"another client's p99 meanwhile, as a multiple of its idle {idle_ms:.1f} ms", busy_ms / idle_ms)

@@ -20,24 +20,25 @@ from bench.programs import BenchError
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
-_REQUESTS_TAG = 0x12  # ClientFrame.requests: field 2, length-delimited
+_CRED = pb.Cred(skip_checks=True)  # as from a mount
+_REQUESTS_TAG = pb.ClientFrame.REQUESTS_FIELD_NUMBER << 3 | 2  # length-delimited
 _INO_BYTES = 8  # attributes begin with the inode's number, little-endian (protos/attr_layout.py)
 
 
 def mkdir(parent: int, name: bytes) -> pb.Request:
-    return pb.Request(mkdir=pb.MkDir(parent=parent, name=name, mode=0o755))
+    return pb.Request(mkdir=pb.MkDir(parent=parent, name=name, mode=0o755, cred=_CRED))
 
 
 def create(parent: int, number: int) -> pb.Request:
-    return pb.Request(create=pb.Create(parent=parent, name=b"file-%08d" % number, mode=0o644, exclusive=True))
+    return pb.Request(create=pb.Create(parent=parent, name=b"file-%08d" % number, mode=0o644, exclusive=True, cred=_CRED))
 
 
 def lookup(parent: int, number: int) -> pb.Request:
-    return pb.Request(lookup=pb.Lookup(parent=parent, name=b"file-%08d" % number))
+    return pb.Request(lookup=pb.Lookup(parent=parent, name=b"file-%08d" % number, cred=_CRED))
 
 
 def unlink(parent: int, number: int) -> pb.Request:
-    return pb.Request(unlink=pb.Unlink(parent=parent, name=b"file-%08d" % number))
+    return pb.Request(unlink=pb.Unlink(parent=parent, name=b"file-%08d" % number, cred=_CRED))
 
 
 class Op(NamedTuple):

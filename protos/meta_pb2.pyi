@@ -645,22 +645,22 @@ class Cred(_message.Message):
     UID_FIELD_NUMBER: _builtins.int
     GID_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
-    ENFORCE_FIELD_NUMBER: _builtins.int
+    SKIP_CHECKS_FIELD_NUMBER: _builtins.int
     BARRING_FIELD_NUMBER: _builtins.int
     LIMITED_FIELD_NUMBER: _builtins.int
     uid: _builtins.int
     gid: _builtins.int
-    enforce: _builtins.bool
-    """check permissions here; false = the caller's kernel already did (default_permissions)"""
+    skip_checks: _builtins.bool
+    """the caller's kernel has checked the permissions (default_permissions)"""
     limited: _builtins.bool
-    """with enforce: root has only its capabilities over owners and permissions, as in a container"""
+    """root has only its capabilities over owners and permissions, as in a container"""
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """supplementary groups, complete only when enforce is set"""
+        """supplementary groups, complete unless skip_checks is set"""
 
     @_builtins.property
     def barring(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """with enforce: groups that give the caller nothing, but can shut it out"""
+        """groups that give the caller nothing, but can shut it out"""
 
     def __init__(
         self,
@@ -668,13 +668,13 @@ class Cred(_message.Message):
         uid: _builtins.int = ...,
         gid: _builtins.int = ...,
         groups: _abc.Iterable[_builtins.int] | None = ...,
-        enforce: _builtins.bool = ...,
+        skip_checks: _builtins.bool = ...,
         barring: _abc.Iterable[_builtins.int] | None = ...,
         limited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["barring", b"barring", "enforce", b"enforce", "gid", b"gid", "groups", b"groups", "limited", b"limited", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["barring", b"barring", "gid", b"gid", "groups", b"groups", "limited", b"limited", "skip_checks", b"skip_checks", "uid", b"uid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2999,7 +2999,7 @@ class Clone(_message.Message):
     """set by the leader: what the copy lacks (core/inode/protection.py) -> detail"""
     @_builtins.property
     def cred(self) -> Global___Cred:
-        """with `enforce`: no kernel has looked at what is below the directory"""
+        """without `skip_checks`: no kernel has looked at what is below the directory"""
 
     def __init__(
         self,

@@ -28,7 +28,7 @@ VOLUME: Final = "worst"
 TENANT: Final = "tenant"
 #: Large enough to refuse nothing. Every limit has to be checked all the same.
 QUOTA: Final = {"bytes": 1 << 60, "inodes": 1 << 40}
-CRED: Final = {"groups": range(wire.GROUPS_MAX), "enforce": True}
+CRED: Final = {"groups": range(wire.GROUPS_MAX)}
 #: Of files that have no limit but their size. More chunks only take more steps.
 SHREDDED_CHUNKS, SPARSE_CHUNKS = 4, 1 << 14
 _PIECE: Final = 32  # levels

@@ -355,7 +355,7 @@ def _clone(w: Inputs) -> Iterator[None]:
     yield
     for ino in inodes[:-1]:
         w.tenant.do("clone", ino=ino, parent=w.chains[1][-1], name=w.name(), cred=CRED)
-    w.root.do("clone", ino=w.top, parent=w.root.attached.root, name=b"clone", cred={"enforce": True})
+    w.root.do("clone", ino=w.top, parent=w.root.attached.root, name=b"clone")
 
 
 def _readdir(w: Inputs) -> Iterator[None]:

@@ -28,7 +28,7 @@ from keelfs.protos import meta_pb2 as pb
 
 FILES: Final = 4
 _NAME: Final = b"user.value"
-_ROOT: Final = pb.Cred(uid=0, gid=0)
+_ROOT: Final = pb.Cred(uid=0, gid=0, skip_checks=True)
 _OPS: Final = ("get", "get", "get", "set", "set", "create", "replace", "remove")
 _FLAGS: Final = {"set": 0, "create": os.XATTR_CREATE, "replace": os.XATTR_REPLACE}
 _REFUSALS: Final = {"create": errno.EEXIST, "replace": errno.ENODATA, "remove": errno.ENODATA}

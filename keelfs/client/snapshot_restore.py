@@ -65,7 +65,7 @@ class FileRestoreOptions(NamedTuple):
 async def restore(meta: CommandSession, cred: pb.Cred, wanted: FileRestoreOptions) -> RestoredFiles:
     """Restore files from a snapshot. Raises FsError, whose detail names the file and the undo snapshot."""
     if (terms := meta.terms).squash:
-        cred = pb.Cred(uid=terms.users[0], gid=terms.groups[0], groups=terms.groups, enforce=True)
+        cred = pb.Cred(uid=terms.users[0], gid=terms.groups[0], groups=terms.groups)
     tree, path = _Tree(meta, cred, Losses()), _names(wanted.path)
     files = _outermost([_names(one) for one in wanted.files])
     if wanted.to is not None and len(files) > 1:

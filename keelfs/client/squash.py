@@ -1,7 +1,7 @@
 """Maps callers to an anonymous user: root squash and all squash, as in NFS.
 
 A mapped caller is `anon`, without groups and privileges. The mounting kernel knows only the original caller, so the server
-checks everything that a mapped caller does (`Cred.enforce`): changes, opens, listings, lookups, access(2). The kernel caches no
+checks all that a mapped caller does (`Caller.enforce`): changes, opens, listings, lookups, access(2). The kernel caches no
 names on such a mount, so that every lookup is checked (mount.py).
 
     root    root is mapped. The kernel checks all other users (default_permissions), and lets root through to us.

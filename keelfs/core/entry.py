@@ -87,18 +87,18 @@ QUOTA_GROUP: Final = 2
 
 @value
 class Cred:
-    """The caller's credentials. With `enforce`, permissions are checked here and `groups` must be complete. Without it, the
+    """The caller's credentials. Permissions are checked here, so `groups` must be complete. With `skip_checks`, the
     caller's kernel has already checked them (default_permissions), and uid and gid only determine the owner of new inodes."""
 
     uid: int
     gid: int
     groups: tuple[int, ...] = ()
-    enforce: bool = False
+    skip_checks: bool = False
     barring: tuple[int, ...] = ()  # groups that give the caller nothing, but shut it out where they have less than others
     limited: bool = False  # root has only its capabilities over owners and permissions, as in a container
 
 
-ROOT: Final = Cred(0, 0)
+ROOT: Final = Cred(0, 0, skip_checks=True)
 
 
 @value

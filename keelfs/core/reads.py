@@ -98,7 +98,7 @@ def getattr(txn: ReadTxn, ino: int) -> Inode:
 
 def lookup(txn: ReadTxn, parent: int, name: bytes, cred: Cred = ROOT) -> Inode:
     """The inode that `name` refers to in `parent`. "." and ".." work too (".." of a volume's root is the root)."""
-    if cred.enforce or name in DOTS or len(name) > NAME_MAX or not name:
+    if (not cred.skip_checks and cred.uid) or name in DOTS or len(name) > NAME_MAX or not name:
         return _lookup_checked(txn, parent, name, cred)
     value = txn.get(keys.dentry(parent, name))
     if value is None:
@@ -298,7 +298,7 @@ def _acl(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
 
 
 def access(txn: ReadTxn, ino: int, mask: int, cred: Cred) -> Inode:
-    """Raise EACCES unless `cred` has all of `mask` (R_OK, W_OK, X_OK), as access(2) does, even if `cred` does not enforce."""
+    """Raise EACCES unless `cred` has all of `mask` (R_OK, W_OK, X_OK), as access(2) does, even with `skip_checks`."""
     inode = load(txn, ino)
     if mask & ~7:
         raise FsError(errno.EINVAL, f"access mask {mask:#x}")
@@ -309,7 +309,7 @@ def access(txn: ReadTxn, ino: int, mask: int, cred: Cred) -> Inode:
 
 def open_check(txn: ReadTxn, ino: int, flags: int, cred: Cred = ROOT) -> Inode:
     """The inode, if open(2) may open it with these flags. EISDIR for writing to a directory, ELOOP for a symbolic link, EPERM
-    if the inode's flags forbid it, EACCES if `cred` enforces permissions and lacks them."""
+    if the inode's flags forbid it, EACCES if `cred` lacks the permissions."""
     inode = load(txn, ino)
     mask = EXEC if flags & _EXEC else _ACCMODE[flags & 3]
     if inode.is_symlink:

@@ -44,7 +44,7 @@ class AdminDirectory:
 
     def run(self, work: Callable[[Snapshots], Coroutine[Any, Any, T]]) -> T:
         try:
-            return asyncio.run(work(Snapshots(self, pb.Cred(), b"/" + self._path.strip(b"/"), self.root)))
+            return asyncio.run(work(Snapshots(self, pb.Cred(skip_checks=True), b"/" + self._path.strip(b"/"), self.root)))
         except FsError as error:
             raise ClientError(error.detail or os.strerror(error.errno), exit_code=ExitCode.USAGE) from error
 

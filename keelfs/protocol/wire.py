@@ -239,24 +239,24 @@ def _check_repack(m: meta_pb2.Repack) -> None:
 
 
 def _check_clone(m: meta_pb2.Clone) -> None:
-    if not m.cred.enforce:
-        raise FsError(errno.EINVAL, "a clone is made for a user whose permissions are checked here")
+    if m.cred.skip_checks:
+        raise FsError(errno.EINVAL, "a clone cannot skip the permission checks, because no kernel has seen the whole tree")
 
 
 # --- changes -> operations ------------------------------------------------------------------------------------------
 
 
 def decode_cred(cred: meta_pb2.Cred) -> ops.Cred:
-    """Who asks. Without `enforce` the groups do not matter, and few users share all requests: those are kept. The one limit
+    """Who asks. With `skip_checks` the groups do not matter, and few users share all requests: those are kept. The one limit
     that is checked in decoding, since nothing else looks at the groups: FsError."""
-    if cred.enforce:
+    if not cred.skip_checks:
         if len(cred.groups) + len(cred.barring) > GROUPS_MAX:
             raise FsError(errno.EINVAL, f"more than {GROUPS_MAX} groups")
-        return ops.Cred(cred.uid, cred.gid, tuple(cred.groups), True, tuple(cred.barring), cred.limited)
+        return ops.Cred(cred.uid, cred.gid, tuple(cred.groups), False, tuple(cred.barring), cred.limited)
     key = (cred.uid, cred.gid)
     kept = _kept_creds.get(key)
     if kept is None:
-        _kept_creds.put(key, kept := ops.Cred(*key))
+        _kept_creds.put(key, kept := ops.Cred(cred.uid, cred.gid, skip_checks=True))
     return kept
 
 
@@ -397,7 +397,7 @@ def without_padding(request: meta_pb2.Request, kind: str) -> bytes:
 def _strip(request: meta_pb2.Request, kind: str) -> None:
     request.ClearField("found")
     request.ClearField("before")
-    if kind in _WITH_CRED and not (cred := getattr(request, kind).cred).enforce and (cred.groups or cred.barring):
+    if kind in _WITH_CRED and (cred := getattr(request, kind).cred).skip_checks and (cred.groups or cred.barring):
         cred.ClearField("groups")
         cred.ClearField("barring")
 

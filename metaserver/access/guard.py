@@ -4,7 +4,7 @@ The guard sees a request before anything else does, so a refused request recalls
 with a plain grant has no guard: the core and the queries keep every session in its volume.
 
 Each request declares what it needs (core/declaration.py). The guard checks the permissions of reads, and of changes that name
-no user. For the other changes it sets `Cred.enforce`, and the core checks them when it applies them (invariant A3).
+no user. For the other changes it clears `Cred.skip_checks`, and the core checks them when it applies them (invariant A3).
 """
 
 from __future__ import annotations
@@ -159,11 +159,11 @@ class Guard:
         if grant.squash or cred.gid not in grant.groups:
             cred.gid = grant.groups[0]
         cred.groups[:], cred.barring[:] = grant.groups, grant.barring
-        if kind == "setattr" and _is_truncation(message) and not cred.enforce:
+        if kind == "setattr" and _is_truncation(message) and cred.skip_checks:
             # ftruncate works on a read-only file that is open for writing. RULES has checked the owner or write permission.
             message.valid |= _V.KILL_SUIDGID if cred.uid else 0
         else:
-            cred.enforce = True
+            cred.skip_checks = False
 
 
 def _is_truncation(m: pb.SetAttr) -> bool:

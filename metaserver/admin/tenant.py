@@ -172,7 +172,7 @@ class Tenant:
             return claimed
         if not grant.squash and request.uid not in grant.users:
             raise Denied(f"the grant does not allow changes as uid {request.uid}")
-        return Cred(grant.users[0] if grant.squash else request.uid, grant.groups[0], grant.groups, True)
+        return Cred(grant.users[0] if grant.squash else request.uid, grant.groups[0], grant.groups)
 
     def _with(self, what: str, fits: Callable[[Grant], bool]) -> Tenant:
         fitting = tuple(filter(fits, self.grants))

@@ -37,7 +37,7 @@ def remover(request: admin_pb2.RemoveTreeRequest, call: Call) -> ops.Cred:
     """The user who removes the tree. Raises AdminError, Denied and FsError."""
     if len(request.path) > wire.PATH_BYTES_MAX or len(request.groups) > wire.GROUPS_MAX:
         raise AdminError(errno.ENAMETOOLONG, "bad-path", "the path is too long, or there are too many groups")
-    claimed = ops.Cred(request.uid, request.gid, tuple(request.groups), True)
+    claimed = ops.Cred(request.uid, request.gid, tuple(request.groups))
     return claimed if call.tenant is None else call.tenant.remover(request, claimed)
 
 

@@ -41,7 +41,7 @@ def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Re
         if one.scope is not Scope.USER or not one.path or not all(_is_within(one.path, top) for top in tops):
             return False
         then = SnapshotView(txn, one).inode(one.directory)
-        if then is None or (cred.enforce and not is_owner(then, cred)) or (guard and not guard.subtree.owns(then)):
+        if then is None or (not cred.skip_checks and not is_owner(then, cred)) or (guard and not guard.subtree.owns(then)):
             return False
         if guard is not None and not guard.subtree.shows(one):  # its directory was moved out of the grant
             return False

@@ -40,7 +40,7 @@ def restore(
 
     In place, it also removes what the snapshot lacks. Before it replaces or removes anything, it creates another snapshot."""
     with explained(target, f"restore the snapshot {name}"):
-        done = asyncio.run(_restore(target, name, files or [], to, pb.Cred(enforce=True) if as_root else own_cred()))
+        done = asyncio.run(_restore(target, name, files or [], to, pb.Cred() if as_root else own_cred()))
     if as_json:
         emit_json(done._asdict())
     elif to is not None:

@@ -38,7 +38,7 @@ _UNLISTED: Final = (b".", b"..", b".trash", b".snapshots")
 @lru_cache(1024)
 def cred_of(caller: Caller) -> pb.Cred:
     """The caller's credentials as a message. The result is shared: do not change it."""
-    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=caller.groups, enforce=caller.enforce)
+    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=caller.groups, skip_checks=not caller.enforce)
 
 
 class Namespace:

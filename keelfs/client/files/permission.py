@@ -252,7 +252,7 @@ def wanted_by(flags: int) -> int:
 def enforced_cred(caller: Caller) -> pb.Cred:
     """The caller with all its groups, for checks by the server."""
     groups = caller.groups or sorted(_in_volume(groups_of(caller.pid), caller))
-    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=groups, enforce=True)
+    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=groups)
 
 
 def may_open(attr: Attr, flags: int, caller: Caller) -> bool:

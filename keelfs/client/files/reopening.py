@@ -200,7 +200,9 @@ class Reopening:
     async def _open(self, file: OpenFile) -> Attr:
         tick = self._attrs.tick
         try:
-            response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred()), at_once=True))
+            response = await self._meta.read(
+                pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred(skip_checks=True)), at_once=True)
+            )
         except FsError as error:
             if error.errno in (errno.ENOENT, errno.ESTALE):  # an old state may give its number to another file
                 self._judge_writers(file, -1)

@@ -223,7 +223,7 @@ class SetAsideFiles:
             draft.size = max(draft.size, piece.end)
         path, aside = self.path(name, wanted), name_aside(name[1])
         uid, gid = user_namespace.own_user()
-        own_user = pb.Cred(uid=uid, gid=gid)
+        own_user = pb.Cred(uid=uid, gid=gid, skip_checks=True)
         for is_beside in (True, False) if await self._may_go_beside(draft) else (False,):
             with contextlib.suppress(FsError):
                 parent = name[0] if is_beside else await self.private_directory(own_user)
@@ -327,7 +327,7 @@ def name_aside(name: bytes) -> bytes:
 
 
 def _owner(attr: Attr) -> pb.Cred:
-    return pb.Cred(uid=attr.fields.uid, gid=attr.fields.gid)
+    return pb.Cred(uid=attr.fields.uid, gid=attr.fields.gid, skip_checks=True)
 
 
 def _printable(text: str) -> str:

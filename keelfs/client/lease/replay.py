@@ -282,7 +282,7 @@ class JournalReplay:
         error = await self._try(request, kind)
         if error is not None and error.errno in (errno.ENOENT, errno.EDQUOT) and kind in footprint.CREATING:
             try:
-                creator = pb.Cred(uid=attr.fields.uid, gid=attr.fields.gid)  # who could enter the directory that is meant
+                creator = pb.Cred(uid=attr.fields.uid, gid=attr.fields.gid, skip_checks=True)  # can enter the directory
                 parent = message.parent = await self._aside_files.private_directory(creator)
             except FsError:
                 return None

@@ -29,7 +29,7 @@ _TRUNCATIONS: Final = (FATTR_SIZE, FATTR_SIZE | FATTR_MTIME | FATTR_MTIME_NOW)
 def own_cred() -> pb.Cred:
     """This process's user, whose permissions the service checks."""
     uid, gid = own_user()
-    return pb.Cred(uid=uid, gid=gid, groups=own_groups(), enforce=True)
+    return pb.Cred(uid=uid, gid=gid, groups=own_groups())
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,12 +89,12 @@ class Terms:
         if uid and hasattr(message, "kill_priv"):
             message.kill_priv = True
         cred = getattr(message, "cred", None)
-        if cred is None or not (change or cred.enforce):
-            return
+        if cred is None or (not change and (cred.skip_checks or not message.HasField("cred"))):
+            return  # a read that the kernel has checked, or that the client makes for itself
         cred.uid, cred.gid, cred.groups[:] = uid, self.groups[0], self.groups
         if kind == "setattr" and uid:
             message.valid &= ~FATTR_CTIME
-        if kind == "setattr" and message.valid & ~FATTR_KILL_SUIDGID in _TRUNCATIONS and not cred.enforce:
+        if kind == "setattr" and message.valid & ~FATTR_KILL_SUIDGID in _TRUNCATIONS and cred.skip_checks:
             message.valid |= FATTR_KILL_SUIDGID if uid else 0
         else:
-            cred.enforce = True
+            cred.skip_checks = False

@@ -1,7 +1,7 @@
 """Inode flags as in ioctl_iflags(2) and ext4, and the operations that immutable and append-only forbid.
 
 The kernel of a FUSE mount does not know these flags. So they are checked here for every caller, root included, even if `cred`
-does not enforce permissions. As in Linux, a caller without write permission in a directory gets EACCES, but EPERM when the
+skips the permission checks. As in Linux, a caller without write permission in a directory gets EACCES, but EPERM when the
 directory is immutable. An open file that becomes immutable accepts no more writes. One that becomes append-only can still be
 written through descriptors that were opened before.
 """

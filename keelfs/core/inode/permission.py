@@ -1,6 +1,6 @@
 """Permission checks: mode bits, ACLs, ownership and the sticky bit, as in Linux without capabilities.
 
-If the Cred does not enforce, the checks pass: the caller's kernel has already made them. uid 0 stands for all capabilities. As
+With `Cred.skip_checks`, the checks pass: the caller's kernel has already made them. uid 0 stands for all capabilities. As
 with CAP_DAC_OVERRIDE, it may execute a file only if some execute bit is set, and may search any directory.
 """
 
@@ -40,7 +40,7 @@ def is_owner(inode: Inode, cred: Cred) -> bool:
 
 
 def allowed(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> bool:
-    """Whether mode and ACL grant all of `mask`. Checks even if the cred does not enforce."""
+    """Whether mode and ACL grant all of `mask`. Checks even with `skip_checks`."""
     mode = inode.mode
     if cred.uid == 0:
         return not mask & EXEC or inode.is_dir or bool(mode & _ANY_EXEC)
@@ -59,7 +59,7 @@ def allowed(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> bool:
 
 def require(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> None:
     """Raise EACCES unless mode and ACL grant all of `mask`."""
-    if cred.enforce and not allowed(txn, inode, mask, cred):
+    if not cred.skip_checks and not allowed(txn, inode, mask, cred):
         raise FsError(errno.EACCES, f"inode {inode.ino}: mode {inode.mode & 0o7777:o} refuses uid {cred.uid} access {mask}")
 
 
@@ -71,12 +71,12 @@ def require_as_checked(inode: Inode, checked: OwnerCheck) -> None:
 
 def require_owner(inode: Inode, cred: Cred) -> None:
     """Raise EPERM unless the caller is the owner or root."""
-    if cred.enforce and not is_owner(inode, cred):
+    if not cred.skip_checks and not is_owner(inode, cred):
         raise FsError(errno.EPERM, f"inode {inode.ino} belongs to uid {inode.uid}, not {cred.uid}")
 
 
 def require_root(cred: Cred, what: str) -> None:
-    if cred.enforce and cred.uid != 0:
+    if not cred.skip_checks and cred.uid != 0:
         raise FsError(errno.EPERM, f"{what} needs root")
 
 
@@ -86,20 +86,20 @@ def require_removal(txn: ReadTxn, directory: Inode, victim: Inode, cred: Cred, *
     append-only directory, or names of immutable or append-only inodes. A junction is EBUSY."""
     if directory.flags:
         require_mutable(directory)
-    if cred.enforce and not may_write:
+    if not cred.skip_checks and not may_write:
         require(txn, directory, WRITE | EXEC, cred)
     if directory.flags & APPEND:
         require_unprotected(directory)
     if victim.flags:
         require_no_junction(victim)
         require_unprotected(victim)
-    if cred.enforce and directory.mode & S_ISVTX and cred.uid not in (0, victim.uid, directory.uid):
+    if not cred.skip_checks and directory.mode & S_ISVTX and cred.uid not in (0, victim.uid, directory.uid):
         raise FsError(errno.EPERM, f"directory {directory.ino} is sticky and inode {victim.ino} is another's")
 
 
 def may_set_setgid(gid: int, cred: Cred) -> bool:
     """Whether the caller may set the setgid bit on an inode with group `gid`."""
-    return not cred.enforce or cred.uid == 0 or in_group(cred, gid)
+    return cred.skip_checks or cred.uid == 0 or in_group(cred, gid)
 
 
 def without_suid(mode: int) -> int:

@@ -58,7 +58,7 @@ def require_change(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None
     if space == USER:
         if not (inode.is_reg or inode.is_dir):
             raise FsError(errno.EPERM, "user attributes are for regular files and directories")
-        if cred.enforce and inode.is_dir and inode.mode & S_ISVTX and not is_owner(inode, cred):
+        if not cred.skip_checks and inode.is_dir and inode.mode & S_ISVTX and not is_owner(inode, cred):
             raise FsError(errno.EPERM, f"directory {inode.ino} is sticky and belongs to uid {inode.uid}")
         require(txn, inode, WRITE, cred)
     else:
@@ -72,7 +72,7 @@ def require_sight(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
         if not (inode.is_reg or inode.is_dir):
             raise FsError(errno.ENODATA, "user attributes are for regular files and directories")
         require(txn, inode, READ, cred)
-    elif space == TRUSTED and cred.enforce and cred.uid != 0:
+    elif space == TRUSTED and not cred.skip_checks and cred.uid != 0:
         raise FsError(errno.ENODATA, "trusted attributes are root's")
 
 

@@ -55,7 +55,7 @@ def mkdir(run: OpenRun, op: MkDir) -> Result:
 @RunOfOne
 def mknod(run: OpenRun, op: MkNod) -> Result:
     """Create a regular file (type 0 as well), FIFO, socket or device. A directory is EPERM, any other type EINVAL. With
-    enforce, only root creates devices. The exception is character device 0:0: it is not a device but overlayfs's mark for a
+    checks, only root creates devices. The exception is character device 0:0: it is not a device but overlayfs's mark for a
     removed name, and any user may create it, as in Linux."""
     kind = stat.S_IFMT(op.mode) or stat.S_IFREG
     if kind == stat.S_IFDIR:

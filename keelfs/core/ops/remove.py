@@ -41,7 +41,7 @@ def rmdir(run: OpenRun, op: RmDir) -> Result:
         if run.txn.get(keys.xattr(inode.ino, op.mark)) != op.mark_value:
             raise FsError(errno.ENODATA, f"directory {inode.ino} does not have the mark")
         names_owners = op.mark_value.endswith(b" %d:%d" % (inode.uid, inode.gid))
-        creator = Cred(inode.uid, inode.gid, (), False) if names_owners else op.cred
+        creator = Cred(inode.uid, inode.gid, skip_checks=True) if names_owners else op.cred
         if losses := barriers.own_protection(run.txn, place.inode, inode, creator):
             raise FsError(errno.EPERM, f"directory {inode.ino} has its own {names_of(losses)}")
     return _removed(run, place, op.name, entry, trash.lose_name(run, inode, place, op.name))
@@ -102,7 +102,7 @@ def _split(run: OpenRun, op: RemoveTree) -> Result:
 
 def _require_right(run: OpenRun, op: RemoveTree, place: OpenDirectory, inode: Inode) -> None:
     cred = op.cred
-    if not cred.enforce or cred.uid == 0:
+    if cred.skip_checks or cred.uid == 0:
         return
     if inode.uid != cred.uid:
         raise FsError(errno.EPERM, f"directory {inode.ino} belongs to uid {inode.uid}, not {cred.uid}")

@@ -5,7 +5,7 @@ requested size yet, and the caller repeats the operation.
 
 Side effects as in Linux: a chown of anything but a directory clears setuid, setgid and file capabilities, and so does a
 truncation by a user other than root. A chmod by a user outside the file's group clears setgid. Setting the mode of a symbolic
-link is EOPNOTSUPP. A chmod also changes the access ACL, even if ACLs are off for the volume. With enforce, a truncation needs
+link is EOPNOTSUPP. A chmod also changes the access ACL, even if ACLs are off for the volume. A checked truncation needs
 write permission; for one through an open descriptor, the client is trusted.
 
 Nothing of an immutable inode can be changed, and of an append-only one only the times, to now (EPERM).
@@ -78,7 +78,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetAttr) -> Result:
         return Result(0, "", inode)
     _require_size(txn, inode, op, valid)
     require_as_checked(inode, op.checked)
-    if op.cred.enforce:
+    if not op.cred.skip_checks:
         _require_owner_rights(txn, inode, op, valid)
     if valid & _MODE and inode.is_symlink:
         raise FsError(errno.EOPNOTSUPP, "a symbolic link has no mode of its own")
@@ -106,7 +106,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetAttr) -> Result:
 
 def preview(txn: ReadTxn, ctx: Context, inode: Inode, op: SetAttr) -> Inode:
     """A new file after a chown or chmod. This checks the caller's rights. Flags, quotas and the ACL are left to the caller."""
-    if op.cred.enforce:
+    if not op.cred.skip_checks:
         _require_owner_rights(txn, inode, op, op.valid)
     return _changed(ctx, inode, op, op.valid, None)
 
@@ -169,7 +169,7 @@ def _mode_after(inode: Inode, op: SetAttr, valid: int) -> int:
         mode = without_suid(mode)
         if op.checked.clears_setgid or not may_set_setgid(inode.gid, cred):
             mode &= ~S_ISGID
-    if valid & _KILL or (valid & _SIZE and cred.enforce and cred.uid != 0):
+    if valid & _KILL or (valid & _SIZE and not cred.skip_checks and cred.uid != 0):
         mode = without_suid(mode)
     return mode
 

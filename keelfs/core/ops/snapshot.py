@@ -3,7 +3,7 @@
 Creating writes a few records, whatever the size of the tree. The snapshot shows the state at the end of this entry. Deleting
 makes it invisible at once; Sweep then frees what only it has kept. A snapshot outlives its directory.
 
-With `cred.enforce`, the caller must be root or own the directory. Only the service has snapshots of other scopes than USER.
+The caller must be root or own the directory. Only the service has snapshots of other scopes than USER.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tupl
         raise FsError(errno.EPERM, "the snapshot belongs to a backup, and ends with it; see `keelfs backup delete`")
     value = txn.get(keys.inode(one.directory))
     inode = None if value is None else codec.decode_inode(one.directory, value)
-    if op.cred.enforce and op.cred.uid:  # the entry that created the snapshot may have deleted its directory too
+    if not op.cred.skip_checks and op.cred.uid:  # the entry that created the snapshot may have deleted its directory too
         _require_owner(inode or load_for(SnapshotView(txn, one), ctx, one.directory), op.cred)
     return one, inode
 
@@ -151,7 +151,7 @@ def mounted_by(txn: ReadTxn, one: Snapshot) -> int:
 
 
 def _require_owner(inode: Inode, cred: Cred) -> None:
-    if cred.enforce and not is_owner(inode, cred):
+    if not cred.skip_checks and not is_owner(inode, cred):
         raise FsError(errno.EPERM, f"only root and uid {inode.uid}, who owns the directory, may change its snapshots")
 
 

@@ -62,7 +62,7 @@ def pieces(
     losses: Losses | None = None,
     is_archived: Callable[[bytes], bool] = lambda chunk: False,
 ) -> Iterator[ClonePiece]:
-    """All pieces of the copy, the top first. Raises FsError if `cred` may not read something, even if it does not enforce.
+    """All pieces of the copy, the top first. Raises FsError if `cred` may not read something, even with `skip_checks`.
     `left`: the barriers that the copy leaves. `losses` gets what the copy lacks."""
 
     def copy(inode: Inode, first: ClonePiece, trail: Sequence[_Level]) -> Iterator[ClonePiece]:

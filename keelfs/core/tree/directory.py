@@ -36,7 +36,7 @@ def enter(txn: ReadTxn, ctx: Context, ino: int, cred: Cred) -> Inode:
     inode = load_for(txn, ctx, ino)
     if not inode.is_dir:
         raise FsError(errno.ENOTDIR, f"inode {ino} is not a directory")
-    if cred.enforce:
+    if not cred.skip_checks:
         require(txn, inode, EXEC, cred)
     return inode
 
@@ -70,7 +70,7 @@ def require_unused(txn: ReadTxn, parent: int, name: bytes, dots: tuple[int, int]
 def require_writable(txn: ReadTxn, above: Above, parent: Inode, cred: Cred, *, restoring: bool = False) -> None:
     """Like `require_open`, and EACCES without write permission."""
     require_open(txn, above, parent, restoring=restoring)
-    if cred.enforce:
+    if not cred.skip_checks:
         require(txn, parent, WRITE | EXEC, cred)
 
 

@@ -326,7 +326,7 @@ class LocalMeta:
 
     def populate(self, parent: int, names: list[bytes]) -> None:
         """Files that were there before."""
-        cred = ops.Cred(0, 0)
+        cred = ops.Cred(0, 0, skip_checks=True)
         self.writes.apply(*[ops.Item(0, 0, 0, ops.Create(parent, name, 0o644, 0, True, cred)) for name in names])
         self.hear(told=False)
 

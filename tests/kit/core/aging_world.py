@@ -36,7 +36,7 @@ class AgingWorld(World):
 
     def make(self, *paths: str, uid: int = 0, size: int = 1) -> None:
         """Create files, and directories for the paths that end with a slash."""
-        cred = e.Cred(uid, uid, (), False)
+        cred = e.Cred(uid, uid, skip_checks=True)
         for path in paths:
             if path.endswith("/"):
                 self.inode_of(e.MkDir(*self.place(path[:-1]), 0o777, 0, cred))

@@ -12,7 +12,7 @@ from tests.kit.servers.granted import Site
 from tests.kit.servers.stream_peer import Peer, ino_of
 
 SECRET = b"secret"
-ROOT = pb.Cred(enforce=True)
+ROOT = pb.Cred()
 
 
 class Sample(NamedTuple):

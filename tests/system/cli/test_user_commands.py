@@ -314,7 +314,7 @@ def test_a_guessed_inode_number_does_not_replace_a_secret_name(here: Path, alice
 
 
 def test_a_program_chooses_neither_its_user_nor_its_requests(here: Path) -> None:
-    mount, ino, root = require_mount(here, ""), here.stat().st_ino, pb.Cred(uid=0)
+    mount, ino, root = require_mount(here, ""), here.stat().st_ino, pb.Cred(uid=0, skip_checks=True)
     requests = (
         pb.Request(mkdir=pb.MkDir(parent=ino, name=b"x", mode=0o777, cred=root), at_ns=1),
         pb.Request(create_snapshot=pb.CreateSnapshot(ino=ino, name=b"x", cred=root)),

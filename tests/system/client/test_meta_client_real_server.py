@@ -42,7 +42,7 @@ async def names_in(client: MetaClient, ino: int) -> list[bytes]:
 
 
 def exclusive(client: MetaClient, name: bytes) -> pb.Request:
-    create = pb.Create(parent=client.root, name=name, mode=0o644, exclusive=True, cred=pb.Cred(uid=0, gid=0))
+    create = pb.Create(parent=client.root, name=name, mode=0o644, exclusive=True, cred=pb.Cred(uid=0, gid=0, skip_checks=True))
     return pb.Request(create=create)
 
 
@@ -85,7 +85,7 @@ async def test_an_open_file_without_names_lives_through_a_restart_until_it_is_re
     client = await MetaClient.connect(VolumeUrl.parse(f"keel://{server.listen}/data"), "test")
     made = await client.change(exclusive(client, b"f"))
     ino = int.from_bytes(made.attr[:8], "little")
-    await client.change(pb.Request(unlink=pb.Unlink(parent=client.root, name=b"f", cred=pb.Cred())))
+    await client.change(pb.Request(unlink=pb.Unlink(parent=client.root, name=b"f", cred=pb.Cred(skip_checks=True))))
     await server.kill()
     await server.start()
     assert (await client.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr[:8] == made.attr[:8]

@@ -22,7 +22,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.kit.real.cluster import Cluster, connect, keelfs
 from tests.kit.waiting import let_pass_async, wait_for
 
-ROOT: Final = pb.Cred(uid=0, gid=0)
+ROOT: Final = pb.Cred(uid=0, gid=0, skip_checks=True)
 PAUSE_S: Final = 0.01  # between two changes: the machine is shared
 
 

@@ -267,11 +267,11 @@ def test_many_files_listed_while_they_are_deleted(cluster: Cluster, here: Path, 
 
 
 def make(parent: int, name: bytes) -> pb.Request:
-    return pb.Request(create=pb.Create(parent=parent, name=name, mode=0o644, exclusive=True, cred=pb.Cred()))
+    return pb.Request(create=pb.Create(parent=parent, name=name, mode=0o644, exclusive=True, cred=pb.Cred(skip_checks=True)))
 
 
 def remove(parent: int, name: bytes) -> pb.Request:
-    return pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=pb.Cred()))
+    return pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=pb.Cred(skip_checks=True)))
 
 
 async def in_bulk(url: str, parent: int, names: list[bytes], request: Callable[[int, bytes], pb.Request]) -> None:

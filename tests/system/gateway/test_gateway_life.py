@@ -88,7 +88,7 @@ async def _fill(url: str, count: int) -> None:
     meta = await connect(url)
     for first in range(0, count, 1000):
         names = (b"%07d" % (number * 7919 % count) for number in range(first, first + 1000))
-        made = (pb.MkNod(parent=meta.root, name=name, mode=0o100644, cred=pb.Cred()) for name in names)
+        made = (pb.MkNod(parent=meta.root, name=name, mode=0o100644, cred=pb.Cred(skip_checks=True)) for name in names)
         await asyncio.gather(*(meta.change(pb.Request(mknod=one)) for one in made))
     await meta.close()
 

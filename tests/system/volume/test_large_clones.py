@@ -19,7 +19,7 @@ pytestmark = pytest.mark.full
 
 FILES = 5000
 PER_DIRECTORY = 1000
-CRED = pb.Cred(enforce=True)
+CRED = pb.Cred()
 
 
 async def make(client: MetaClient, kind: str, parent: int, name: bytes) -> int:

@@ -51,7 +51,7 @@ async def test_a_session_remembers_a_large_listing_of_hard_links() -> None:
     async def read(request: pb.Request) -> pb.Response:
         return listing if request.HasField("readdir") else pb.Response(attr=bytes(ATTR_BYTES))
 
-    session = UserSession(Mock(root=1, read=read), pb.Cred(uid=1))
+    session = UserSession(Mock(root=1, read=read), pb.Cred(uid=1, skip_checks=True))
     await session.relay(pb.Request(readdir=pb.ReadDir(ino=1)), asyncio.Lock())
     await session.relay(pb.Request(getattr=pb.GetAttr(ino=2)), asyncio.Lock())
     with pytest.raises(FsError) as refused:
@@ -88,7 +88,7 @@ async def test_a_channel_tries_to_open_its_session_only_once(monkeypatch: pytest
 
 async def test_the_event_loop_runs_between_the_listings_of_commands() -> None:
     listing, turns = pb.Response(entries=[{"ino": 2}]), asyncio.Lock()
-    session = UserSession(Mock(root=1, read=AsyncMock(return_value=listing)), pb.Cred(uid=1))
+    session = UserSession(Mock(root=1, read=AsyncMock(return_value=listing)), pb.Cred(uid=1, skip_checks=True))
     tasks = [asyncio.create_task(session.relay(pb.Request(readdir=pb.ReadDir(ino=1)), turns)) for _ in range(16)]
     await tasks[0]
     assert sum(task.done() for task in tasks) <= 2

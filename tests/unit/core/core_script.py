@@ -122,10 +122,10 @@ class Script:
         if who == "kernel":
             self.cred = ROOT
         elif who == "root":
-            self.cred = Cred(0, 0, (), True)
+            self.cred = Cred(0, 0)
         else:
             uid, gid, *groups = (int(number) for number in re.split("[:,]", who))
-            self.cred = Cred(uid, gid, tuple(groups), True)
+            self.cred = Cred(uid, gid, tuple(groups))
         return "ok"
 
     def do_umask(self, mask: str) -> str:

@@ -57,8 +57,8 @@ def test_every_operation_takes_numbers_of_its_own_group() -> None:
     origins = tuple([LoadOrigin(number, "p", False, 9, "u") for number in (0, 1)])
     loaded = world.serve(e.BeginLoad("loaded", "{}", "dump", 1 << 30, origins)).first
     load = codec.decode_load(world.txn.data[keys.load(loaded)])
-    made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, e.Cred(0, 0), 0))
-    world.do(e.Unlink(world.root, b"f", e.Cred(0, 0)))
+    made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, e.Cred(0, 0, skip_checks=True), 0))
+    world.do(e.Unlink(world.root, b"f", e.Cred(0, 0, skip_checks=True)))
     allocated = {kind: world.do(e.AllocateIds(kind, 1 << 20)).first for kind in (e.INODE_IDS, e.SLICE_IDS)}
     inodes = [keys.number_at(key) for key, _ in world.txn.scan(keys.INODE, keys.inode(made.ino + 1))]
     assert inodes, "the trash has made directories"

@@ -183,7 +183,7 @@ def test_limits_come_along_also_those_of_new_users() -> None:
         (e.QUOTA_GROUP, 2**32 - 1, Limits(inodes=4)),
     ):
         assert not world.serve(e.SetQuota(world.volume, kind, number, limits)).errno
-    world.do(e.Create(world.root, b"f", 0o644, 0, False, e.Cred(5, 6)))
+    world.do(e.Create(world.root, b"f", 0o644, 0, False, e.Cred(5, 6, skip_checks=True)))
     check_reload(world.txn)
 
 
@@ -217,9 +217,9 @@ def test_a_volume_that_is_being_loaded_knows_how_far() -> None:
 def test_times_that_nanoseconds_cannot_hold_come_along() -> None:
     world = World()
     for name, far_ns in ((b"late", 2**62 * 10**9 + 7), (b"early", -(2**62) * 10**9)):
-        made = world.inode_of(e.Create(world.root, name, 0o644, 0, True, e.Cred(0, 0)))
+        made = world.inode_of(e.Create(world.root, name, 0o644, 0, True, e.Cred(0, 0, skip_checks=True)))
         both = e.SetAttrValid.ATIME | e.SetAttrValid.MTIME
-        changed = world.inode_of(e.SetAttr(made.ino, both, 0, 0, 0, 0, far_ns, -far_ns, 0, e.Cred(0, 0)))
+        changed = world.inode_of(e.SetAttr(made.ino, both, 0, 0, 0, 0, far_ns, -far_ns, 0, e.Cred(0, 0, skip_checks=True)))
         assert (changed.atime_ns, changed.mtime_ns) == (far_ns, -far_ns)
     check_reload(world.txn)
 

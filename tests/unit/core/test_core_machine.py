@@ -56,7 +56,7 @@ def as_dict(text: str) -> dict[str, int]:
 
 
 def cred(user: User) -> Cred:
-    return Cred(user.uid, user.gid, user.groups, True)
+    return Cred(user.uid, user.gid, user.groups)
 
 
 class CoreBesideModel(RuleBasedStateMachine):

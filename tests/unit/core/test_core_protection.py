@@ -70,7 +70,7 @@ def test_a_repeated_request_learns_the_losses() -> None:
 def test_only_a_directory_without_its_own_protection_is_pruned(protection: str) -> None:
     world = World()
     root, mark = world.resolve(""), (b"user.s3", b"implicit")
-    cred, mode = e.Cred(7, 0, (), False) if protection == "owner" else e.ROOT, 0o750 if protection == "mode" else 0o755
+    cred, mode = e.Cred(7, 0, skip_checks=True) if protection == "owner" else e.ROOT, 0o750 if protection == "mode" else 0o755
     ino = world.inode_of(e.MkDir(parent=root, name=b"d", mode=mode, umask=0, cred=cred)).ino
     world.do(e.SetXattr(ino, *mark, 0, e.ROOT))
     changes = {

@@ -51,7 +51,7 @@ class Quotas(RuleBasedStateMachine):
 
     @rule(path=PATHS, name=NAMES, owner=OWNERS, kind=st.integers(0, 2))
     def make(self, path: bytes, name: bytes, owner: int, kind: int) -> None:
-        parent, cred = self.place(path), Cred(owner, owner)
+        parent, cred = self.place(path), Cred(owner, owner, skip_checks=True)
         made = (
             e.MkDir(parent, name, 0o755, 0, cred),
             e.Create(parent, name, 0o644, 0, False, cred),
@@ -162,7 +162,7 @@ def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> N
     def ops(root: int) -> list[e.Op]:
         return [
             e.MkDir(root, b"d", 0o755, 0, ROOT),
-            e.Create(3, b"f", 0o644, 0, True, Cred(1000, 1000)),
+            e.Create(3, b"f", 0o644, 0, True, Cred(1000, 1000, skip_checks=True)),
             e.AllocateIds(e.SLICE_IDS, 10),
             e.CommitSlices(4, (e.NewSlice(0, 0, 1, 5000, 0, 5000),), 0, False),
             e.Link(4, root, b"g", ROOT),

@@ -518,7 +518,7 @@ def test_a_file_without_a_name_is_reaped_and_gets_none_when_half_gone() -> None:
 def test_a_file_without_a_name_needs_a_directory_that_may_be_written() -> None:
     world, (ino, _), _ = opened('{"capacity_inodes": 4}')
     assert world.do(e.SetAttr(world.root, e.SetAttrValid.MODE, 0o755, 0, 0, 0, 0, 0, 0, ROOT)).errno == 0
-    assert unnamed(world, e.Cred(1000, 1000, (), True)).errno == errno.EACCES
+    assert unnamed(world, e.Cred(1000, 1000)).errno == errno.EACCES
     assert world.do(e.TmpFile(ino, 0o644, 0, ROOT)).errno == errno.ENOTDIR
     assert world.do(e.TmpFile(99, 0o644, 0, ROOT)).errno == errno.ENOENT
     assert unnamed(world).errno == 0

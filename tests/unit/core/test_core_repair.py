@@ -229,7 +229,7 @@ def test_whatever_breaks_an_invariant_can_be_repaired(number: int, which: int) -
 @pytest.mark.parametrize(("uid", "mode"), [(0, 0o755), (7, 0o700)])
 def test_lost_files_avoid_a_lost_and_found_that_a_user_can_enter(uid: int, mode: int) -> None:
     one = world()
-    one.do(e.MkDir(one.root, b"lost+found", mode, 0, e.Cred(uid, 0, (), False)))
+    one.do(e.MkDir(one.root, b"lost+found", mode, 0, e.Cred(uid, 0, skip_checks=True)))
     parent, ino = one.resolve("d"), one.resolve("d/f")
     directory.delete_entry(one.txn, parent, b"f", directory.find_existing(one.txn, parent, b"f").cookie)
     for op in repairs(one):

@@ -22,7 +22,7 @@ from tests.kit.core.core_world import SECOND, DictTxn, World
 from tests.unit.core.dump_and_load import Loader, copy_of, dumped, facts
 from tests.unit.core.staged_clone import StagedClone
 
-ALICE = Cred(1000, 1000)
+ALICE = Cred(1000, 1000, skip_checks=True)
 SETTINGS = ("trash", "quotas", "acls", "clones")
 COMBINATIONS = [frozenset(itertools.compress(SETTINGS, bits)) for bits in itertools.product((0, 1), repeat=4)]
 LIST = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")

@@ -25,7 +25,7 @@ from keelfs.core.tree import inode_creation
 from tests.kit.budget import Budget
 from tests.kit.core.core_world import SECOND, World
 
-CREDS = [ROOT, ROOT, Cred(0, 0, (), True), Cred(5, 6), Cred(5, 6, (7,), True)]
+CREDS = [ROOT, ROOT, Cred(0, 0), Cred(5, 6, skip_checks=True), Cred(5, 6, (7,))]
 MODES = [0o644, 0o600, 0o6755, 0o2644, 0o40777]
 
 
@@ -188,7 +188,7 @@ def test_a_run_does_what_its_single_changes_do(budget: Budget) -> None:
 
 
 def test_a_file_needs_room_in_its_creators_quota_until_its_chown() -> None:
-    world, user = World(), Cred(5, 5)
+    world, user = World(), Cred(5, 5, skip_checks=True)
     world.serve(ops.SetQuota(world.volume, ops.QUOTA_USER, 5, Limits(inodes=1)))
     first = world.do(ops.AllocateIds(ops.INODE_IDS, 2)).first
     kept, given = (file(world.root, b"%d" % n, first + n, cred=user, uid=5 + n) for n in range(2))
@@ -225,7 +225,7 @@ def test_a_directory_that_the_run_has_removed_takes_no_more_names(trash_days: in
 
 
 def test_one_users_permission_does_not_carry_over_to_the_next_step() -> None:
-    world, stranger = World(), Cred(5, 5, (), True)
+    world, stranger = World(), Cred(5, 5)
     closed = world.inode_of(ops.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino
     for step in (file(closed, b"b", 0, cred=stranger), ops.Unlink(closed, b"a", stranger)):
         assert world.do(run_of(file(closed, b"a", 0), step)).errno == errno.EACCES

@@ -49,11 +49,11 @@ def test_the_list_counts_only_what_nothing_else_needs(monkeypatch: pytest.Monkey
     assert listed(world, displaced) == []
     assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", recursive=True)) == exact
     with pytest.raises(FsError, match="only root"):
-        listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", recursive=True, cred=pb.Cred(uid=7, enforce=True)))
+        listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", recursive=True, cred=pb.Cred(uid=7)))
     world.do(e.Rename(world.root, b"d", world.root, b"e", 0, ROOT))
     assert listed(world, displaced) == exact
     assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/dd")) == []
-    assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", cred=pb.Cred(uid=7, enforce=True))) == []
+    assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", cred=pb.Cred(uid=7))) == []
 
     monkeypatch.setattr(snapshot_list, "WORK", 5)
     assert listed(world, pb.ListSnapshots(ino=top)) == [exact[0], (b"c", 200, True), (b"b", 0, True), exact[3]]
@@ -105,5 +105,5 @@ async def test_a_list_counts_on_in_pages_also_slices_that_several_pages_share(mo
         change = read
 
     monkeypatch.setattr(snapshot_list, "WORK", 5)
-    at = Snapshots(Served(), pb.Cred(), b"/", world.root)
+    at = Snapshots(Served(), pb.Cred(skip_checks=True), b"/", world.root)
     assert [(one.frees, one.frees_more) for one in (*await at.all(), *await at.all(1))] == [(300, False), (100, True)]

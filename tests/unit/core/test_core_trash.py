@@ -64,7 +64,7 @@ class Trash(RuleBasedStateMachine):
 
     @rule(path=PATHS, name=NAMES, owner=OWNERS, directory=st.booleans())
     def make(self, path: bytes, name: bytes, owner: int, directory: bool) -> None:
-        parent, cred = self.place(path), Cred(owner, owner)
+        parent, cred = self.place(path), Cred(owner, owner, skip_checks=True)
         self.world.do(e.MkDir(parent, name, 0o755, 0, cred) if directory else e.Create(parent, name, 0o644, 0, False, cred))
 
     @rule(path=PATHS, length=st.integers(1, 9999))

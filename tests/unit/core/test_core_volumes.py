@@ -97,8 +97,8 @@ def change(source: Source, number: int, kind: int, one: int, other: int) -> None
     access = acl_text.to_bytes(LISTS[one % 2])
     orphans = tuple(ino for ino in reads.orphans(source.store) if reads.getattr(source.store, ino).volume == number)
     clients: tuple[Any, ...] = (
-        e.Create(at, name, 0o644, 0, False, Cred(other, 8)),
-        e.MkDir(at, name, 0o755, 0, Cred(other, 8)),
+        e.Create(at, name, 0o644, 0, False, Cred(other, 8, skip_checks=True)),
+        e.MkDir(at, name, 0o755, 0, Cred(other, 8, skip_checks=True)),
         e.SymLink(at, name, b"x", ROOT),
         e.CommitSlices(at, (new,), 0, False),
         e.CommitSlices(at, (small,), 0, False),

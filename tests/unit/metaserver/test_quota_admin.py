@@ -191,7 +191,7 @@ async def test_attributes_that_the_server_computes(tmp_path):
         assert await get(b"keel.other") == errno.EOPNOTSUPP
         assert await get(b"keel.rsize", ino_of(await peer.lookup(b"f", folder))) == errno.ENODATA
         await peer.change(setattr=meta_pb2.SetAttr(ino=folder, valid=1, mode=0o700))
-        assert await get(b"keel.rsize", uid=5, gid=5, enforce=True) == errno.EACCES
+        assert await get(b"keel.rsize", uid=5, gid=5) == errno.EACCES
         assert not (await peer.read(listxattr=meta_pb2.ListXattr(ino=folder))).data
 
 

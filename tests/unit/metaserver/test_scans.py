@@ -29,7 +29,7 @@ from tests.kit.servers.granted import secured
 from tests.kit.servers.local_volume import local_volume
 from tests.kit.waiting import until
 
-ROOT, MIB = ops.Cred(0, 0), 1 << 20
+ROOT, MIB = ops.Cred(0, 0, skip_checks=True), 1 << 20
 FILES = ["a", "d/b", "d/e/c", "d/e/f", "d/e/g", "d/h", "i"]
 
 

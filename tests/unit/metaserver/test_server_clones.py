@@ -22,7 +22,7 @@ from keelfs.metaserver.background.task_snapshots import TaskSnapshots
 from keelfs.raft.errors import NotLeader, OutcomeUnknown
 from tests.unit.metaserver.instant_log import Bench, settle
 
-ENFORCED = Cred(0, 0, (), True)
+ENFORCED = Cred(0, 0)
 
 
 class CloneBench(Bench):

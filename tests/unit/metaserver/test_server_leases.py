@@ -29,7 +29,7 @@ from tests.kit.waiting import until
 from tests.unit.metaserver import archived
 from tests.unit.metaserver.leased_scene import Mount, Scene, mount, scene
 
-USER = pb.Cred(uid=0, gid=0, enforce=True)
+USER = pb.Cred(uid=0, gid=0)
 
 
 # --- granting ---------------------------------------------------------------------------------------------------------------

@@ -129,7 +129,7 @@ async def test_a_clone_that_the_pause_interrupts_is_made_again(tmp_path: Path, m
         peer = await source.site.peer()
         top = ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"top", mode=0o755)))
         await peer.create(b"file", top)
-        clone = meta_pb2.Clone(ino=top, parent=peer.root, name=b"copy", cred=meta_pb2.Cred(enforce=True))
+        clone = meta_pb2.Clone(ino=top, parent=peer.root, name=b"copy", cred=meta_pb2.Cred())
         with monkeypatch.context() as patch:
             patch.setattr(Clones, "_place", lambda *_: asyncio.Event().wait())
             cloning = asyncio.create_task(peer.change(seq=peer.seq + 1, clone=clone))

@@ -26,8 +26,8 @@ U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
 I64 = st.integers(-(2**63), 2**63 - 1)
 NAME = st.binary(max_size=300)
-CRED = st.builds(ops.Cred, U32, U32, st.just(()), st.just(False)) | st.builds(
-    ops.Cred, U32, U32, st.lists(U32, max_size=5).map(tuple), st.just(True)
+CRED = st.builds(ops.Cred, U32, U32, st.just(()), st.just(True)) | st.builds(
+    ops.Cred, U32, U32, st.lists(U32, max_size=5).map(tuple), st.just(False)
 )
 
 CHECKED = st.builds(ops.OwnerCheck, st.none() | U32, st.none() | U32, st.booleans())
@@ -122,7 +122,7 @@ def client_ops(draw):
     sent = dict(values)
     if "cred" in sent:
         cred = sent["cred"]
-        sent["cred"] = meta_pb2.Cred(uid=cred.uid, gid=cred.gid, groups=cred.groups, enforce=cred.enforce)
+        sent["cred"] = meta_pb2.Cred(uid=cred.uid, gid=cred.gid, groups=cred.groups, skip_checks=cred.skip_checks)
     if check := sent.get("checked"):
         sent["checked"] = meta_pb2.OwnerCheck(uid=check.uid, gid=check.gid, clears_setgid=check.clears_setgid)
     body = type(getattr(meta_pb2.Request(), kind))(**sent)
@@ -211,7 +211,7 @@ def test_a_declaration_cannot_leave_out_a_fact():
 
 @pytest.mark.parametrize("checked", [ops.UNCHECKED, ops.OwnerCheck(0, None), ops.OwnerCheck(None, 7, True)])
 def test_the_log_keeps_the_credentials_and_the_owner_check_of_a_service_operation(checked):
-    op, item = ops.RemoveXattr(Ino(5), b"user.a", ops.Cred(1, 2, (3, 4), True), checked), raft_pb2.Item()
+    op, item = ops.RemoveXattr(Ino(5), b"user.a", ops.Cred(1, 2, (3, 4)), checked), raft_pb2.Item()
     log_format.encode_service_op(item, op)
     assert wire.decode_change(item.client)[0] == op
 
@@ -309,7 +309,7 @@ def test_a_result_fills_what_it_has():
         ("create_snapshot", meta_pb2.CreateSnapshot(period="x" * 33), errno.EINVAL),
         ("create_snapshot", meta_pb2.CreateSnapshot(path=b"/" * 4096, period="x"), errno.ENAMETOOLONG),
         ("compact_chunk", meta_pb2.CompactChunk(proof=bytes(33)), errno.EINVAL),
-        ("unlink", meta_pb2.Unlink(name=b"x", cred=meta_pb2.Cred(enforce=True, groups=[1] * 65537)), errno.EINVAL),
+        ("unlink", meta_pb2.Unlink(name=b"x", cred=meta_pb2.Cred(groups=[1] * 65537)), errno.EINVAL),
         (
             "commit_slices",
             meta_pb2.CommitSlices(slices=[meta_pb2.NewSlice(len=(64 << 10) + 1, data=bytes((64 << 10) + 1))]),

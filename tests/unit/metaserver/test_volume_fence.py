@@ -32,7 +32,7 @@ class There(NamedTuple):
     snapshot: int
 
 
-ENFORCED = pb.Cred(enforce=True)
+ENFORCED = pb.Cred()
 
 #: For every operation, requests that name inodes of the other volume.
 FOREIGN: dict[str, Callable[[There], list[Any]]] = {

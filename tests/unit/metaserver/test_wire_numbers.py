@@ -17,7 +17,7 @@ from keelfs.protos import meta_pb2
 from tests.kit.core.core_world import World
 
 ROUNDS = 400
-_ROOT = e.Cred(0, 0)
+_ROOT = e.Cred(0, 0, skip_checks=True)
 EDGES = [0, 1, 2, 7, 255, 4096, *[(1 << bits) + off for bits in (16, 26, 31, 32, 40, 57, 62, 63, 64) for off in (-1, 0, 1)]]
 
 

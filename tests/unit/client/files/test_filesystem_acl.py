@@ -78,7 +78,7 @@ async def test_the_server_decides_about_a_list_that_the_kernel_did_not_see(
     fs.locks.release(ino, opened.fh)
     (asked,) = meta.asked("access")
     assert (asked.ino, asked.mask) == (ino, 6)
-    assert asked.cred == pb.Cred(uid=USER.uid, gid=USER.gid, groups=[20, 30], enforce=True)
+    assert asked.cred == pb.Cred(uid=USER.uid, gid=USER.gid, groups=[20, 30])
     meta.foreign(setxattr=pb.SetXattr(ino=ino, name=ACCESS, value=to_bytes("u::---,u:1000:---,g::---,m::rwx,o::---")))
     assert await refusal(lambda: fs.io.create(ROOT, b"f", 0o644, 0, os.O_RDONLY | os.O_CREAT, USER)) == errno.EACCES
     assert not meta.holds

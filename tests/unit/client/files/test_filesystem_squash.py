@@ -36,7 +36,7 @@ def chmod(meta: LocalMeta, ino: int, mode: int) -> None:
 def last(meta: LocalMeta, op: str) -> tuple[int, int, bool]:
     """Whose the last such request was, and whether the service checks their permissions."""
     cred = meta.asked(op)[-1].cred
-    return cred.uid, cred.gid, cred.enforce
+    return cred.uid, cred.gid, not cred.skip_checks
 
 
 @pytest.mark.parametrize(

@@ -116,7 +116,7 @@ async def test_a_request_that_reaches_out_of_the_directory_hands_over_what_it_ch
         "exchange": {"rename": pb.Rename(**there, parent2=ROOT, name2=b"other", flags=2)},
         "whiteout": {"rename": pb.Rename(**there, parent2=held.top, name2=b"moved", flags=4)},
         "copy in": {"copy_range": pb.CopyRange(ino=other, ino2=held.file, length=1)},
-        "clone": {"clone": pb.Clone(ino=other, parent=held.top, name=b"copy", cred=pb.Cred(enforce=True))},
+        "clone": {"clone": pb.Clone(ino=other, parent=held.top, name=b"copy", cred=pb.Cred())},
     }[what]
     asking = asyncio.ensure_future(held.change(**operation))
     await asyncio.wait([asking], timeout=0.1)  # a clone is made by tasks that this service does not run

@@ -277,7 +277,7 @@ async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene
 
 
 async def may_read(mount: Mount, path: str, uid: int, gid: int) -> bool:
-    cred, names = pb.Cred(uid=uid, gid=gid, enforce=True), path.split("/")
+    cred, names = pb.Cred(uid=uid, gid=gid), path.split("/")
     try:
         for end in range(1, len(names) + 1):
             ino, mask = await mount.ino("/".join(names[:end])), os.R_OK if end == len(names) else os.X_OK

@@ -32,7 +32,11 @@ NAMES: Final = (b"a", b"b", b"c", b"d")
 MODES: Final = (0o755, 0o644, 0o2775, 0o6755, 0o1777, 0o000)
 LISTS: Final = ("u::rwx,g::r-x,o::r-x", "u::rw-,u:1000:rwx,g::r--,m::rwx,o::---", "-")
 ACLS: Final = (acl_text.ACCESS.encode(), acl_text.DEFAULT.encode())
-USERS: Final = (pb.Cred(), pb.Cred(uid=1000, gid=1000), pb.Cred(uid=1000, gid=1000, groups=[1000], enforce=True))
+USERS: Final = (
+    pb.Cred(skip_checks=True),
+    pb.Cred(uid=1000, gid=1000, skip_checks=True),
+    pb.Cred(uid=1000, gid=1000, groups=[1000]),
+)
 FLAGS: Final = {1: 0x10, 2: 0x20, 3: 0x40, 4: 0x80}
 LAST: Final = 12
 SIZES: Final = (0, 1, 30, 5000, CHUNK_BYTES - 10, CHUNK_BYTES + 10)

@@ -21,8 +21,8 @@ from tests.kit import acl_text
 from tests.kit.budget import Budget
 
 TOP: Final = 2
-ROOT: Final = pb.Cred()
-USERS: Final = (pb.Cred(uid=7, gid=8), pb.Cred(uid=7, gid=8, enforce=True), pb.Cred(uid=7, gid=8, groups=[0], enforce=True))
+ROOT: Final = pb.Cred(skip_checks=True)
+USERS: Final = (pb.Cred(uid=7, gid=8, skip_checks=True), pb.Cred(uid=7, gid=8), pb.Cred(uid=7, gid=8, groups=[0]))
 MODES: Final = (0o777, 0o700, 0o2777, 0o6755, 0o2644, 0o1600)
 ACLS: Final = ("u::rwx,g::r-x,o::---", "u::rwx,u:7:rwx,g::r--,m::rwx,o::---", "-")
 CAPABILITY: Final = b"\0\0\0\2" + bytes(16)

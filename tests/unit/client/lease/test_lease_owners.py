@@ -113,7 +113,7 @@ async def test_a_change_at_the_service_does_not_take_the_quota_of_a_holder(both:
         await two.write("own/large", who=ANN)
         ino = await two.ino("own/large")
     grow, give = {"fallocate": {"ino": ino, "length": size}}, {"setattr": {"ino": ino, "valid": SetAttrValid.UID, "uid": 7}}
-    clone = {"clone": {"ino": ino, "parent": two.fs.root, "name": b"copy", "cred": {"uid": ANN.uid, "enforce": True}}}
+    clone = {"clone": {"ino": ino, "parent": two.fs.root, "name": b"copy", "cred": {"uid": ANN.uid}}}
     changes = {"chown": [give], "chown in progress": [give, grow], "clone": [clone]}.get(way, [grow])
     with pytest.raises(FsError, match="EDQUOT"):
         await asyncio.gather(*[two.meta.change(pb.Request(**one)) for one in changes])
@@ -176,7 +176,7 @@ async def test_a_mount_reserves_the_owners_that_the_leader_finds_before_it_has_t
     await both.one.mkdir("shared")
     await change(both.one, "setattr", "shared", valid=SetAttrValid.MODE | SetAttrValid.GID, mode=0o2777, gid=99)
     await both.one.write("shared/f", who=ANN)
-    create = pb.Create(parent=1 << 40, cred={"uid": ANN.uid, "gid": ANN.gid})
+    create = pb.Create(parent=1 << 40, cred={"uid": ANN.uid, "gid": ANN.gid, "skip_checks": True})
     assert both.one.meta.router.state.owners >= set(footprint.owners(both.harness.server.store, "create", create))
 
 

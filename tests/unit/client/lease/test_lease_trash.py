@@ -250,6 +250,6 @@ async def test_the_leaseholder_sees_what_it_removes_without_a_lease(both):
 async def test_the_lease_does_not_let_another_user_remove_entries(both):
     await fill_trash(both, 1)
     parent, name = await both.one.place((await take(both.one))[0])
-    stranger = pb.Cred(uid=USER.uid + 1, enforce=True)
+    stranger = pb.Cred(uid=USER.uid + 1)
     with pytest.raises(FsError, match="EACCES"):
         await both.one.meta.change(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=stranger)))

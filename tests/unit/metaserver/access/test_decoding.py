@@ -286,7 +286,7 @@ async def test_the_groups_of_a_change_count_towards_its_weight(
     monkeypatch.setattr(
         leader.writes, "submit", lambda *given, **options: (weights.append(share.writes), submit(*given, **options))
     )
-    cred = pb.Cred(enforce=True, groups=[1000] * wire.GROUPS_MAX)
+    cred = pb.Cred(groups=[1000] * wire.GROUPS_MAX)
     change = {"mkdir": pb.MkDir(parent=peer.root, name=b"d", cred=cred)}
     await peer.change(**({"run": pb.Run(steps=[pb.Request(**change)])} if in_run else change))
     assert max(weights) * UNIT_BYTES > 32 * wire.GROUPS_MAX

@@ -46,7 +46,7 @@ async def test_padding_does_not_enter_the_log(site: Site, monkeypatch: pytest.Mo
     unknown, cancel = b"\xfa\x7f\x80\x08" + bytes(1024), pb.Request(cancel_lock=pb.CancelLock(seq=1)).SerializeToString()
     requests = [
         pb.Request(cancel_lock=pb.CancelLock.FromString(unknown)),
-        pb.Request(unlink=pb.Unlink(name=b"x", cred=pb.Cred(groups=range(1000)))),
+        pb.Request(unlink=pb.Unlink(name=b"x", cred=pb.Cred(groups=range(1000), skip_checks=True))),
         pb.Request(compact_chunk=pb.CompactChunk(digest=bytes(1000))),
         pb.Request(commit_slices=pb.CommitSlices(slices=[pb.NewSlice(len=4096, data=bytes(4096))] * 17)),
     ]

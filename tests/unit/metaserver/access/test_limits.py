@@ -111,7 +111,7 @@ async def test_a_copy_that_the_guard_refuses_gets_the_outcome_of_its_first_copy(
     source = ino_of(await admin.create(b"source", home))
     await site.grant("eve", path=b"home")
     eve, state = await site.client("eve").peer(subdir=b"home"), site.server.leader_state
-    change = {"clone": {"ino": source, "cred": {"enforce": True}}} if first_is == "a clone" else {"mkdir": {"mode": 0o755}}
+    change = {"clone": {"ino": source}} if first_is == "a clone" else {"mkdir": {"mode": 0o755}}
     [fields] = change.values()
     fields.update(parent=home, name=b"new")
     first = pb.Request(id=1, seq=1, **change)

@@ -126,3 +126,22 @@ async def test_a_mount_maps_users_as_the_server_does(tmp_path: Path, uid: int) -
                     terms.map_user(single, change=True)
                 guard.check(at_server, kind)
                 assert at_mount == at_server
+
+
+async def test_permissions_are_checked_unless_the_request_skips_them(tmp_path: Path) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume()
+        admin = await site.admin.peer()
+        private = ino_of(await admin.change(mkdir=pb.MkDir(parent=admin.root, name=b"private", mode=0o700)))
+        create = pb.Create(parent=private, name=b"f", mode=0o644, cred=pb.Cred(uid=1001, gid=1001))
+        assert (await admin.change(create=create)).errno == errno.EACCES
+        assert (await admin.read(lookup=pb.Lookup(parent=private, name=b"f", cred=create.cred))).errno == errno.EACCES
+        create.cred.skip_checks = True
+        assert not (await admin.change(create=create)).errno
+
+
+@pytest.mark.parametrize(("cred", "uid"), [(pb.Cred(), 7), (pb.Cred(skip_checks=True), 0), (None, 0)])
+def test_squashing_maps_only_reads_that_are_checked_for_a_user(cred: pb.Cred | None, uid: int) -> None:
+    request = pb.Request(lookup=pb.Lookup(cred=cred))
+    Terms(users=(7,), groups=(8,), squash=True).map_user(request, change=False)
+    assert request.lookup.cred.uid == uid

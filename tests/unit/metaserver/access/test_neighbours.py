@@ -77,7 +77,7 @@ async def test_a_journal_cannot_take_the_quota_that_another_has_reserved_for_a_u
     for one in (street.bob, eve)[: 1 if way == "unreserved" else 2]:
         owners = [7, GROUP + 7, was.uid, GROUP + was.gid]
         assert not (await one.ask(pb.AcquireLease(ino=one.attached.root, owners=owners))).errno
-    made = await journal(eve, pb.Create(parent=own.top, name=b"new", mode=0o644, cred=pb.Cred(uid=7, gid=7)))
+    made = await journal(eve, pb.Create(parent=own.top, name=b"new", mode=0o644, cred=pb.Cred(uid=7, gid=7, skip_checks=True)))
     if way == "unreserved":
         assert made.errno == errno.EDQUOT
     elif way == "chown":

@@ -394,6 +394,7 @@ async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms:
             for what, message in requests_about(there, scene.own, number).items():
                 if hasattr(message, "cred"):
                     message.cred.uid, message.cred.groups[:] = uid, [0]
+                    message.cred.skip_checks = True
                 assert (await eve.ask(message)).errno or what.startswith(public), (uid, what)
         assert state(scene.site) == before
 

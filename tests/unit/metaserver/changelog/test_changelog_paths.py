@@ -104,7 +104,7 @@ def step(told: Told, kind: str, one: int, other: int, name: bytes, name2: bytes)
     directories = told.directories()
     parent, parent2 = directories[one % len(directories)], directories[other % len(directories)]
     path, path2 = told.path(parent) + b"/" + name, b""
-    cred = meta_pb2.Cred(uid=7, gid=8)
+    cred = meta_pb2.Cred(uid=7, gid=8, skip_checks=True)
     if kind == "mkdir":
         told.change(mkdir=meta_pb2.MkDir(parent=parent, name=name, mode=0o755, cred=cred))
     elif kind == "create":
