@@ -4,7 +4,7 @@ The guard sees a request before anything else does, so a refused request recalls
 with a plain grant has no guard: the core and the queries keep every session in its volume.
 
 Each request declares what it needs (core/declaration.py). The guard checks the permissions of reads, and of changes that name
-no user. For the other changes it sets `Cred.enforce`, and the core checks them when it applies them (invariant A3).
+no user. For the other changes it clears `Cred.skip_checks`, and the core checks them when it applies them (invariant A3).
 """
 
 from __future__ import annotations
@@ -152,11 +152,11 @@ class Guard:
             return
         cred = message.cred
         apply_grant(self.grant, cred)
-        if kind == "setattr" and _is_truncation(message) and not cred.enforce:
+        if kind == "setattr" and _is_truncation(message) and cred.skip_checks:
             # ftruncate works on a read-only file that is open for writing. RULES has checked the owner or write permission.
             message.valid |= _V.KILL_SUIDGID if cred.uid else 0
         else:
-            cred.enforce = True
+            cred.skip_checks = False
 
 
 def apply_grant(grant: Grant, cred: pb.Cred) -> None:

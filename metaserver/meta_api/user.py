@@ -33,7 +33,6 @@ class User:
         grant = session.grant
         self._session = session
         self._cred = cred or (pb.Cred(uid=grant.users[0], gid=grant.groups[0]) if grant.users else pb.Cred(uid=0, gid=0))
-        self._cred.enforce = True
         apply_grant(grant, self._cred)  # the guard does this only for changes
 
     async def stat(self, location: Location) -> Attr:
