@@ -120,13 +120,13 @@ async def test_a_token_does_not_lead_past_a_directory_that_its_users_may_not_sea
     await site.grant("user", users=(7,), groups=(7,))
     outer = await mkdir(admin, b"outer")
     inner = await mkdir(admin, b"inner", outer)
-    assert not (await admin.change(setattr=pb.SetAttr(ino=inner, uid=7))).errno
+    assert not (await admin.change(setattr=pb.SetAttr(ino=inner, valid=2, uid=7))).errno
     place = {"volume": "vol", "path": b"outer/inner"}
     async with bearer(site, token(site, "user", {"path": "outer/inner"})) as call:
         await call.ok("Admin.GetQuota", **place)
         watch = call.start("Changelog.Watch", now=True, **place)
         await watch.read()
-        assert not (await admin.change(setattr=pb.SetAttr(ino=outer, mode=0o700))).errno
+        assert not (await admin.change(setattr=pb.SetAttr(ino=outer, valid=1, mode=0o700))).errno
         assert (await call("Admin.GetQuota", **place)).code is grpc.StatusCode.NOT_FOUND
         assert (await outcome_of(watch)).code is grpc.StatusCode.NOT_FOUND
 
