@@ -142,7 +142,7 @@ class Node:
 
     def snapshot(self, directory: int) -> int:
         """Its number."""
-        return self.session.do("create_snapshot", ino=directory, name=next(self._names)).first
+        return self.session.do("create_snapshot", ino=directory, name=next(self._names)).snapshot
 
     def create(self, names: Sequence[bytes], width: int = WIDTHS[-1]) -> list[int]:
         """Create and write files."""
@@ -163,7 +163,7 @@ class Node:
     def _slice(self) -> int:
         while (number := next(self._slices, None)) is None:
             allocated = self.session.do("allocate_ids", kind=ops.SLICE_IDS, count=1 << 16)
-            self._slices = iter(range(allocated.first, allocated.first + allocated.count))
+            self._slices = iter(range(allocated.first_id, allocated.first_id + allocated.id_count))
         return number
 
     def age(self, snapshots: int, files: int) -> list[bytes]:

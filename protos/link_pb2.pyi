@@ -24,14 +24,18 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class LinkFrame(_message.Message):
+    """What either side sends."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ITEMS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """from the leader: the proxy applies the log up to here before it handles the items"""
+    """From the leader: the proxy applies the log up to this index before it handles the items."""
     @_builtins.property
-    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkItem]: ...
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___LinkItem]:
+        """The items, in order."""
+
     def __init__(
         self,
         *,
@@ -48,6 +52,8 @@ Global___LinkFrame: _TypeAlias = LinkFrame  # noqa: Y015
 
 @_typing.final
 class LinkItem(_message.Message):
+    """One message on a link."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -66,54 +72,56 @@ class LinkItem(_message.Message):
     SHARED_FIELD_NUMBER: _builtins.int
     AWAITED_FIELD_NUMBER: _builtins.int
     id: _builtins.int
-    """of the channel, or of the question. The proxy chooses it"""
+    """The ID of the channel or of the question, which the proxy chooses."""
     acknowledged_index: _builtins.int
-    """with the leader's answer to a question: all mounts have acknowledged the log up to here"""
+    """With the leader's answer to a question: all mounts have acknowledged the log up to this index."""
     frame: _builtins.bytes
-    """both directions
-    of a channel: a ClientFrame or a ServerFrame
-    """
+    """An encoded ClientFrame or ServerFrame of a channel."""
     confirmed: _builtins.int
-    """from the leader
-    the leader's term
-    """
+    """Answers `confirm` with the leader's term."""
     @_builtins.property
     def open(self) -> Global___Open:
-        """from the proxy"""
+        """Opens a channel."""
 
     @_builtins.property
     def close(self) -> Global___Empty:
-        """the mount's stream has ended"""
+        """Closes a channel, because the mount's stream has ended."""
 
     @_builtins.property
     def confirm(self) -> Global___Empty:
-        """asks whether this node still leads; renews the link lease"""
+        """Asks whether the node still leads, and renews the link's lease."""
 
     @_builtins.property
-    def share(self) -> Global___Share: ...
-    @_builtins.property
-    def acknowledged(self) -> Global___Change:
-        """no mount of the proxy shows the state before this change"""
+    def share(self) -> Global___Share:
+        """Asks for what a read needs."""
 
     @_builtins.property
-    def presume(self) -> Global___Presume: ...
+    def acknowledged(self) -> Global___Acknowledgement:
+        """Answers `awaited`."""
+
+    @_builtins.property
+    def presume(self) -> Global___Presume:
+        """Keeps files that may be open."""
+
     @_builtins.property
     def watch_volumes(self) -> Global___Numbers:
-        """every change in these volumes waits for the proxy. Replaces the last list"""
+        """The volumes in which every change waits for the proxy. It replaces the previous list."""
 
     @_builtins.property
     def vouch(self) -> Global___Numbers:
-        """sessions of an earlier leader that have no exclusive lease, and whose caches the proxy covers"""
+        """Sessions of an earlier leader that have no exclusive lease, and whose caches the proxy covers."""
 
     @_builtins.property
     def alive(self) -> Global___Numbers:
-        """sessions whose mounts the proxy has heard from"""
+        """Sessions from whose mounts the proxy has heard."""
 
     @_builtins.property
-    def shared(self) -> Global___Shared: ...
+    def shared(self) -> Global___Shared:
+        """Answers `share`."""
+
     @_builtins.property
     def awaited(self) -> Global___Change:
-        """this change waits for `acknowledged`"""
+        """Asks for `acknowledged`."""
 
     def __init__(
         self,
@@ -125,7 +133,7 @@ class LinkItem(_message.Message):
         close: Global___Empty | None = ...,
         confirm: Global___Empty | None = ...,
         share: Global___Share | None = ...,
-        acknowledged: Global___Change | None = ...,
+        acknowledged: Global___Acknowledgement | None = ...,
         presume: Global___Presume | None = ...,
         watch_volumes: Global___Numbers | None = ...,
         vouch: Global___Numbers | None = ...,
@@ -146,6 +154,8 @@ Global___LinkItem: _TypeAlias = LinkItem  # noqa: Y015
 
 @_typing.final
 class Empty(_message.Message):
+    """An item without contents."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -161,11 +171,15 @@ Global___Empty: _TypeAlias = Empty  # noqa: Y015
 
 @_typing.final
 class Numbers(_message.Message):
+    """A list of volumes or sessions."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NUMBERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Their IDs."""
+
     def __init__(
         self,
         *,
@@ -181,7 +195,7 @@ Global___Numbers: _TypeAlias = Numbers  # noqa: Y015
 
 @_typing.final
 class Open(_message.Message):
-    """Opens a channel for a mount that the proxy has accepted. The other fields are those of access/caller.py."""
+    """A mount that a follower has accepted (metaserver/access/caller.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -193,15 +207,21 @@ class Open(_message.Message):
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     frame: _builtins.bytes
-    """the mount's first frame"""
+    """The mount's first frame."""
     identity: _builtins.str
+    """Its identity."""
     address: _builtins.str
+    """Its IP address."""
     expires_s: _builtins.float
+    """When its credentials expire."""
     insecure: _builtins.bool
+    """It has connected without TLS."""
     node: _builtins.str
-    """the proxy's name, for people to read"""
+    """The proxy's name, for people."""
     @_builtins.property
-    def certificate(self) -> Global___Certificate: ...
+    def certificate(self) -> Global___Certificate:
+        """Its certificate, if it has shown one."""
+
     def __init__(
         self,
         *,
@@ -223,15 +243,21 @@ Global___Open: _TypeAlias = Open  # noqa: Y015
 
 @_typing.final
 class Certificate(_message.Message):
+    """What the leader needs to know about a client's certificate."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CA_FIELD_NUMBER: _builtins.int
     EXPIRES_S_FIELD_NUMBER: _builtins.int
     ROOTS_FIELD_NUMBER: _builtins.int
     ca: _builtins.str
+    """Identifies its CA."""
     expires_s: _builtins.int
+    """When it expires."""
     @_builtins.property
-    def roots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def roots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Identifies the root certificates on which it depends."""
+
     def __init__(
         self,
         *,
@@ -249,7 +275,7 @@ Global___Certificate: _TypeAlias = Certificate  # noqa: Y015
 
 @_typing.final
 class Share(_message.Message):
-    """Asks for shared leases, for a read of this session."""
+    """Asks the leader to answer when the proxy may answer a read."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -259,14 +285,18 @@ class Share(_message.Message):
     SHOWN_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     volume: _builtins.int
+    """The volume."""
     session: _builtins.int
+    """The session that reads."""
     index: _builtins.int
-    """with `shown`: the state from which the proxy has answered the read"""
+    """With `shown`: the log index of the state that the proxy has read."""
     @_builtins.property
-    def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The inodes on which the proxy needs shared leases."""
+
     @_builtins.property
     def shown(self) -> _containers.RepeatedCompositeFieldContainer[Global___Subject]:
-        """instead of `inodes`: the answer waits until all mounts have acknowledged the changes of these"""
+        """What the read shows. The answer waits until all mounts have acknowledged its changes."""
 
     def __init__(
         self,
@@ -287,12 +317,16 @@ Global___Share: _TypeAlias = Share  # noqa: Y015
 
 @_typing.final
 class Subject(_message.Message):
+    """An inode or a name that a read shows (metaserver/session/acknowledgements.py)."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode, or the directory of the name."""
     name: _builtins.bytes
+    """The name, if any."""
     def __init__(
         self,
         *,
@@ -309,10 +343,13 @@ Global___Subject: _TypeAlias = Subject  # noqa: Y015
 
 @_typing.final
 class Shared(_message.Message):
+    """The answer to Share."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     IS_PRIVATE_FIELD_NUMBER: _builtins.int
     is_private: _builtins.bool
+    """The session may hold the inodes exclusively, so no other session may use the shared leases."""
     def __init__(
         self,
         *,
@@ -328,25 +365,26 @@ Global___Shared: _TypeAlias = Shared  # noqa: Y015
 
 @_typing.final
 class Change(_message.Message):
+    """A change, or the grant of an exclusive lease, that waits for the proxy's mounts."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     SEQ_FIELD_NUMBER: _builtins.int
     EXCLUSIVE_FIELD_NUMBER: _builtins.int
-    HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
-    WORTH_FIELD_NUMBER: _builtins.int
+    REFILL_MAX_FIELD_NUMBER: _builtins.int
     volume: _builtins.int
+    """The volume."""
     session: _builtins.int
+    """The session."""
     seq: _builtins.int
-    """negative: a change of the service itself"""
-    holds_follow: _builtins.bool
-    """with `acknowledged`: as in ClientFrame"""
-    worth: _builtins.int
-    """with `exclusive`: refuse if a mount would need more requests to fill its cache again"""
+    """The seq of the session's change. It is negative for what the service does itself."""
+    refill_max: _builtins.int
+    """For a lease: refuse it if a mount would need more requests than this to fill its cache again."""
     @_builtins.property
     def exclusive(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """instead of a change: the session is to get this directory, and these files, exclusively"""
+        """For a lease: the directory, followed by the files that the lease covers."""
 
     def __init__(
         self,
@@ -355,28 +393,64 @@ class Change(_message.Message):
         session: _builtins.int = ...,
         seq: _builtins.int = ...,
         exclusive: _abc.Iterable[_builtins.int] | None = ...,
-        holds_follow: _builtins.bool = ...,
-        worth: _builtins.int = ...,
+        refill_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "holds_follow", b"holds_follow", "seq", b"seq", "session", b"session", "volume", b"volume", "worth", b"worth"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exclusive", b"exclusive", "refill_max", b"refill_max", "seq", b"seq", "session", b"session", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Change: _TypeAlias = Change  # noqa: Y015
 
 @_typing.final
+class Acknowledgement(_message.Message):
+    """Says that no mount of the proxy shows the state from before a Change."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQ_FIELD_NUMBER: _builtins.int
+    HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
+    volume: _builtins.int
+    """As in the Change."""
+    session: _builtins.int
+    """As in the Change."""
+    seq: _builtins.int
+    """As in the Change."""
+    holds_follow: _builtins.bool
+    """A mount still uses the files, as in ClientFrame. The leader then refuses a lease."""
+    def __init__(
+        self,
+        *,
+        volume: _builtins.int = ...,
+        session: _builtins.int = ...,
+        seq: _builtins.int = ...,
+        holds_follow: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holds_follow", b"holds_follow", "seq", b"seq", "session", b"session", "volume", b"volume"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Acknowledgement: _TypeAlias = Acknowledgement  # noqa: Y015
+
+@_typing.final
 class Presume(_message.Message):
-    """Files that have lost a name, and that the session may have opened from its cache."""
+    """Names files that have lost a name, and that a session may have opened from its cache."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SESSION_FIELD_NUMBER: _builtins.int
     INODES_FIELD_NUMBER: _builtins.int
     session: _builtins.int
+    """The session."""
     @_builtins.property
-    def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The files."""
+
     def __init__(
         self,
         *,

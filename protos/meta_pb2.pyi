@@ -41,25 +41,95 @@ class _Consistency:
 class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consistency.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     SESSION: _Consistency.ValueType  # 0
-    """the mirror's state, which has all that this session has changed; changes go to the source"""
+    """The mirror's state, including all of this session's changes. Changes go to the source."""
     LOCAL: _Consistency.ValueType  # 1
-    """the mirror's state, without ever needing the source; nothing can be changed"""
+    """The mirror's state, without ever contacting the source. Nothing can be changed."""
     STRONG: _Consistency.ValueType  # 2
-    """what the source has when it is asked"""
+    """The source's state at the time of the request."""
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper):
-    """What a mount at a mirror wants (docs/concepts/mirrors.md). Elsewhere it makes no difference."""
+    """What a mount at a mirror reads (docs/concepts/mirrors.md). Elsewhere it makes no difference."""
 
 SESSION: Consistency.ValueType  # 0
-"""the mirror's state, which has all that this session has changed; changes go to the source"""
+"""The mirror's state, including all of this session's changes. Changes go to the source."""
 LOCAL: Consistency.ValueType  # 1
-"""the mirror's state, without ever needing the source; nothing can be changed"""
+"""The mirror's state, without ever contacting the source. Nothing can be changed."""
 STRONG: Consistency.ValueType  # 2
-"""what the source has when it is asked"""
+"""The source's state at the time of the request."""
 Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
+
+class _LockKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LockKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LockKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LOCK_KIND_RECORD: _LockKind.ValueType  # 0
+    """A lock of fcntl(2), owned by a process or an open file description."""
+    LOCK_KIND_FLOCK: _LockKind.ValueType  # 1
+    """A lock of flock(2), which always covers the whole file."""
+
+class LockKind(_LockKind, metaclass=_LockKindEnumTypeWrapper):
+    """The independent kinds of file locks."""
+
+LOCK_KIND_RECORD: LockKind.ValueType  # 0
+"""A lock of fcntl(2), owned by a process or an open file description."""
+LOCK_KIND_FLOCK: LockKind.ValueType  # 1
+"""A lock of flock(2), which always covers the whole file."""
+Global___LockKind: _TypeAlias = LockKind  # noqa: Y015
+
+class _IdKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _IdKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_IdKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ID_KIND_UNSPECIFIED: _IdKind.ValueType  # 0
+    """Invalid."""
+    ID_KIND_INODE: _IdKind.ValueType  # 1
+    """Inode numbers."""
+    ID_KIND_SLICE: _IdKind.ValueType  # 2
+    """Slice numbers."""
+
+class IdKind(_IdKind, metaclass=_IdKindEnumTypeWrapper):
+    """The kinds of numbers that a session can allocate."""
+
+ID_KIND_UNSPECIFIED: IdKind.ValueType  # 0
+"""Invalid."""
+ID_KIND_INODE: IdKind.ValueType  # 1
+"""Inode numbers."""
+ID_KIND_SLICE: IdKind.ValueType  # 2
+"""Slice numbers."""
+Global___IdKind: _TypeAlias = IdKind  # noqa: Y015
+
+class _SnapshotScope:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _SnapshotScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SnapshotScope.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    SNAPSHOT_SCOPE_USER: _SnapshotScope.ValueType  # 0
+    """For users. Sessions can read only these."""
+    SNAPSHOT_SCOPE_BACKUP: _SnapshotScope.ValueType  # 1
+    """For a backup."""
+    SNAPSHOT_SCOPE_TASK: _SnapshotScope.ValueType  # 2
+    """For a task of the service, while that reads it."""
+
+class SnapshotScope(_SnapshotScope, metaclass=_SnapshotScopeEnumTypeWrapper):
+    """What a snapshot is for (docs/internals/snapshots.md)."""
+
+SNAPSHOT_SCOPE_USER: SnapshotScope.ValueType  # 0
+"""For users. Sessions can read only these."""
+SNAPSHOT_SCOPE_BACKUP: SnapshotScope.ValueType  # 1
+"""For a backup."""
+SNAPSHOT_SCOPE_TASK: SnapshotScope.ValueType  # 2
+"""For a task of the service, while that reads it."""
+Global___SnapshotScope: _TypeAlias = SnapshotScope  # noqa: Y015
 
 @_typing.final
 class ClientFrame(_message.Message):
+    """What a client sends. A stream's first frame has only `attach`, `standby`, `link` or `tunnel`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ATTACH_FIELD_NUMBER: _builtins.int
@@ -67,62 +137,69 @@ class ClientFrame(_message.Message):
     ACKED_SEQ_FIELD_NUMBER: _builtins.int
     RELEASED_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
+    HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
     RESTS_FIELD_NUMBER: _builtins.int
     HAS_LEASE_FIELD_NUMBER: _builtins.int
-    ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
-    HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
+    RETURNED_ALL_FIELD_NUMBER: _builtins.int
+    REPORTED_FIELD_NUMBER: _builtins.int
     OPENED_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
-    LEAVES_FIELD_NUMBER: _builtins.int
+    LEAVING_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
     LINK_FIELD_NUMBER: _builtins.int
     TUNNEL_FIELD_NUMBER: _builtins.int
-    STANDBY_FIELD_NUMBER: _builtins.int
     acked_seq: _builtins.int
+    """All changes up to this seq have been answered."""
     detach: _builtins.bool
-    """orderly end of the session; nothing follows"""
-    renew: _builtins.bool
-    """extend the lease on this client's caches; not again before ServerFrame.renewed"""
-    rests: _builtins.bool
-    """with `renew`: the client lets this lease lapse, and goes on acknowledging"""
-    has_lease: _builtins.bool
-    """that lease was valid when these requests left, so their reads need no confirmation by a majority"""
+    """Closes the session. Nothing follows."""
     acknowledged: _builtins.int
-    """all invalidations up to that ServerFrame.notice are in effect here"""
+    """All invalidations up to this ServerFrame.notice have taken effect."""
     holds_follow: _builtins.bool
-    """with `acknowledged`: an invalidated file is open here from a cached open, and its Open follows"""
+    """With `acknowledged`: an invalidated file was opened from the cache, and its Open follows."""
+    renew: _builtins.bool
+    """Extends the lease on the client's caches. It is not sent again before ServerFrame.renewed."""
+    rests: _builtins.bool
+    """With `renew`: the client will let this lease lapse, but keeps acknowledging invalidations."""
+    has_lease: _builtins.bool
+    """That lease was valid when the requests were sent, so their reads need no confirmation by a majority."""
+    returned_all: _builtins.bool
+    """The client gives up all its exclusive leases. This answers Recall.EVERYTHING."""
+    reported: _builtins.bool
+    """All changes from before a Recall.REPORT have been answered."""
     report: _builtins.bytes
-    """a keelfs.report.v1.MountReport, every few seconds"""
-    leaves: _builtins.bool
-    """the client has dropped its caches, and goes to another node; nothing follows"""
+    """An encoded keelfs.report.v1.MountReport, sent every few seconds."""
+    leaving: _builtins.bool
+    """The client has dropped its caches and is moving to another node. Nothing follows."""
     link: _builtins.bool
-    """first frame, alone: a node asks for a link instead of a session (link.proto)"""
+    """A node asks for a link instead of a session (link.proto)."""
     tunnel: _builtins.bytes
-    """first frame, alone: the following ones are from the client in this keelfs.link.v1.Open"""
+    """An encoded keelfs.link.v1.Open. The following frames come from the client that it names."""
     @_builtins.property
     def attach(self) -> Global___Attach:
-        """first frame of a stream, alone"""
+        """Opens or resumes a session."""
 
     @_builtins.property
     def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """each a Request. As bytes, so that the server logs a change as it was sent"""
+        """Encoded Requests. They are bytes so that the server can log a change as it was sent."""
 
     @_builtins.property
     def released(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """inodes this session has no open file on any more"""
+        """Inodes that the session no longer has open."""
 
     @_builtins.property
     def returned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """leased directories whose changes are all answered, or the answer to a Recall.Special"""
+        """Leased directories that the client gives up. All their changes have been answered."""
 
     @_builtins.property
     def opened(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """files that were opened under a lease and are still open when it no longer covers them"""
+        """Files that were opened under an exclusive lease, and are still open when it no longer covers them."""
 
     @_builtins.property
     def standby(self) -> Global___Standby:
-        """first frame, alone. The answer is an End; if it `stays`, the attach may come at any time"""
+        """Keeps the connection for later. The answer is an End; if that has `stays`, `attach` may follow at any time."""
 
     def __init__(
         self,
@@ -132,22 +209,24 @@ class ClientFrame(_message.Message):
         acked_seq: _builtins.int = ...,
         released: _abc.Iterable[_builtins.int] | None = ...,
         detach: _builtins.bool = ...,
+        acknowledged: _builtins.int = ...,
+        holds_follow: _builtins.bool = ...,
         renew: _builtins.bool = ...,
         rests: _builtins.bool = ...,
         has_lease: _builtins.bool = ...,
-        acknowledged: _builtins.int = ...,
-        holds_follow: _builtins.bool = ...,
         returned: _abc.Iterable[_builtins.int] | None = ...,
+        returned_all: _builtins.bool = ...,
+        reported: _builtins.bool = ...,
         opened: _abc.Iterable[_builtins.int] | None = ...,
         report: _builtins.bytes = ...,
-        leaves: _builtins.bool = ...,
+        leaving: _builtins.bool = ...,
+        standby: Global___Standby | None = ...,
         link: _builtins.bool = ...,
         tunnel: _builtins.bytes = ...,
-        standby: Global___Standby | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "has_lease", b"has_lease", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned", "standby", b"standby", "tunnel", b"tunnel"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "has_lease", b"has_lease", "holds_follow", b"holds_follow", "leaving", b"leaving", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "reported", b"reported", "requests", b"requests", "rests", b"rests", "returned", b"returned", "returned_all", b"returned_all", "standby", b"standby", "tunnel", b"tunnel"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -155,14 +234,16 @@ Global___ClientFrame: _TypeAlias = ClientFrame  # noqa: Y015
 
 @_typing.final
 class Standby(_message.Message):
-    """Asks a node to keep an idle connection of a session that another node serves."""
+    """Asks a node to keep an idle connection for a session that another node serves."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     SESSION_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     session: _builtins.int
+    """The session."""
     secret: _builtins.bytes
+    """The session's secret."""
     def __init__(
         self,
         *,
@@ -179,126 +260,131 @@ Global___Standby: _TypeAlias = Standby  # noqa: Y015
 
 @_typing.final
 class Attach(_message.Message):
+    """Opens or resumes a session."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
+    PROTOCOL_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     SUBDIR_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    NEW_SECRET_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
     OPEN_INODES_FIELD_NUMBER: _builtins.int
-    PROTOCOL_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     RELAYED_FIELD_NUMBER: _builtins.int
+    ON_BEHALF_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGES_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
-    NEW_SECRET_FIELD_NUMBER: _builtins.int
-    TOKEN_FIELD_NUMBER: _builtins.int
-    ON_BEHALF_FIELD_NUMBER: _builtins.int
     WAKES_FIELD_NUMBER: _builtins.int
     TRANSIENT_FIELD_NUMBER: _builtins.int
+    STATELESS_FIELD_NUMBER: _builtins.int
     DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     ANY_NODE_FIELD_NUMBER: _builtins.int
-    DETOUR_FIELD_NUMBER: _builtins.int
     ANY_PROXY_FIELD_NUMBER: _builtins.int
+    DETOUR_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     DELEGATION_FIELD_NUMBER: _builtins.int
     LOGGED_SEQS_FIELD_NUMBER: _builtins.int
     SEEN_FILES_FIELD_NUMBER: _builtins.int
-    STATELESS_FIELD_NUMBER: _builtins.int
-    volume: _builtins.str
-    subdir: _builtins.bytes
-    """path below the volume's root, without leading '/'; empty = the root"""
-    session: _builtins.int
-    """0 = a new session; else take this one up again"""
-    secret: _builtins.bytes
-    """given by Attached; needed to take a session up again"""
-    client: _builtins.str
-    """host, mountpoint, pid: for people to read"""
     protocol: _builtins.int
-    """1"""
-    consistency: Global___Consistency.ValueType
-    relayed: _builtins.bool
-    """by a mirror, for a mount there: frames are to say their index"""
-    acknowledges: _builtins.bool
-    """this client sends `acknowledged`: the answers to others' changes wait for it"""
-    leases: _builtins.bool
-    """this client may hold directories exclusively (docs/internals/client-protocol.md, "Leases")"""
+    """The version of this protocol, which is 1."""
+    volume: _builtins.str
+    """The name of the volume."""
+    subdir: _builtins.bytes
+    """The path of the session's root in the volume, without a leading "/". Empty means the volume's root."""
+    session: _builtins.int
+    """The session to resume, or 0 for a new one."""
+    secret: _builtins.bytes
+    """The secret of the session to resume."""
     new_secret: _builtins.bytes
-    """for a new session: 32 random bytes, its secret. Sent again, they give the same session again"""
+    """The secret of a new session: 32 random bytes. A retry with the same bytes gets the same session."""
+    client: _builtins.str
+    """A description for people: the host, the mount point and the process ID."""
     token: _builtins.str
-    """counts instead of the connection's certificate (docs/concepts/grants.md)"""
+    """A token that applies instead of the connection's certificate (docs/concepts/grants.md)."""
+    consistency: Global___Consistency.ValueType
+    """The consistency that a mount at a mirror wants."""
+    relayed: _builtins.bool
+    """A mirror attaches for one of its mounts, and needs ServerFrame.index."""
+    acknowledges: _builtins.bool
+    """The client acknowledges invalidations, and the answers to other clients' changes wait for that."""
+    leases: _builtins.bool
+    """The client can hold exclusive leases on directories."""
     wakes: _builtins.bool
-    """the client knows that `session` has expired, with its locks; resume it if it is dormant"""
+    """The client knows that `session` has expired and lost its locks, and resumes it if it is dormant."""
     transient: _builtins.bool
-    """the client acknowledges nothing before its commit, so an expired session is not kept dormant"""
-    diagnostic: _builtins.bool
-    """a new session that disturbs no mount: it recalls no lease, and replaces no session of its identity"""
-    any_node: _builtins.bool
-    """with `acknowledges`: a node that does not lead may serve this stream. The client obeys End.stays"""
-    detour: _builtins.bool
-    """the client cannot reach the leader: like `any_node`, if this node finds the leader alive"""
-    any_proxy: _builtins.bool
-    """the same, but only a node that serves mounts already: the client does not know the cluster yet"""
-    process: _builtins.int
-    """when the client was made, by its machine's CLOCK_BOOTTIME"""
-    search: _builtins.int
-    """counts that process's searches for a node. One search may attach at several nodes"""
-    cluster: _builtins.str
-    """as in an earlier Attached, if the address may be another cluster's by now. That one then refuses"""
+    """The client reports no change as done before it is committed, so an expired session need not stay dormant."""
     stateless: _builtins.bool
+    """The session caches and holds nothing, and ends with its stream."""
+    diagnostic: _builtins.bool
+    """The new session disturbs no mount: it recalls no lease, and replaces no session of its identity."""
+    any_node: _builtins.bool
+    """With `acknowledges`: a follower may serve this stream. The client obeys End.stays."""
+    any_proxy: _builtins.bool
+    """Like `any_node`, but only if the node already serves mounts. The client does not know the cluster yet."""
+    detour: _builtins.bool
+    """Like `any_node`, but only if the node finds the leader alive. The client cannot reach the leader."""
+    process: _builtins.int
+    """Identifies the client's process by its start time (CLOCK_BOOTTIME)."""
+    search: _builtins.int
+    """Counts that process's searches for a node. One search may attach at several nodes."""
+    cluster: _builtins.str
+    """The cluster ID from an earlier Attached, if the address may have been reused. Another cluster then refuses."""
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """taking up again: inodes this session holds open"""
+        """The inodes that a resumed session has open."""
 
     @_builtins.property
     def on_behalf(self) -> Global___OnBehalf:
-        """with `relayed`"""
+        """With `relayed`: the mirror's client."""
 
     @_builtins.property
-    def delegation(self) -> Global___Delegation: ...
+    def delegation(self) -> Global___Delegation:
+        """Limits the session to one user of a mount."""
+
     @_builtins.property
     def logged_seqs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """What the client knows of the state. If the state lacks any of it, it has gone back, and the session ends.
-        the session's latest successful changes
-        """
+        """The session's latest successful changes. If the state lacks one, it was rolled back, and the session ends."""
 
     @_builtins.property
     def seen_files(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenFile]:
-        """the open files that have changed last"""
+        """The open files that changed most recently, for the same check."""
 
     def __init__(
         self,
         *,
+        protocol: _builtins.int = ...,
         volume: _builtins.str = ...,
         subdir: _builtins.bytes = ...,
         session: _builtins.int = ...,
         secret: _builtins.bytes = ...,
+        new_secret: _builtins.bytes = ...,
         client: _builtins.str = ...,
+        token: _builtins.str = ...,
         open_inodes: _abc.Iterable[_builtins.int] | None = ...,
-        protocol: _builtins.int = ...,
         consistency: Global___Consistency.ValueType = ...,
         relayed: _builtins.bool = ...,
+        on_behalf: Global___OnBehalf | None = ...,
         acknowledges: _builtins.bool = ...,
         leases: _builtins.bool = ...,
-        new_secret: _builtins.bytes = ...,
-        token: _builtins.str = ...,
-        on_behalf: Global___OnBehalf | None = ...,
         wakes: _builtins.bool = ...,
         transient: _builtins.bool = ...,
+        stateless: _builtins.bool = ...,
         diagnostic: _builtins.bool = ...,
         any_node: _builtins.bool = ...,
-        detour: _builtins.bool = ...,
         any_proxy: _builtins.bool = ...,
+        detour: _builtins.bool = ...,
         process: _builtins.int = ...,
         search: _builtins.int = ...,
         cluster: _builtins.str = ...,
         delegation: Global___Delegation | None = ...,
         logged_seqs: _abc.Iterable[_builtins.int] | None = ...,
         seen_files: _abc.Iterable[Global___SeenFile] | None = ...,
-        stateless: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delegation", b"delegation", "on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -310,12 +396,16 @@ Global___Attach: _TypeAlias = Attach  # noqa: Y015
 
 @_typing.final
 class SeenFile(_message.Message):
+    """A version of a file that the client has seen."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     version: _builtins.int
+    """The version from its attributes."""
     def __init__(
         self,
         *,
@@ -332,7 +422,7 @@ Global___SeenFile: _TypeAlias = SeenFile  # noqa: Y015
 
 @_typing.final
 class Delegation(_message.Message):
-    """A mount opens this session for a command of one of its users (docs/internals/user-commands.md)."""
+    """The limits of a session that a mount opens for a user's command (docs/internals/user-commands.md)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -340,11 +430,11 @@ class Delegation(_message.Message):
     LIMIT_JSON_FIELD_NUMBER: _builtins.int
     TOP_FIELD_NUMBER: _builtins.int
     mounted: _builtins.bytes
-    """the mount's own `subdir`, which selects the grant"""
+    """The mount's own `subdir`, which selects the grant."""
     limit_json: _builtins.str
-    """a grant for the user and a directory; the session gets what both grants allow"""
+    """A grant for the user and a directory. The session may do what both grants allow."""
     top: _builtins.int
-    """the inode that this directory must have"""
+    """The inode number that this directory must have."""
     def __init__(
         self,
         *,
@@ -362,7 +452,7 @@ Global___Delegation: _TypeAlias = Delegation  # noqa: Y015
 
 @_typing.final
 class OnBehalf(_message.Message):
-    """The client that a mirror has authenticated. The source checks its grants again."""
+    """A client that a mirror has authenticated. The source checks its grants again."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -372,14 +462,15 @@ class OnBehalf(_message.Message):
     ISSUER_FIELD_NUMBER: _builtins.int
     TOKEN_ID_FIELD_NUMBER: _builtins.int
     identity: _builtins.str
+    """The client's identity."""
     address: _builtins.str
-    """its IP address"""
+    """Its IP address."""
     grant_json: _builtins.str
-    """what the mirror allows it; the source allows no more"""
+    """What the mirror allows it. The source allows no more."""
     issuer: _builtins.str
-    """of its token, if that is another name: it must be an administrator"""
+    """The issuer of its token, if that is another identity. It must be an administrator."""
     token_id: _builtins.str
-    """the source may know of its revocation before the mirror does"""
+    """The ID of its token. The source may learn of a revocation before the mirror does."""
     def __init__(
         self,
         *,
@@ -399,104 +490,111 @@ Global___OnBehalf: _TypeAlias = OnBehalf  # noqa: Y015
 
 @_typing.final
 class Attached(_message.Message):
+    """The answer to an accepted Attach."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
+    PROTOCOL_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
-    ROOT_FIELD_NUMBER: _builtins.int
-    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
-    TTL_MS_FIELD_NUMBER: _builtins.int
     RESUMED_FIELD_NUMBER: _builtins.int
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    ROOT_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
+    GRANT_JSON_FIELD_NUMBER: _builtins.int
+    TTL_MS_FIELD_NUMBER: _builtins.int
     LEASED_UNTIL_FIELD_NUMBER: _builtins.int
     CACHED_OPENS_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_FIELD_NUMBER: _builtins.int
-    PROTOCOL_FIELD_NUMBER: _builtins.int
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    ADDRESSES_FIELD_NUMBER: _builtins.int
     LIMITED_FIELD_NUMBER: _builtins.int
-    SESSIONS_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
     UNCACHED_FIELD_NUMBER: _builtins.int
+    STAMPS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     SOURCE_CLUSTER_FIELD_NUMBER: _builtins.int
-    GRANT_JSON_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     PORT_SHIFT_FIELD_NUMBER: _builtins.int
+    SESSIONS_FIELD_NUMBER: _builtins.int
     PROXIED_FIELD_NUMBER: _builtins.int
-    STAMPS_FIELD_NUMBER: _builtins.int
-    session: _builtins.int
-    secret: _builtins.bytes
-    root: _builtins.int
-    """inode of the volume's root, or of subdir"""
-    settings_json: _builtins.str
-    """the volume's settings (docs/reference/json.md): store, block_bytes, inline_bytes, ..."""
-    ttl_ms: _builtins.int
-    """a session silent for this long is expired"""
-    resumed: _builtins.bool
-    leased_until: _builtins.int
-    """the version of the session's last change under a lease that was not late"""
-    cached_opens: _builtins.bool
-    """the client may open files for reading first, and send Open afterwards"""
-    snapshot: _builtins.int
-    """the number of the snapshot that `root` is in; 0 if there is none, or it was deleted"""
     protocol: _builtins.int
+    """The server's version of this protocol."""
+    session: _builtins.int
+    """The session."""
+    secret: _builtins.bytes
+    """The secret that is needed to resume the session."""
+    resumed: _builtins.bool
+    """Whether the session existed before."""
     volume_id: _builtins.int
-    limited: _builtins.bool
-    """something in the volume has a limit on bytes: reserve quota before taking data (ReserveQuota)"""
-    sessions: _builtins.int
-    """how many the leader has, about: a new leader needs time to take them all back"""
-    renews: _builtins.bool
-    """this stream has a lease, and ClientFrame.renew is answered"""
-    uncached: _builtins.bool
-    """the client has lost the right to cache: no change waits for it, so it must ask every time"""
-    certificate_expires_s: _builtins.int
-    """when the client's certificate or its CA expires; with a token, the signer's. 0 = it has none"""
-    cluster: _builtins.str
-    """the id of the cluster that owns the data; at a mirror its source's"""
-    source_cluster: _builtins.str
-    """at a mirror: of the cluster that has accepted the session, which may be a restored one"""
+    """The volume."""
+    root: _builtins.int
+    """The inode number of the session's root."""
+    snapshot: _builtins.int
+    """The number of the snapshot that contains `root`, or 0 if there is none or it was deleted."""
+    settings_json: _builtins.str
+    """The volume's settings (docs/reference/json.md)."""
     grant_json: _builtins.str
-    """what this stream may do (keelfs/core/access/grant.py)"""
-    leader: _builtins.str
-    """the leader's entry in `addresses`, if the other nodes take `any_node`; otherwise empty"""
-    port_shift: _builtins.int
-    """the first Raft group's ports are this much below those in `addresses`"""
-    proxied: _builtins.bool
-    """this stream passes through a proxy"""
+    """What this stream may do (keelfs/core/access/grant.py)."""
+    ttl_ms: _builtins.int
+    """The session expires after this much silence."""
+    leased_until: _builtins.int
+    """The version of the session's last change under a lease that was not late."""
+    cached_opens: _builtins.bool
+    """The client may open files for reading from its cache, and send Open afterwards."""
+    limited: _builtins.bool
+    """The volume has a limit on bytes somewhere, so the client sends ReserveQuota before it accepts data."""
+    renews: _builtins.bool
+    """This stream has a lease on its caches, and ClientFrame.renew is answered."""
+    uncached: _builtins.bool
+    """The client has lost the right to cache. No change waits for it, so it must ask every time."""
     stamps: _builtins.bytes
-    """of those `open_inodes` that this stream now watches: STAMPED of attr_layout.py for each"""
+    """For each of Attach.open_inodes that this stream now watches, a STAMPED record (protos/attr_layout.py)."""
+    certificate_expires_s: _builtins.int
+    """When the client's certificate or its CA expires; for a token, the signer's. 0 if there is none."""
+    cluster: _builtins.str
+    """The ID of the cluster that owns the data. At a mirror, that is the source."""
+    source_cluster: _builtins.str
+    """At a mirror: the ID of the cluster that has accepted the session, which may be a restored one."""
+    leader: _builtins.str
+    """The leader's entry in `addresses`, if the other nodes accept `any_node`."""
+    port_shift: _builtins.int
+    """The first Raft group's ports are this much lower than those in `addresses`."""
+    sessions: _builtins.int
+    """The approximate number of the leader's sessions. A new leader needs time to resume them all."""
+    proxied: _builtins.bool
+    """This stream passes through a proxy."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """where the cluster's nodes serve clients, host:port each, this node's own among them"""
+        """The client addresses (host:port) of all nodes, including this one."""
 
     def __init__(
         self,
         *,
+        protocol: _builtins.int = ...,
         session: _builtins.int = ...,
         secret: _builtins.bytes = ...,
-        root: _builtins.int = ...,
-        settings_json: _builtins.str = ...,
-        ttl_ms: _builtins.int = ...,
         resumed: _builtins.bool = ...,
+        volume_id: _builtins.int = ...,
+        root: _builtins.int = ...,
+        snapshot: _builtins.int = ...,
+        settings_json: _builtins.str = ...,
+        grant_json: _builtins.str = ...,
+        ttl_ms: _builtins.int = ...,
         leased_until: _builtins.int = ...,
         cached_opens: _builtins.bool = ...,
-        snapshot: _builtins.int = ...,
-        protocol: _builtins.int = ...,
-        volume_id: _builtins.int = ...,
-        addresses: _abc.Iterable[_builtins.str] | None = ...,
         limited: _builtins.bool = ...,
-        sessions: _builtins.int = ...,
         renews: _builtins.bool = ...,
         uncached: _builtins.bool = ...,
+        stamps: _builtins.bytes = ...,
         certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
         source_cluster: _builtins.str = ...,
-        grant_json: _builtins.str = ...,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
         leader: _builtins.str = ...,
         port_shift: _builtins.int = ...,
+        sessions: _builtins.int = ...,
         proxied: _builtins.bool = ...,
-        stamps: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -508,38 +606,44 @@ Global___Attached: _TypeAlias = Attached  # noqa: Y015
 
 @_typing.final
 class ServerFrame(_message.Message):
+    """What a server sends."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ATTACHED_FIELD_NUMBER: _builtins.int
     RESPONSES_FIELD_NUMBER: _builtins.int
     NOTIFICATIONS_FIELD_NUMBER: _builtins.int
-    INDEX_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
-    RENEWED_FIELD_NUMBER: _builtins.int
-    NOW_NS_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
+    NOW_NS_FIELD_NUMBER: _builtins.int
+    RENEWED_FIELD_NUMBER: _builtins.int
     HOLDS_NOTHING_FIELD_NUMBER: _builtins.int
     index: _builtins.int
-    """relayed streams: of the changelog; what the frame tells is part of the state there"""
-    renewed: _builtins.bool
-    """grants ClientFrame.renew"""
-    now_ns: _builtins.int
-    """the leader's time of day; 0 = not told"""
+    """On relayed streams: a changelog index whose state includes everything in this frame."""
     notice: _builtins.int
-    """numbers the frames with invalidations, for a client that acknowledges them"""
+    """Numbers the frames with invalidations, for ClientFrame.acknowledged."""
+    now_ns: _builtins.int
+    """The leader's time of day, or 0."""
+    renewed: _builtins.bool
+    """Grants ClientFrame.renew."""
     holds_nothing: _builtins.bool
-    """with `renewed`, to a proxy: the session has no exclusive lease, and no late changes"""
+    """With `renewed`, to a proxy: the session has neither exclusive leases nor late changes."""
     @_builtins.property
     def attached(self) -> Global___Attached:
-        """first frame of a stream, alone"""
+        """Only in the first frame of a stream, and alone."""
 
     @_builtins.property
-    def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___Response]: ...
+    def responses(self) -> _containers.RepeatedCompositeFieldContainer[Global___Response]:
+        """Answers, in any order."""
+
     @_builtins.property
-    def notifications(self) -> _containers.RepeatedCompositeFieldContainer[Global___Notification]: ...
+    def notifications(self) -> _containers.RepeatedCompositeFieldContainer[Global___Notification]:
+        """Notifications, which the client handles before the answers."""
+
     @_builtins.property
     def end(self) -> Global___End:
-        """last frame of a stream, alone"""
+        """Only in the last frame of a stream, and alone. LinkFrame reserves this field's number."""
 
     def __init__(
         self,
@@ -547,11 +651,11 @@ class ServerFrame(_message.Message):
         attached: Global___Attached | None = ...,
         responses: _abc.Iterable[Global___Response] | None = ...,
         notifications: _abc.Iterable[Global___Notification] | None = ...,
-        index: _builtins.int = ...,
         end: Global___End | None = ...,
-        renewed: _builtins.bool = ...,
-        now_ns: _builtins.int = ...,
+        index: _builtins.int = ...,
         notice: _builtins.int = ...,
+        now_ns: _builtins.int = ...,
+        renewed: _builtins.bool = ...,
         holds_nothing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attached", b"attached", "end", b"end"]  # noqa: Y015
@@ -564,7 +668,7 @@ Global___ServerFrame: _TypeAlias = ServerFrame  # noqa: Y015
 
 @_typing.final
 class End(_message.Message):
-    """How a stream ends; the table in docs/internals/client-protocol.md."""
+    """Says why a stream ends. docs/internals/client-protocol.md lists the reasons."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -575,23 +679,37 @@ class End(_message.Message):
     class _CodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[End._Code.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
         OK: End._Code.ValueType  # 0
+        """Nothing has failed."""
         INVALID_ARGUMENT: End._Code.ValueType  # 3
+        """The client has sent something invalid."""
         NOT_FOUND: End._Code.ValueType  # 5
+        """Something that the client has named does not exist."""
         PERMISSION_DENIED: End._Code.ValueType  # 7
+        """The client lacks the right."""
         RESOURCE_EXHAUSTED: End._Code.ValueType  # 8
+        """A limit was reached."""
         ABORTED: End._Code.ValueType  # 10
+        """The server has ended the stream or its session."""
         UNAVAILABLE: End._Code.ValueType  # 14
+        """This node cannot serve the stream now."""
 
     class Code(_Code, metaclass=_CodeEnumTypeWrapper):
-        """gRPC's numbers"""
+        """The class of a reason, with gRPC's numbers."""
 
     OK: End.Code.ValueType  # 0
+    """Nothing has failed."""
     INVALID_ARGUMENT: End.Code.ValueType  # 3
+    """The client has sent something invalid."""
     NOT_FOUND: End.Code.ValueType  # 5
+    """Something that the client has named does not exist."""
     PERMISSION_DENIED: End.Code.ValueType  # 7
+    """The client lacks the right."""
     RESOURCE_EXHAUSTED: End.Code.ValueType  # 8
+    """A limit was reached."""
     ABORTED: End.Code.ValueType  # 10
+    """The server has ended the stream or its session."""
     UNAVAILABLE: End.Code.ValueType  # 14
+    """This node cannot serve the stream now."""
 
     CODE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
@@ -603,22 +721,24 @@ class End(_message.Message):
     REFERRAL_FIELD_NUMBER: _builtins.int
     JUNCTION_FIELD_NUMBER: _builtins.int
     code: Global___End.Code.ValueType
+    """The class of the reason."""
     reason: _builtins.str
+    """The reason for programs, such as "not-leader"."""
     detail: _builtins.str
-    """for people"""
+    """An explanation for people."""
     errno: _builtins.int
-    """errno(3), where one fits"""
+    """An errno(3) value, if one fits."""
     leader: _builtins.str
-    """with "not-leader": the address to go to, host:port; empty when it is not known"""
+    """With "not-leader": the leader's address (host:port), if it is known."""
     request: _builtins.int
-    """with "stalled": the id of the request that fails with EIO, and must not be sent again"""
+    """With "stalled": the ID of the request that fails with EIO and must not be sent again."""
     stays: _builtins.bool
-    """the connection stays open, and the client sends its next `attach` on it, without a preface"""
+    """The connection stays open, and the client sends its next `attach` on it, without a preface."""
     junction: _builtins.str
-    """with "junction": the volume, the attached volume, and the junction's path in hex, joined by "/" """
+    """With "junction": the volume, the attached volume and the junction's path in hex, joined by "/"."""
     @_builtins.property
     def referral(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """with "elsewhere": the nodes of the Raft group to ask, host:port each"""
+        """With "elsewhere": the addresses (host:port) of the Raft group to ask."""
 
     def __init__(
         self,
@@ -643,6 +763,8 @@ Global___End: _TypeAlias = End  # noqa: Y015
 
 @_typing.final
 class Cred(_message.Message):
+    """The user for whom a request is made. A request without one is made for root, as far as the grant allows."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     UID_FIELD_NUMBER: _builtins.int
@@ -652,18 +774,22 @@ class Cred(_message.Message):
     BARRING_FIELD_NUMBER: _builtins.int
     LIMITED_FIELD_NUMBER: _builtins.int
     uid: _builtins.int
+    """The user ID."""
     gid: _builtins.int
+    """The primary group ID."""
     skip_checks: _builtins.bool
-    """the caller's kernel has checked the permissions (default_permissions)"""
+    """Turns permission checks off, because the caller's kernel has made them. Only `uid` and `gid` count then. A grant that lists
+    users overrides this.
+    """
     limited: _builtins.bool
-    """root has only its capabilities over owners and permissions, as in a container"""
+    """Root has only its capabilities over owners and permissions, as in a container."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """supplementary groups, complete unless skip_checks is set"""
+        """All supplementary group IDs."""
 
     @_builtins.property
     def barring(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """groups that give the caller nothing, but can shut it out"""
+        """Groups that give the caller no access, but deny it where they have fewer rights than others."""
 
     def __init__(
         self,
@@ -685,7 +811,7 @@ Global___Cred: _TypeAlias = Cred  # noqa: Y015
 
 @_typing.final
 class OwnerCheck(_message.Message):
-    """A mount's own check of a change that needs the inode's owner. It can only restrict, so the servers need not trust it."""
+    """What a mount assumed when it allowed a change that needs ownership. It only restricts, so servers need not trust it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -693,11 +819,11 @@ class OwnerCheck(_message.Message):
     GID_FIELD_NUMBER: _builtins.int
     CLEARS_SETGID_FIELD_NUMBER: _builtins.int
     uid: _builtins.int
-    """EPERM unless the inode still has this owner"""
+    """The change fails with EPERM unless the inode still has this owner."""
     gid: _builtins.int
-    """the same for its group"""
+    """The same for the inode's group."""
     clears_setgid: _builtins.bool
-    """the caller may not set or keep the setgid bit"""
+    """The caller may not set or keep the setgid bit."""
     def __init__(
         self,
         *,
@@ -722,6 +848,8 @@ Global___OwnerCheck: _TypeAlias = OwnerCheck  # noqa: Y015
 
 @_typing.final
 class Request(_message.Message):
+    """One read or change. Each operation's comment names the fields of Response that it returns."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -729,8 +857,8 @@ class Request(_message.Message):
     AT_NS_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     SEEN_FIELD_NUMBER: _builtins.int
-    FOUND_FIELD_NUMBER: _builtins.int
-    BEFORE_FIELD_NUMBER: _builtins.int
+    EXPECTED_INODES_FIELD_NUMBER: _builtins.int
+    EXPECTED_VALUES_FIELD_NUMBER: _builtins.int
     LATE_FIELD_NUMBER: _builtins.int
     AT_ONCE_FIELD_NUMBER: _builtins.int
     LOOKUP_FIELD_NUMBER: _builtins.int
@@ -739,30 +867,36 @@ class Request(_message.Message):
     READDIR_FIELD_NUMBER: _builtins.int
     OPEN_FIELD_NUMBER: _builtins.int
     READ_SLICES_FIELD_NUMBER: _builtins.int
+    READ_DIGESTS_FIELD_NUMBER: _builtins.int
     GETXATTR_FIELD_NUMBER: _builtins.int
     LISTXATTR_FIELD_NUMBER: _builtins.int
     STATFS_FIELD_NUMBER: _builtins.int
-    TAKE_DELETES_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     RESOLVE_FIELD_NUMBER: _builtins.int
+    TAKE_DELETES_FIELD_NUMBER: _builtins.int
     GET_LOCK_FIELD_NUMBER: _builtins.int
     LOCK_WAIT_FIELD_NUMBER: _builtins.int
     RESERVE_QUOTA_FIELD_NUMBER: _builtins.int
     RETURN_QUOTA_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
-    ACQUIRE_LEASE_FIELD_NUMBER: _builtins.int
     AWAIT_ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
-    CLONE_PROGRESS_FIELD_NUMBER: _builtins.int
+    ACQUIRE_LEASE_FIELD_NUMBER: _builtins.int
+    LOAD_ENTRIES_FIELD_NUMBER: _builtins.int
+    RESERVE_HEADROOM_FIELD_NUMBER: _builtins.int
+    ROTATE_LEASE_FIELD_NUMBER: _builtins.int
+    REPORT_OWNER_FIELD_NUMBER: _builtins.int
     PROBE_STORE_FIELD_NUMBER: _builtins.int
     SLICE_URLS_FIELD_NUMBER: _builtins.int
     FILE_URLS_FIELD_NUMBER: _builtins.int
+    CHECK_BLOCKS_FIELD_NUMBER: _builtins.int
     READ_BLOCK_FIELD_NUMBER: _builtins.int
     CHECK_COPY_FIELD_NUMBER: _builtins.int
     JOIN_GROUP_FIELD_NUMBER: _builtins.int
-    REPORT_OWNER_FIELD_NUMBER: _builtins.int
-    READ_DIGESTS_FIELD_NUMBER: _builtins.int
+    CLONE_PROGRESS_FIELD_NUMBER: _builtins.int
     LIST_REMOVED_FIELD_NUMBER: _builtins.int
     LIST_SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    MEASURE_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    GET_SCHEDULE_FIELD_NUMBER: _builtins.int
     LIST_CHANGED_FIELD_NUMBER: _builtins.int
     ADMIN_CALL_FIELD_NUMBER: _builtins.int
     CREATE_FIELD_NUMBER: _builtins.int
@@ -775,6 +909,8 @@ class Request(_message.Message):
     RENAME_FIELD_NUMBER: _builtins.int
     SETATTR_FIELD_NUMBER: _builtins.int
     COMMIT_SLICES_FIELD_NUMBER: _builtins.int
+    CREATE_FILE_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
     SETXATTR_FIELD_NUMBER: _builtins.int
     REMOVEXATTR_FIELD_NUMBER: _builtins.int
     ALLOCATE_IDS_FIELD_NUMBER: _builtins.int
@@ -786,163 +922,307 @@ class Request(_message.Message):
     TMPFILE_FIELD_NUMBER: _builtins.int
     SET_FLAGS_FIELD_NUMBER: _builtins.int
     NOTE_READS_FIELD_NUMBER: _builtins.int
-    CLONE_FIELD_NUMBER: _builtins.int
     COMPACT_CHUNK_FIELD_NUMBER: _builtins.int
     REPACK_FIELD_NUMBER: _builtins.int
+    CLONE_FIELD_NUMBER: _builtins.int
     CREATE_SNAPSHOT_FIELD_NUMBER: _builtins.int
     DELETE_SNAPSHOT_FIELD_NUMBER: _builtins.int
     HOLD_SNAPSHOT_FIELD_NUMBER: _builtins.int
     SCHEDULE_SNAPSHOTS_FIELD_NUMBER: _builtins.int
-    CREATE_FILE_FIELD_NUMBER: _builtins.int
-    RUN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
+    """Chosen by the client, and unique among the stream's unanswered requests."""
     seq: _builtins.int
+    """The number of a change within its session. It is 0 for reads."""
     at_ns: _builtins.int
-    """a change under a lease: when the client made it and answered its caller; else 0"""
+    """For a change under an exclusive lease: when the client applied it locally. Otherwise 0."""
     after: _builtins.int
-    """ECANCELED unless the change under a lease with this seq, or a later one, has taken effect"""
+    """The change fails with ECANCELED unless the leased change with this seq, or a later one, has taken effect."""
     seen: _builtins.int
-    """What a late change was based on (metaserver/lease/conflicts.py):
-    a version, not shifted; the client knew the contents of its files up to there
+    """The version (not shifted) up to which the client knew its files. This and the next two fields detect conflicts of late
+    changes (metaserver/lease/conflicts.py).
     """
-    before: _builtins.bytes
-    """the attribute values that it replaces"""
+    expected_values: _builtins.bytes
+    """The attribute values that the change replaces."""
     late: _builtins.bool
-    """set by the leader, for the log: other mounts may have used its files since the mount accepted it"""
+    """Set by the leader for the log: other mounts may have used the files since the client applied the change."""
     at_once: _builtins.bool
-    """a read that must not wait for acknowledgements, because those of its own mount may need it"""
+    """The read must not wait for acknowledgements, because those of its own mount may depend on it."""
     @_builtins.property
-    def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """the inodes that its existing names led to"""
+    def expected_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The inodes to which the change's existing names referred."""
 
     @_builtins.property
     def lookup(self) -> Global___Lookup:
-        """reads (seq = 0)"""
+        """Looks up a name."""
 
     @_builtins.property
-    def getattr(self) -> Global___GetAttr: ...
+    def getattr(self) -> Global___GetAttr:
+        """Reads an inode's attributes."""
+
     @_builtins.property
-    def readlink(self) -> Global___ReadLink: ...
+    def readlink(self) -> Global___ReadLink:
+        """Reads the target of a symbolic link."""
+
     @_builtins.property
-    def readdir(self) -> Global___ReadDir: ...
+    def readdir(self) -> Global___ReadDir:
+        """Lists one page of a directory."""
+
     @_builtins.property
-    def open(self) -> Global___Open: ...
+    def open(self) -> Global___Open:
+        """Opens a file, which the session then holds."""
+
     @_builtins.property
-    def read_slices(self) -> Global___ReadSlices: ...
+    def read_slices(self) -> Global___ReadSlices:
+        """Reads where a file's data is."""
+
     @_builtins.property
-    def getxattr(self) -> Global___GetXattr: ...
+    def read_digests(self) -> Global___ReadDigests:
+        """Reads the digests of a slice and of others near it."""
+
     @_builtins.property
-    def listxattr(self) -> Global___ListXattr: ...
+    def getxattr(self) -> Global___GetXattr:
+        """Reads an extended attribute."""
+
     @_builtins.property
-    def statfs(self) -> Global___StatFs: ...
+    def listxattr(self) -> Global___ListXattr:
+        """Lists the names of extended attributes."""
+
     @_builtins.property
-    def take_deletes(self) -> Global___TakeDeletes: ...
+    def statfs(self) -> Global___StatFs:
+        """Reads the tightest limits that apply to a user at an inode."""
+
     @_builtins.property
-    def access(self) -> Global___Access: ...
+    def access(self) -> Global___Access:
+        """Checks permissions as access(2) does."""
+
     @_builtins.property
-    def resolve(self) -> Global___ResolvePath: ...
+    def resolve(self) -> Global___ResolvePath:
+        """Looks up a path without following symbolic links."""
+
     @_builtins.property
-    def get_lock(self) -> Global___GetLock: ...
+    def take_deletes(self) -> Global___TakeDeletes:
+        """Asks for slices whose objects the client should delete."""
+
     @_builtins.property
-    def lock_wait(self) -> Global___LockWait: ...
+    def get_lock(self) -> Global___GetLock:
+        """Finds a lock that conflicts with the given one."""
+
     @_builtins.property
-    def reserve_quota(self) -> Global___ReserveQuota: ...
+    def lock_wait(self) -> Global___LockWait:
+        """Asks after a reconnect whether a lock request still waits."""
+
     @_builtins.property
-    def return_quota(self) -> Global___ReturnQuota: ...
+    def reserve_quota(self) -> Global___ReserveQuota:
+        """Reserves quota for data that is not committed yet."""
+
     @_builtins.property
-    def confirm(self) -> Global___Confirm: ...
+    def return_quota(self) -> Global___ReturnQuota:
+        """Returns unused quota."""
+
     @_builtins.property
-    def acquire_lease(self) -> Global___AcquireLease: ...
+    def confirm(self) -> Global___Confirm:
+        """Waits until the node's state is known to be current."""
+
     @_builtins.property
-    def await_acknowledged(self) -> Global___AwaitAcknowledged: ...
+    def await_acknowledged(self) -> Global___AwaitAcknowledged:
+        """Waits until no other mount shows the state from before a change."""
+
     @_builtins.property
-    def clone_progress(self) -> Global___CloneProgress: ...
+    def acquire_lease(self) -> Global___AcquireLease:
+        """Asks for an exclusive lease on a directory."""
+
     @_builtins.property
-    def probe_store(self) -> Global___ProbeStore: ...
+    def load_entries(self) -> Global___LoadEntries:
+        """Adds entries to a partial lease of this session."""
+
     @_builtins.property
-    def slice_urls(self) -> Global___SliceUrls: ...
+    def reserve_headroom(self) -> Global___ReserveHeadroom:
+        """Lets a leaseholder charge the quotas of users and groups."""
+
     @_builtins.property
-    def file_urls(self) -> Global___FileUrls: ...
+    def rotate_lease(self) -> Global___RotateLease:
+        """Joins or leaves the sessions that take turns leasing a directory."""
+
     @_builtins.property
-    def read_block(self) -> Global___ReadBlock: ...
+    def report_owner(self) -> Global___StoreOwner:
+        """Reports that the volume's store names another owner."""
+
     @_builtins.property
-    def check_copy(self) -> Global___CheckCopy: ...
+    def probe_store(self) -> Global___ProbeStore:
+        """Asks for presigned URLs of an object that does not exist."""
+
     @_builtins.property
-    def join_group(self) -> Global___JoinGroup: ...
+    def slice_urls(self) -> Global___SliceUrls:
+        """Asks for presigned URLs of an allocated slice that is not committed yet."""
+
     @_builtins.property
-    def report_owner(self) -> Global___StoreOwner: ...
+    def file_urls(self) -> Global___FileUrls:
+        """Asks for presigned URLs to read a file's blocks."""
+
     @_builtins.property
-    def read_digests(self) -> Global___ReadDigests: ...
+    def check_blocks(self) -> Global___CheckBlocks:
+        """Asks how many consecutive blocks the session may read in full."""
+
     @_builtins.property
-    def list_removed(self) -> Global___ListRemoved: ...
+    def read_block(self) -> Global___ReadBlock:
+        """Reads part of a block through the server."""
+
     @_builtins.property
-    def list_snapshots(self) -> Global___ListSnapshots: ...
+    def check_copy(self) -> Global___CheckCopy:
+        """Has the server verify the new slice of a CompactChunk."""
+
     @_builtins.property
-    def list_changed(self) -> Global___ListChanged: ...
+    def join_group(self) -> Global___JoinGroup:
+        """Joins a cache group until the stream ends."""
+
     @_builtins.property
-    def admin_call(self) -> Global___AdminCall: ...
+    def clone_progress(self) -> Global___CloneProgress:
+        """Asks how far a clone has come."""
+
+    @_builtins.property
+    def list_removed(self) -> Global___ListRemoved:
+        """Lists the trash entries that the session may restore, oldest first."""
+
+    @_builtins.property
+    def list_snapshots(self) -> Global___ListSnapshots:
+        """Lists snapshots, newest first."""
+
+    @_builtins.property
+    def measure_snapshot(self) -> Global___MeasureSnapshot:
+        """Counts part of what deleting a snapshot would free."""
+
+    @_builtins.property
+    def get_schedule(self) -> Global___GetSchedule:
+        """Reads a directory's snapshot schedule."""
+
+    @_builtins.property
+    def list_changed(self) -> Global___ListChanged:
+        """Lists the directories in or below which something may have changed since a snapshot."""
+
+    @_builtins.property
+    def admin_call(self) -> Global___AdminCall:
+        """Makes an admin call that reads about files."""
+
     @_builtins.property
     def create(self) -> Global___Create:
-        """changes (seq > 0)"""
+        """Creates and opens a regular file."""
 
     @_builtins.property
-    def mkdir(self) -> Global___MkDir: ...
+    def mkdir(self) -> Global___MkDir:
+        """Creates a directory."""
+
     @_builtins.property
-    def mknod(self) -> Global___MkNod: ...
+    def mknod(self) -> Global___MkNod:
+        """Creates a file as mknod(2) does."""
+
     @_builtins.property
-    def symlink(self) -> Global___SymLink: ...
+    def symlink(self) -> Global___SymLink:
+        """Creates a symbolic link."""
+
     @_builtins.property
-    def link(self) -> Global___Link: ...
+    def link(self) -> Global___Link:
+        """Creates a hard link."""
+
     @_builtins.property
-    def unlink(self) -> Global___Unlink: ...
+    def unlink(self) -> Global___Unlink:
+        """Removes a name of a file."""
+
     @_builtins.property
-    def rmdir(self) -> Global___RmDir: ...
+    def rmdir(self) -> Global___RmDir:
+        """Removes an empty directory."""
+
     @_builtins.property
-    def rename(self) -> Global___Rename: ...
+    def rename(self) -> Global___Rename:
+        """Renames a file or directory."""
+
     @_builtins.property
-    def setattr(self) -> Global___SetAttr: ...
+    def setattr(self) -> Global___SetAttr:
+        """Changes attributes."""
+
     @_builtins.property
-    def commit_slices(self) -> Global___CommitSlices: ...
+    def commit_slices(self) -> Global___CommitSlices:
+        """Adds data to a file."""
+
     @_builtins.property
-    def setxattr(self) -> Global___SetXattr: ...
+    def create_file(self) -> Global___CreateFile:
+        """Creates a complete file without opening it."""
+
     @_builtins.property
-    def removexattr(self) -> Global___RemoveXattr: ...
+    def run(self) -> Global___Run:
+        """Applies up to 256 changes atomically."""
+
     @_builtins.property
-    def allocate_ids(self) -> Global___AllocateIds: ...
+    def setxattr(self) -> Global___SetXattr:
+        """Sets an extended attribute."""
+
     @_builtins.property
-    def finish_deletes(self) -> Global___FinishDeletes: ...
+    def removexattr(self) -> Global___RemoveXattr:
+        """Removes an extended attribute."""
+
     @_builtins.property
-    def set_lock(self) -> Global___SetLock: ...
+    def allocate_ids(self) -> Global___AllocateIds:
+        """Allocates a range of numbers to the session."""
+
     @_builtins.property
-    def cancel_lock(self) -> Global___CancelLock: ...
+    def finish_deletes(self) -> Global___FinishDeletes:
+        """Removes slices from the delete queue."""
+
     @_builtins.property
-    def fallocate(self) -> Global___Fallocate: ...
+    def set_lock(self) -> Global___SetLock:
+        """Takes, changes or releases a lock."""
+
     @_builtins.property
-    def copy_range(self) -> Global___CopyRange: ...
+    def cancel_lock(self) -> Global___CancelLock:
+        """Stops waiting for a lock."""
+
     @_builtins.property
-    def tmpfile(self) -> Global___TmpFile: ...
+    def fallocate(self) -> Global___Fallocate:
+        """Changes a file's space as fallocate(2) does."""
+
     @_builtins.property
-    def set_flags(self) -> Global___SetFlags: ...
+    def copy_range(self) -> Global___CopyRange:
+        """Copies a range by sharing its slices."""
+
     @_builtins.property
-    def note_reads(self) -> Global___NoteReads: ...
+    def tmpfile(self) -> Global___TmpFile:
+        """Creates and opens a file without a name (O_TMPFILE)."""
+
     @_builtins.property
-    def clone(self) -> Global___Clone: ...
+    def set_flags(self) -> Global___SetFlags:
+        """Sets an inode's flags."""
+
     @_builtins.property
-    def compact_chunk(self) -> Global___CompactChunk: ...
+    def note_reads(self) -> Global___NoteReads:
+        """Records that files were read."""
+
     @_builtins.property
-    def repack(self) -> Global___Repack: ...
+    def compact_chunk(self) -> Global___CompactChunk:
+        """Replaces ranges of a chunk by one new slice."""
+
     @_builtins.property
-    def create_snapshot(self) -> Global___CreateSnapshot: ...
+    def repack(self) -> Global___Repack:
+        """Points extents at copies of their bytes in a new slice."""
+
     @_builtins.property
-    def delete_snapshot(self) -> Global___DeleteSnapshot: ...
+    def clone(self) -> Global___Clone:
+        """Copies a file or tree by sharing its data."""
+
     @_builtins.property
-    def hold_snapshot(self) -> Global___HoldSnapshot: ...
+    def create_snapshot(self) -> Global___CreateSnapshot:
+        """Takes a snapshot of a directory."""
+
     @_builtins.property
-    def schedule_snapshots(self) -> Global___ScheduleSnapshots: ...
+    def delete_snapshot(self) -> Global___DeleteSnapshot:
+        """Deletes a snapshot."""
+
     @_builtins.property
-    def create_file(self) -> Global___CreateFile: ...
+    def hold_snapshot(self) -> Global___HoldSnapshot:
+        """Protects a snapshot from deletion, or ends that protection."""
+
     @_builtins.property
-    def run(self) -> Global___Run: ...
+    def schedule_snapshots(self) -> Global___ScheduleSnapshots:
+        """Replaces a directory's snapshot schedule."""
+
     def __init__(
         self,
         *,
@@ -951,8 +1231,8 @@ class Request(_message.Message):
         at_ns: _builtins.int = ...,
         after: _builtins.int = ...,
         seen: _builtins.int = ...,
-        found: _abc.Iterable[_builtins.int] | None = ...,
-        before: _builtins.bytes = ...,
+        expected_inodes: _abc.Iterable[_builtins.int] | None = ...,
+        expected_values: _builtins.bytes = ...,
         late: _builtins.bool = ...,
         at_once: _builtins.bool = ...,
         lookup: Global___Lookup | None = ...,
@@ -961,30 +1241,36 @@ class Request(_message.Message):
         readdir: Global___ReadDir | None = ...,
         open: Global___Open | None = ...,
         read_slices: Global___ReadSlices | None = ...,
+        read_digests: Global___ReadDigests | None = ...,
         getxattr: Global___GetXattr | None = ...,
         listxattr: Global___ListXattr | None = ...,
         statfs: Global___StatFs | None = ...,
-        take_deletes: Global___TakeDeletes | None = ...,
         access: Global___Access | None = ...,
         resolve: Global___ResolvePath | None = ...,
+        take_deletes: Global___TakeDeletes | None = ...,
         get_lock: Global___GetLock | None = ...,
         lock_wait: Global___LockWait | None = ...,
         reserve_quota: Global___ReserveQuota | None = ...,
         return_quota: Global___ReturnQuota | None = ...,
         confirm: Global___Confirm | None = ...,
-        acquire_lease: Global___AcquireLease | None = ...,
         await_acknowledged: Global___AwaitAcknowledged | None = ...,
-        clone_progress: Global___CloneProgress | None = ...,
+        acquire_lease: Global___AcquireLease | None = ...,
+        load_entries: Global___LoadEntries | None = ...,
+        reserve_headroom: Global___ReserveHeadroom | None = ...,
+        rotate_lease: Global___RotateLease | None = ...,
+        report_owner: Global___StoreOwner | None = ...,
         probe_store: Global___ProbeStore | None = ...,
         slice_urls: Global___SliceUrls | None = ...,
         file_urls: Global___FileUrls | None = ...,
+        check_blocks: Global___CheckBlocks | None = ...,
         read_block: Global___ReadBlock | None = ...,
         check_copy: Global___CheckCopy | None = ...,
         join_group: Global___JoinGroup | None = ...,
-        report_owner: Global___StoreOwner | None = ...,
-        read_digests: Global___ReadDigests | None = ...,
+        clone_progress: Global___CloneProgress | None = ...,
         list_removed: Global___ListRemoved | None = ...,
         list_snapshots: Global___ListSnapshots | None = ...,
+        measure_snapshot: Global___MeasureSnapshot | None = ...,
+        get_schedule: Global___GetSchedule | None = ...,
         list_changed: Global___ListChanged | None = ...,
         admin_call: Global___AdminCall | None = ...,
         create: Global___Create | None = ...,
@@ -997,6 +1283,8 @@ class Request(_message.Message):
         rename: Global___Rename | None = ...,
         setattr: Global___SetAttr | None = ...,
         commit_slices: Global___CommitSlices | None = ...,
+        create_file: Global___CreateFile | None = ...,
+        run: Global___Run | None = ...,
         setxattr: Global___SetXattr | None = ...,
         removexattr: Global___RemoveXattr | None = ...,
         allocate_ids: Global___AllocateIds | None = ...,
@@ -1008,21 +1296,19 @@ class Request(_message.Message):
         tmpfile: Global___TmpFile | None = ...,
         set_flags: Global___SetFlags | None = ...,
         note_reads: Global___NoteReads | None = ...,
-        clone: Global___Clone | None = ...,
         compact_chunk: Global___CompactChunk | None = ...,
         repack: Global___Repack | None = ...,
+        clone: Global___Clone | None = ...,
         create_snapshot: Global___CreateSnapshot | None = ...,
         delete_snapshot: Global___DeleteSnapshot | None = ...,
         hold_snapshot: Global___HoldSnapshot | None = ...,
         schedule_snapshots: Global___ScheduleSnapshots | None = ...,
-        create_file: Global___CreateFile | None = ...,
-        run: Global___Run | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "admin_call", b"admin_call", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "at_once", b"at_once", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_blocks", b"check_blocks", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "expected_inodes", b"expected_inodes", "expected_values", b"expected_values", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "get_schedule", b"get_schedule", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "load_entries", b"load_entries", "lock_wait", b"lock_wait", "lookup", b"lookup", "measure_snapshot", b"measure_snapshot", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_headroom", b"reserve_headroom", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "rotate_lease", b"rotate_lease", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "take_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "acquire_lease", "await_acknowledged", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_file", "run"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "read_digests", "getxattr", "listxattr", "statfs", "access", "resolve", "take_deletes", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "await_acknowledged", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease", "report_owner", "probe_store", "slice_urls", "file_urls", "check_blocks", "read_block", "check_copy", "join_group", "clone_progress", "list_removed", "list_snapshots", "measure_snapshot", "get_schedule", "list_changed", "admin_call", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "create_file", "run", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "compact_chunk", "repack", "clone", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -1030,7 +1316,7 @@ Global___Request: _TypeAlias = Request  # noqa: Y015
 
 @_typing.final
 class Lookup(_message.Message):
-    """-> attr; "." and ".." are understood"""
+    """Looks up a name. "." and ".." work too. Returns `attr`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1041,15 +1327,19 @@ class Lookup(_message.Message):
     FIRST_CHUNK_FIELD_NUMBER: _builtins.int
     COOKIE_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     hold: _builtins.bool
-    """the session holds the inode from the answer on, as after Open"""
+    """The session holds the inode from the answer on, as after Open."""
     first_chunk: _builtins.bool
-    """-> first_chunk"""
+    """Also return `first_chunk`."""
     cookie: _builtins.bool
-    """-> cookie"""
+    """Also return `cookie`."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -1070,15 +1360,16 @@ Global___Lookup: _TypeAlias = Lookup  # noqa: Y015
 
 @_typing.final
 class GetAttr(_message.Message):
-    """-> attr"""
+    """Reads an inode's attributes. Returns `attr`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     OWN_WATCH_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     own_watch: _builtins.bool
-    """invalidations of the inode go on after WatchEnded of its directory"""
+    """Keep sending invalidations of the inode after WatchEnded of its directory."""
     def __init__(
         self,
         *,
@@ -1095,10 +1386,13 @@ Global___GetAttr: _TypeAlias = GetAttr  # noqa: Y015
 
 @_typing.final
 class ReadLink(_message.Message):
+    """Reads the target of a symbolic link. Returns `data`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The link."""
     def __init__(
         self,
         *,
@@ -1114,10 +1408,7 @@ Global___ReadLink: _TypeAlias = ReadLink  # noqa: Y015
 
 @_typing.final
 class ReadDir(_message.Message):
-    """One page of a directory, in cookie order, entries with cookie > after. Cookies are stable: an entry keeps its cookie as
-    long as it exists in that directory, also when renamed within it; a cookie is never reused.
-    -> entries, eof, attr of the directory
-    """
+    """Lists one page of a directory. Returns `entries`, `eof` and the directory's `attr`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1130,17 +1421,23 @@ class ReadDir(_message.Message):
     FIRST_CHUNKS_FIELD_NUMBER: _builtins.int
     FROM_NAME_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The directory."""
     after: _builtins.int
+    """List in cookie order, after this cookie."""
     limit: _builtins.int
+    """The maximum number of entries, or 0 for the default."""
     attrs: _builtins.bool
+    """Include each entry's attributes."""
     packed_limit: _builtins.int
-    """not 0: the answer may have packed_entries instead, and then up to so many, if that is more than `limit`"""
+    """If not 0, the answer may use `packed_entries`, and then have up to this many entries if that exceeds `limit`."""
     first_chunks: _builtins.bool
-    """with `attrs`: -> DirEntry.first_chunk. The page may then end before `limit`"""
+    """With `attrs`: include DirEntry.first_chunk. The page may then end before `limit`."""
     from_name: _builtins.bytes
-    """list in name order, from here on -> next_name. `after`, `packed_limit` and `first_chunks` are ignored"""
+    """List in name order from this name on, and return `next_name`. `after`, `packed_limit` and `first_chunks` are ignored."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -1165,7 +1462,7 @@ Global___ReadDir: _TypeAlias = ReadDir  # noqa: Y015
 
 @_typing.final
 class Open(_message.Message):
-    """-> attr, extents and inline_data of chunk 0 when asked"""
+    """Opens a file, which the session then holds. Returns `attr` and `removed`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1174,11 +1471,15 @@ class Open(_message.Message):
     WANT_SLICES_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     flags: _builtins.int
-    """of open(2): O_ACCMODE, O_APPEND, O_TRUNC, FMODE_EXEC (0x20); the rest is ignored"""
+    """The flags of open(2). Only O_ACCMODE, O_APPEND, O_TRUNC and FMODE_EXEC (0x20) count."""
     want_slices: _builtins.bool
+    """Also return the `extents` and `inline_data` of chunk 0."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -1197,7 +1498,7 @@ Global___Open: _TypeAlias = Open  # noqa: Y015
 
 @_typing.final
 class ReadSlices(_message.Message):
-    """-> attr, extents, inline_data, count: chunks told about"""
+    """Reads where a file's data is. Returns `attr`, `extents`, `inline_data` and `chunk_count`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1206,11 +1507,13 @@ class ReadSlices(_message.Message):
     CHUNKS_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     first_chunk: _builtins.int
+    """The index of the first chunk."""
     chunks: _builtins.int
-    """chunks <= 64"""
+    """The number of chunks, from 1 to 64."""
     owners: _builtins.bool
-    """-> owners, classes"""
+    """Also return `owners` and `classes`."""
     def __init__(
         self,
         *,
@@ -1228,16 +1531,52 @@ class ReadSlices(_message.Message):
 Global___ReadSlices: _TypeAlias = ReadSlices  # noqa: Y015
 
 @_typing.final
+class ReadDigests(_message.Message):
+    """Reads the digests of a slice and of others near it. Returns `digests`, which is empty if the chunk lacks the slice."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    CHUNK_FIELD_NUMBER: _builtins.int
+    SLICE_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The file."""
+    chunk: _builtins.int
+    """The index of the chunk."""
+    slice: _builtins.int
+    """The slice."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        chunk: _builtins.int = ...,
+        slice: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "ino", b"ino", "slice", b"slice"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadDigests: _TypeAlias = ReadDigests  # noqa: Y015
+
+@_typing.final
 class GetXattr(_message.Message):
+    """Reads an extended attribute. Returns `data`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     name: _builtins.bytes
+    """The name of the attribute."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -1255,12 +1594,16 @@ Global___GetXattr: _TypeAlias = GetXattr  # noqa: Y015
 
 @_typing.final
 class ListXattr(_message.Message):
+    """Lists the names of extended attributes. Returns `data`, in which each name ends with NUL."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     WITH_ATTR_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     with_attr: _builtins.bool
+    """Also return `attr`."""
     def __init__(
         self,
         *,
@@ -1277,14 +1620,19 @@ Global___ListXattr: _TypeAlias = ListXattr  # noqa: Y015
 
 @_typing.final
 class StatFs(_message.Message):
+    """Reads the tightest limits that apply to a user at an inode. Returns `statfs`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     UID_FIELD_NUMBER: _builtins.int
     GID_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     uid: _builtins.int
+    """The user, or 2^32 - 1 for none."""
     gid: _builtins.int
+    """The group, or 2^32 - 1 for none."""
     def __init__(
         self,
         *,
@@ -1301,35 +1649,22 @@ class StatFs(_message.Message):
 Global___StatFs: _TypeAlias = StatFs  # noqa: Y015
 
 @_typing.final
-class TakeDeletes(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    LIMIT_FIELD_NUMBER: _builtins.int
-    limit: _builtins.int
-    def __init__(
-        self,
-        *,
-        limit: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___TakeDeletes: _TypeAlias = TakeDeletes  # noqa: Y015
-
-@_typing.final
 class Access(_message.Message):
+    """Checks permissions as access(2) does. It ignores Cred.skip_checks. Returns `attr`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     MASK_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     mask: _builtins.int
+    """Any of R_OK, W_OK and X_OK."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -1346,38 +1681,154 @@ class Access(_message.Message):
 Global___Access: _TypeAlias = Access  # noqa: Y015
 
 @_typing.final
+class ResolvePath(_message.Message):
+    """Looks up a path without following symbolic links. Returns `attr`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    """The directory at which the path starts."""
+    path: _builtins.bytes
+    """The path."""
+    def __init__(
+        self,
+        *,
+        start: _builtins.int = ...,
+        path: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResolvePath: _TypeAlias = ResolvePath  # noqa: Y015
+
+@_typing.final
+class TakeDeletes(_message.Message):
+    """Asks for slices whose objects the client should delete. The assignment lapses after a minute. Returns `pending_deletions`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIMIT_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
+    """The maximum number of slices."""
+    def __init__(
+        self,
+        *,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakeDeletes: _TypeAlias = TakeDeletes  # noqa: Y015
+
+@_typing.final
+class GetLock(_message.Message):
+    """Finds a lock that conflicts with the given one. Returns `lock`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The file."""
+    owner: _builtins.int
+    """The lock owner within the session."""
+    kind: Global___LockKind.ValueType
+    """The kind of lock."""
+    type: _builtins.int
+    """F_RDLCK (0), F_WRLCK (1) or F_UNLCK (2)."""
+    first: _builtins.int
+    """The first byte of the range."""
+    last: _builtins.int
+    """The last byte of the range, at most 2^63 - 1."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        owner: _builtins.int = ...,
+        kind: Global___LockKind.ValueType = ...,
+        type: _builtins.int = ...,
+        first: _builtins.int = ...,
+        last: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "ino", b"ino", "kind", b"kind", "last", b"last", "owner", b"owner", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetLock: _TypeAlias = GetLock  # noqa: Y015
+
+@_typing.final
+class LockWait(_message.Message):
+    """Asks after a reconnect whether a lock request still waits. Returns `queued`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQ_FIELD_NUMBER: _builtins.int
+    seq: _builtins.int
+    """The seq of the SetLock."""
+    def __init__(
+        self,
+        *,
+        seq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seq", b"seq"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LockWait: _TypeAlias = LockWait  # noqa: Y015
+
+@_typing.final
 class ReserveQuota(_message.Message):
-    """Reserves quota below limits on bytes, for what is written and not committed yet (docs/concepts/quotas.md). -> first: the pool that it is in, 0 = the
-    file is under no such limit; count: bytes granted, fewer than `least` when there are no more. EDQUOT, ENOSPC: none is left.
-    EAGAIN: others were asked to return what they do not use; ask again.
-    renews: it replaces a reservation that was lost with a stream. A new leader answers these first, during its grace period.
-    A renewal gets what is free of `least`, even if that is nothing. commit: it is for the unanswered commit with this seq, and gets nothing if that is applied.
+    """Reserves quota for data that is not committed yet. Returns `pool` and `granted_bytes`. It fails with EDQUOT or ENOSPC if
+    nothing is left, and with EAGAIN while other clients are returning what they do not use (docs/concepts/quotas.md).
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
-    LEAST_FIELD_NUMBER: _builtins.int
+    NEEDED_FIELD_NUMBER: _builtins.int
     WANTED_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
-    least: _builtins.int
+    """The file."""
+    needed: _builtins.int
+    """The bytes that the client needs. It gets fewer only if no more are left."""
     wanted: _builtins.int
+    """The bytes that it would like to have."""
     renews: _builtins.bool
+    """This replaces a reservation that ended with a stream, and gets whatever is free of `needed`, even nothing. A new leader
+    answers such requests first, during its grace period.
+    """
     commit: _builtins.int
+    """The reservation is for the unanswered commit with this seq, and gets nothing if that has been applied."""
     def __init__(
         self,
         *,
         ino: _builtins.int = ...,
-        least: _builtins.int = ...,
+        needed: _builtins.int = ...,
         wanted: _builtins.int = ...,
         renews: _builtins.bool = ...,
         commit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "ino", b"ino", "least", b"least", "renews", b"renews", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "ino", b"ino", "needed", b"needed", "renews", b"renews", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1385,14 +1836,19 @@ Global___ReserveQuota: _TypeAlias = ReserveQuota  # noqa: Y015
 
 @_typing.final
 class ReturnQuota(_message.Message):
+    """Returns unused quota."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     POOL_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     GRANTS_FIELD_NUMBER: _builtins.int
     pool: _builtins.int
+    """The pool of the reservation."""
     bytes: _builtins.int
+    """The bytes to return, which may be 0."""
     grants: _builtins.int
+    """The number of grants that the client has received. What it keeps of them is in use."""
     def __init__(
         self,
         *,
@@ -1410,6 +1866,8 @@ Global___ReturnQuota: _TypeAlias = ReturnQuota  # noqa: Y015
 
 @_typing.final
 class Confirm(_message.Message):
+    """Waits until the node's state is known to be current."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -1424,85 +1882,14 @@ class Confirm(_message.Message):
 Global___Confirm: _TypeAlias = Confirm  # noqa: Y015
 
 @_typing.final
-class AcquireLease(_message.Message):
-    """-> lease; EAGAIN: not now, or the directory has more entries"""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    class _Rotation:
-        ValueType = _typing.NewType("ValueType", _builtins.int)
-        V: _TypeAlias = ValueType  # noqa: Y015
-
-    class _RotationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[AcquireLease._Rotation.ValueType], _builtins.type):
-        DESCRIPTOR: _descriptor.EnumDescriptor
-        NONE: AcquireLease._Rotation.ValueType  # 0
-        ENQUEUE: AcquireLease._Rotation.ValueType  # 1
-        """go to the end of the directory's queue. Answered when the quantum begins -> count: the queue's length; 0: refused or dissolved"""
-        LEAVE: AcquireLease._Rotation.ValueType  # 2
-        GIVE_UP: AcquireLease._Rotation.ValueType  # 3
-        """it does not pay: the queue is dissolved, and there is none for a while"""
-
-    class Rotation(_Rotation, metaclass=_RotationEnumTypeWrapper): ...
-    NONE: AcquireLease.Rotation.ValueType  # 0
-    ENQUEUE: AcquireLease.Rotation.ValueType  # 1
-    """go to the end of the directory's queue. Answered when the quantum begins -> count: the queue's length; 0: refused or dissolved"""
-    LEAVE: AcquireLease.Rotation.ValueType  # 2
-    GIVE_UP: AcquireLease.Rotation.ValueType  # 3
-    """it does not pay: the queue is dissolved, and there is none for a while"""
-
-    INO_FIELD_NUMBER: _builtins.int
-    ENTRIES_MAX_FIELD_NUMBER: _builtins.int
-    OWNERS_FIELD_NUMBER: _builtins.int
-    PARTIAL_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    LIST_AFTER_FIELD_NUMBER: _builtins.int
-    ROTATION_FIELD_NUMBER: _builtins.int
-    ino: _builtins.int
-    entries_max: _builtins.int
-    partial: _builtins.bool
-    """a large directory may come without its entries"""
-    name: _builtins.bytes
-    """instead of a lease: this entry of a leased directory, and up to `entries_max` that follow it"""
-    list_after: _builtins.int
-    """with `name`: also a page of the names after this cookie"""
-    rotation: Global___AcquireLease.Rotation.ValueType
-    """instead of a lease"""
-    @_builtins.property
-    def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """instead of a lease: headroom for up to 4 users (uid) and groups (2^32 + gid), until the last lease ends"""
-
-    def __init__(
-        self,
-        *,
-        ino: _builtins.int = ...,
-        entries_max: _builtins.int = ...,
-        owners: _abc.Iterable[_builtins.int] | None = ...,
-        partial: _builtins.bool = ...,
-        name: _builtins.bytes | None = ...,
-        list_after: _builtins.int | None = ...,
-        rotation: Global___AcquireLease.Rotation.ValueType = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "_name", b"_name", "list_after", b"list_after", "name", b"name"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "_name", b"_name", "entries_max", b"entries_max", "ino", b"ino", "list_after", b"list_after", "name", b"name", "owners", b"owners", "partial", b"partial", "rotation", b"rotation"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
-    _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015
-    _WhichOneofReturnType__name: _TypeAlias = _typing.Literal["name"]  # noqa: Y015
-    _WhichOneofArgType__name: _TypeAlias = _typing.Literal["_name", b"_name"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__list_after) -> _WhichOneofReturnType__list_after | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__name) -> _WhichOneofReturnType__name | None: ...
-
-Global___AcquireLease: _TypeAlias = AcquireLease  # noqa: Y015
-
-@_typing.final
 class AwaitAcknowledged(_message.Message):
+    """Waits until no other mount shows the state from before a change."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SEQ_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
+    """The seq of the change."""
     def __init__(
         self,
         *,
@@ -1517,30 +1904,147 @@ class AwaitAcknowledged(_message.Message):
 Global___AwaitAcknowledged: _TypeAlias = AwaitAcknowledged  # noqa: Y015
 
 @_typing.final
-class ResolvePath(_message.Message):
+class AcquireLease(_message.Message):
+    """Asks for an exclusive lease on a directory. Returns `lease`, or fails with EAGAIN."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    FROM_FIELD_NUMBER: _builtins.int
-    PATH_FIELD_NUMBER: _builtins.int
-    path: _builtins.bytes
+    INO_FIELD_NUMBER: _builtins.int
+    ENTRIES_MAX_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The directory."""
+    entries_max: _builtins.int
+    """The maximum number of entries that may come with the lease."""
+    partial: _builtins.bool
+    """Lease a larger directory without its entries, instead of refusing."""
     def __init__(
         self,
         *,
-        path: _builtins.bytes = ...,
+        ino: _builtins.int = ...,
+        entries_max: _builtins.int = ...,
+        partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from", b"from", "path", b"path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries_max", b"entries_max", "ino", b"ino", "partial", b"partial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolvePath: _TypeAlias = ResolvePath  # noqa: Y015
+Global___AcquireLease: _TypeAlias = AcquireLease  # noqa: Y015
+
+@_typing.final
+class LoadEntries(_message.Message):
+    """Adds entries to a partial lease of this session. Returns `lease`, or fails with EAGAIN."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ENTRIES_MAX_FIELD_NUMBER: _builtins.int
+    LIST_AFTER_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The directory."""
+    name: _builtins.bytes
+    """The entry to load."""
+    entries_max: _builtins.int
+    """The maximum number of following entries to load with it."""
+    list_after: _builtins.int
+    """Also list a page of the names after this cookie."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        entries_max: _builtins.int = ...,
+        list_after: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "list_after", b"list_after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "entries_max", b"entries_max", "ino", b"ino", "list_after", b"list_after", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
+    _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__list_after) -> _WhichOneofReturnType__list_after | None: ...
+
+Global___LoadEntries: _TypeAlias = LoadEntries  # noqa: Y015
+
+@_typing.final
+class ReserveHeadroom(_message.Message):
+    """Lets a leaseholder charge the quotas of users and groups. This lasts until its last lease ends. It may fail with EAGAIN."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OWNERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """One to four users (uid) and groups (2^32 + gid)."""
+
+    def __init__(
+        self,
+        *,
+        owners: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["owners", b"owners"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReserveHeadroom: _TypeAlias = ReserveHeadroom  # noqa: Y015
+
+@_typing.final
+class RotateLease(_message.Message):
+    """Joins or leaves the sessions that take turns leasing a directory. Returns `rotation_size`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Action:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[RotateLease._Action.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        LEAVE: RotateLease._Action.ValueType  # 0
+        """Leave the queue."""
+        ENQUEUE: RotateLease._Action.ValueType  # 1
+        """Go to the end of the queue. The answer comes when the session's turn begins."""
+        GIVE_UP: RotateLease._Action.ValueType  # 2
+        """Dissolve the queue for a while, because taking turns is not faster."""
+
+    class Action(_Action, metaclass=_ActionEnumTypeWrapper):
+        """What the session does."""
+
+    LEAVE: RotateLease.Action.ValueType  # 0
+    """Leave the queue."""
+    ENQUEUE: RotateLease.Action.ValueType  # 1
+    """Go to the end of the queue. The answer comes when the session's turn begins."""
+    GIVE_UP: RotateLease.Action.ValueType  # 2
+    """Dissolve the queue for a while, because taking turns is not faster."""
+
+    INO_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The directory."""
+    action: Global___RotateLease.Action.ValueType
+    """What the session does."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        action: Global___RotateLease.Action.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "ino", b"ino"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RotateLease: _TypeAlias = RotateLease  # noqa: Y015
 
 @_typing.final
 class StoreOwner(_message.Message):
-    """For volumes with presigned URLs (docs/internals/objects.md). `offset` is any byte of the file's extent of `slice`.
-    the client has found this foreign record in the volume's store; empty: no longer
-    """
+    """Reports that the volume's store names another owner. An empty message withdraws the report."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1548,8 +2052,11 @@ class StoreOwner(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     NEXT_SLICE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
+    """The cluster ID in the store's record."""
     name: _builtins.str
+    """The name in that record."""
     next_slice: _builtins.int
+    """The next slice number in that record."""
     def __init__(
         self,
         *,
@@ -1567,10 +2074,13 @@ Global___StoreOwner: _TypeAlias = StoreOwner  # noqa: Y015
 
 @_typing.final
 class ProbeStore(_message.Message):
+    """Asks for presigned URLs of an object that does not exist. Returns `urls`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     WRITING_FIELD_NUMBER: _builtins.int
     writing: _builtins.bool
+    """Include URLs for uploads."""
     def __init__(
         self,
         *,
@@ -1586,7 +2096,7 @@ Global___ProbeStore: _TypeAlias = ProbeStore  # noqa: Y015
 
 @_typing.final
 class SliceUrls(_message.Message):
-    """of an allocated, uncommitted slice -> urls"""
+    """Asks for presigned URLs of an allocated slice that is not committed yet. Returns `urls`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1596,12 +2106,15 @@ class SliceUrls(_message.Message):
     STORED_BYTES_FIELD_NUMBER: _builtins.int
     STORAGE_CLASS_FIELD_NUMBER: _builtins.int
     slice: _builtins.int
+    """The slice."""
     block: _builtins.int
+    """The index of the block in the slice."""
     size: _builtins.int
+    """The number of data bytes in the block."""
     stored_bytes: _builtins.int
-    """the length of the object; 0 = that of a plain one"""
+    """The length of the object, or 0 for that of a plain block."""
     storage_class: _builtins.str
-    """of the upload; empty = the default. EACCES unless a policy has named it"""
+    """The storage class of the upload, or empty for the default. It fails with EACCES unless a policy has named it."""
     def __init__(
         self,
         *,
@@ -1621,7 +2134,7 @@ Global___SliceUrls: _TypeAlias = SliceUrls  # noqa: Y015
 
 @_typing.final
 class FileUrls(_message.Message):
-    """-> urls; none: use ReadBlock"""
+    """Asks for presigned URLs to read a file's blocks. Returns `urls`; if there are none, use ReadBlock."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1629,13 +2142,14 @@ class FileUrls(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     SLICE_FIELD_NUMBER: _builtins.int
     BLOCK_FIELD_NUMBER: _builtins.int
-    CHECK_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     offset: _builtins.int
+    """Any byte of the file within its extent of that slice."""
     slice: _builtins.int
+    """The slice."""
     block: _builtins.int
-    check: _builtins.bool
-    """on any volume -> count instead: of the blocks from `block` on that the session may read whole"""
+    """The index of the first block in the slice."""
     def __init__(
         self,
         *,
@@ -1643,18 +2157,53 @@ class FileUrls(_message.Message):
         offset: _builtins.int = ...,
         slice: _builtins.int = ...,
         block: _builtins.int = ...,
-        check: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "check", b"check", "ino", b"ino", "offset", b"offset", "slice", b"slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "ino", b"ino", "offset", b"offset", "slice", b"slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FileUrls: _TypeAlias = FileUrls  # noqa: Y015
 
 @_typing.final
+class CheckBlocks(_message.Message):
+    """Asks how many consecutive blocks the session may read in full. It works on any volume. Returns `readable_blocks`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    SLICE_FIELD_NUMBER: _builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The file."""
+    offset: _builtins.int
+    """Any byte of the file within its extent of that slice."""
+    slice: _builtins.int
+    """The slice."""
+    block: _builtins.int
+    """The index of the first block in the slice."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        slice: _builtins.int = ...,
+        block: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "ino", b"ino", "offset", b"offset", "slice", b"slice"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckBlocks: _TypeAlias = CheckBlocks  # noqa: Y015
+
+@_typing.final
 class ReadBlock(_message.Message):
+    """Reads part of a block through the server. Returns `data`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
@@ -1664,11 +2213,17 @@ class ReadBlock(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     LENGTH_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     offset: _builtins.int
+    """Any byte of the file within its extent of that slice."""
     slice: _builtins.int
+    """The slice."""
     block: _builtins.int
+    """The index of the block in the slice."""
     start: _builtins.int
+    """The first byte within the block."""
     length: _builtins.int
+    """The number of bytes."""
     def __init__(
         self,
         *,
@@ -1689,20 +2244,22 @@ Global___ReadBlock: _TypeAlias = ReadBlock  # noqa: Y015
 
 @_typing.final
 class BlockUrls(_message.Message):
+    """The presigned URLs of one block."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
     GET_FIELD_NUMBER: _builtins.int
     PUT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
-    """the object's name (docs/internals/objects.md)"""
+    """The object's name (docs/internals/objects.md)."""
     @_builtins.property
     def get(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """one for each store of the volume, nearest first"""
+        """A download URL for each store of the volume, nearest first."""
 
     @_builtins.property
     def put(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """in the same order; the block must be written to all of these"""
+        """Upload URLs in the same order. The block must be written to all of them."""
 
     def __init__(
         self,
@@ -1720,8 +2277,54 @@ class BlockUrls(_message.Message):
 Global___BlockUrls: _TypeAlias = BlockUrls  # noqa: Y015
 
 @_typing.final
+class CheckCopy(_message.Message):
+    """Has the server verify the new slice of a CompactChunk. Returns `proof`, or fails with EPERM if the bytes differ."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    CHUNK_FIELD_NUMBER: _builtins.int
+    SLICE_FIELD_NUMBER: _builtins.int
+    POS_FIELD_NUMBER: _builtins.int
+    LEN_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The file."""
+    chunk: _builtins.int
+    """The index of the chunk."""
+    slice: _builtins.int
+    """The new slice."""
+    digest: _builtins.bytes
+    """As in CompactChunk."""
+    @_builtins.property
+    def pos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in CompactChunk."""
+
+    @_builtins.property
+    def len(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in CompactChunk."""
+
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        chunk: _builtins.int = ...,
+        slice: _builtins.int = ...,
+        pos: _abc.Iterable[_builtins.int] | None = ...,
+        len: _abc.Iterable[_builtins.int] | None = ...,
+        digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "digest", b"digest", "ino", b"ino", "len", b"len", "pos", b"pos", "slice", b"slice"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckCopy: _TypeAlias = CheckCopy  # noqa: Y015
+
+@_typing.final
 class JoinGroup(_message.Message):
-    """Cache groups (docs/concepts/cache-groups.md). A member joins on each stream; Notification.group_changed follows unless it knows the list."""
+    """Joins a cache group until the stream ends. Notification.group_changed follows unless the client knows the members."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1729,9 +2332,13 @@ class JoinGroup(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     KNOWN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    """The name of the group (docs/concepts/cache-groups.md)."""
     known: _builtins.int
+    """The last GroupChange.digest that the client has received, or 0."""
     @_builtins.property
-    def member(self) -> Global___GroupMember: ...
+    def member(self) -> Global___GroupMember:
+        """This client."""
+
     def __init__(
         self,
         *,
@@ -1748,34 +2355,9 @@ class JoinGroup(_message.Message):
 Global___JoinGroup: _TypeAlias = JoinGroup  # noqa: Y015
 
 @_typing.final
-class ReadDigests(_message.Message):
-    """-> digests: of `slice` and of other slices near it; none if the chunk does not have it"""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INO_FIELD_NUMBER: _builtins.int
-    CHUNK_FIELD_NUMBER: _builtins.int
-    SLICE_FIELD_NUMBER: _builtins.int
-    ino: _builtins.int
-    chunk: _builtins.int
-    slice: _builtins.int
-    def __init__(
-        self,
-        *,
-        ino: _builtins.int = ...,
-        chunk: _builtins.int = ...,
-        slice: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "ino", b"ino", "slice", b"slice"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ReadDigests: _TypeAlias = ReadDigests  # noqa: Y015
-
-@_typing.final
 class GroupMember(_message.Message):
+    """A member of a cache group."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
@@ -1784,14 +2366,15 @@ class GroupMember(_message.Message):
     WEIGHT_FIELD_NUMBER: _builtins.int
     SEED_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """its public X25519 key, which identifies it"""
+    """Its public X25519 key, which identifies it."""
     host: _builtins.str
-    """an IP address"""
+    """Its IP address."""
     port: _builtins.int
+    """Its port."""
     weight: _builtins.int
-    """0: it keeps no blocks for others"""
+    """Its relative share of the blocks. With 0, it keeps none for others."""
     seed: _builtins.int
-    """decides which blocks it keeps"""
+    """Determines which blocks it keeps."""
     def __init__(
         self,
         *,
@@ -1811,6 +2394,8 @@ Global___GroupMember: _TypeAlias = GroupMember  # noqa: Y015
 
 @_typing.final
 class GroupChange(_message.Message):
+    """A change of a cache group's members."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     WHOLE_FIELD_NUMBER: _builtins.int
@@ -1818,14 +2403,16 @@ class GroupChange(_message.Message):
     LEFT_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     whole: _builtins.bool
-    """`joined` replaces the list"""
+    """`joined` replaces the whole list."""
     digest: _builtins.int
-    """of the list after this change"""
+    """The digest of the list after this change."""
     @_builtins.property
-    def joined(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupMember]: ...
+    def joined(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupMember]:
+        """The new members."""
+
     @_builtins.property
     def left(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """keys"""
+        """The keys of the members that have left."""
 
     def __init__(
         self,
@@ -1844,8 +2431,388 @@ class GroupChange(_message.Message):
 Global___GroupChange: _TypeAlias = GroupChange  # noqa: Y015
 
 @_typing.final
+class CloneProgress(_message.Message):
+    """Asks how far a clone has come. Returns `names_copied` and `names_total`, which are 0 if it is not running."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQ_FIELD_NUMBER: _builtins.int
+    seq: _builtins.int
+    """The seq of the Clone."""
+    def __init__(
+        self,
+        *,
+        seq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seq", b"seq"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CloneProgress: _TypeAlias = CloneProgress  # noqa: Y015
+
+@_typing.final
+class ListRemoved(_message.Message):
+    """Lists the trash entries that the session may restore, oldest first. Returns `removed_entries`, which may be empty, and `eof`
+    or `next_after`. A Rename out of the parent in an entry's attributes restores it.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AFTER_FIELD_NUMBER: _builtins.int
+    CRED_FIELD_NUMBER: _builtins.int
+    after: _builtins.int
+    """The previous page's `next_after`, or 0."""
+    @_builtins.property
+    def cred(self) -> Global___Cred:
+        """The caller. Users other than root see only their own entries."""
+
+    def __init__(
+        self,
+        *,
+        after: _builtins.int = ...,
+        cred: Global___Cred | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRemoved: _TypeAlias = ListRemoved  # noqa: Y015
+
+@_typing.final
+class RemovedEntry(_message.Message):
+    """An entry of the trash."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRY_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ATTR_FIELD_NUMBER: _builtins.int
+    entry: _builtins.bytes
+    """Its name in the trash."""
+    parent: _builtins.int
+    """The directory from which it was removed."""
+    name: _builtins.bytes
+    """Its former name."""
+    attr: _builtins.bytes
+    """Its attributes."""
+    def __init__(
+        self,
+        *,
+        entry: _builtins.bytes = ...,
+        parent: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        attr: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "entry", b"entry", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemovedEntry: _TypeAlias = RemovedEntry  # noqa: Y015
+
+@_typing.final
+class ListSnapshots(_message.Message):
+    """Lists snapshots, newest first. Returns `snapshots`, which may be empty, and `eof` or `next_after`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    CRED_FIELD_NUMBER: _builtins.int
+    DISPLACED_FIELD_NUMBER: _builtins.int
+    RECURSIVE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """A directory that the caller may search. Without `displaced`, its snapshots are listed."""
+    after: _builtins.int
+    """The previous page's `next_after`, or 0."""
+    displaced: _builtins.bytes
+    """Select the snapshots taken at or below this path from the volume's root, whose directory was since moved or removed."""
+    recursive: _builtins.bool
+    """With `displaced`: also select those whose directory is still there. Only root may set it."""
+    name: _builtins.bytes
+    """Select only snapshots with this name, and do not count SnapshotInfo.frees."""
+    @_builtins.property
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        after: _builtins.int = ...,
+        cred: Global___Cred | None = ...,
+        displaced: _builtins.bytes = ...,
+        recursive: _builtins.bool = ...,
+        name: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred", "displaced", b"displaced", "ino", b"ino", "name", b"name", "recursive", b"recursive"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSnapshots: _TypeAlias = ListSnapshots  # noqa: Y015
+
+@_typing.final
+class MeasureSnapshot(_message.Message):
+    """Counts part of what deleting a snapshot would free. Returns it in `snapshots`, unless ListSnapshots would not show it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    CRED_FIELD_NUMBER: _builtins.int
+    DISPLACED_FIELD_NUMBER: _builtins.int
+    RECURSIVE_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """As in ListSnapshots."""
+    number: _builtins.int
+    """The number of the snapshot."""
+    displaced: _builtins.bytes
+    """As in ListSnapshots."""
+    recursive: _builtins.bool
+    """As in ListSnapshots."""
+    after: _builtins.bytes
+    """The previous part's SnapshotInfo.frees_next, or empty to start."""
+    @_builtins.property
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        number: _builtins.int = ...,
+        cred: Global___Cred | None = ...,
+        displaced: _builtins.bytes = ...,
+        recursive: _builtins.bool = ...,
+        after: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred", "displaced", b"displaced", "ino", b"ino", "number", b"number", "recursive", b"recursive"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MeasureSnapshot: _TypeAlias = MeasureSnapshot  # noqa: Y015
+
+@_typing.final
+class GetSchedule(_message.Message):
+    """Reads a directory's snapshot schedule. Returns `schedule`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    CRED_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The directory."""
+    @_builtins.property
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        cred: Global___Cred | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSchedule: _TypeAlias = GetSchedule  # noqa: Y015
+
+@_typing.final
+class SnapshotInfo(_message.Message):
+    """Describes a snapshot."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    CREATED_NS_FIELD_NUMBER: _builtins.int
+    PERIOD_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
+    HOLDS_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    DIRECTORIES_FIELD_NUMBER: _builtins.int
+    KEPT_BYTES_FIELD_NUMBER: _builtins.int
+    KEPT_INODES_FIELD_NUMBER: _builtins.int
+    ROOT_FIELD_NUMBER: _builtins.int
+    FREES_FIELD_NUMBER: _builtins.int
+    FREES_NEXT_FIELD_NUMBER: _builtins.int
+    SHARED_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """The number of the snapshot."""
+    name: _builtins.bytes
+    """Its name."""
+    path: _builtins.bytes
+    """With ListSnapshots.displaced: the path at which it was taken."""
+    created_ns: _builtins.int
+    """When it was taken."""
+    period: _builtins.str
+    """As in CreateSnapshot."""
+    backup: _builtins.bool
+    """Whether it belongs to a backup."""
+    size: _builtins.int
+    """The bytes in its tree."""
+    files: _builtins.int
+    """The number of files in its tree."""
+    directories: _builtins.int
+    """The number of directories in its tree."""
+    kept_bytes: _builtins.int
+    """The bytes that are kept for it."""
+    kept_inodes: _builtins.int
+    """The number of inodes that are kept for it."""
+    root: _builtins.int
+    """The inode number of its top directory."""
+    frees: _builtins.int
+    """The bytes that deleting it would free."""
+    frees_next: _builtins.bytes
+    """If not empty, `frees` covers only some chunks, and MeasureSnapshot continues from here."""
+    @_builtins.property
+    def holds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the holds that prevent its deletion."""
+
+    @_builtins.property
+    def shared(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedSlice]:
+        """For a partial count: the slices that are freed if all parts together drop all their owners."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        path: _builtins.bytes = ...,
+        created_ns: _builtins.int = ...,
+        period: _builtins.str = ...,
+        backup: _builtins.bool = ...,
+        holds: _abc.Iterable[_builtins.str] | None = ...,
+        size: _builtins.int = ...,
+        files: _builtins.int = ...,
+        directories: _builtins.int = ...,
+        kept_bytes: _builtins.int = ...,
+        kept_inodes: _builtins.int = ...,
+        root: _builtins.int = ...,
+        frees: _builtins.int = ...,
+        frees_next: _builtins.bytes = ...,
+        shared: _abc.Iterable[Global___SharedSlice] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "created_ns", b"created_ns", "directories", b"directories", "files", b"files", "frees", b"frees", "frees_next", b"frees_next", "holds", b"holds", "kept_bytes", b"kept_bytes", "kept_inodes", b"kept_inodes", "name", b"name", "number", b"number", "path", b"path", "period", b"period", "root", b"root", "shared", b"shared", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotInfo: _TypeAlias = SnapshotInfo  # noqa: Y015
+
+@_typing.final
+class SharedSlice(_message.Message):
+    """A slice that several chunks own."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLICE_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
+    slice: _builtins.int
+    """The slice."""
+    size: _builtins.int
+    """Its size in bytes."""
+    dropped: _builtins.int
+    """The number of owners that this part of the count drops."""
+    owners: _builtins.int
+    """The number of all its owners."""
+    def __init__(
+        self,
+        *,
+        slice: _builtins.int = ...,
+        size: _builtins.int = ...,
+        dropped: _builtins.int = ...,
+        owners: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dropped", b"dropped", "owners", b"owners", "size", b"size", "slice", b"slice"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedSlice: _TypeAlias = SharedSlice  # noqa: Y015
+
+@_typing.final
+class ListChanged(_message.Message):
+    """Lists the directories in or below which something may have changed since a snapshot. Returns `changed`, which may be empty,
+    and `eof` or `next_position`.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The root of the snapshot."""
+    after: _builtins.bytes
+    """The previous page's `next_position`, or empty."""
+    until: _builtins.int
+    """If not 0, changes after the snapshot with this number may be left out."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        after: _builtins.bytes = ...,
+        until: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "ino", b"ino", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListChanged: _TypeAlias = ListChanged  # noqa: Y015
+
+@_typing.final
+class AdminCall(_message.Message):
+    """Makes an admin call that reads about files. Returns one encoded reply in `data`, or `eof`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METHOD_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    method: _builtins.str
+    """The method to call. If it is empty, the request fetches the next reply of the previous call."""
+    request: _builtins.bytes
+    """The encoded request."""
+    def __init__(
+        self,
+        *,
+        method: _builtins.str = ...,
+        request: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["method", b"method", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AdminCall: _TypeAlias = AdminCall  # noqa: Y015
+
+@_typing.final
 class Create(_message.Message):
-    """regular file: create and open in one; -> attr, parent_attr, existed; the session holds it open"""
+    """Creates and opens a regular file. Returns `attr`, `parent_attr`, `cookie` and `existed`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1857,15 +2824,21 @@ class Create(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     mode: _builtins.int
+    """The permission bits."""
     umask: _builtins.int
+    """The caller's umask, which applies unless the directory has a default ACL."""
     exclusive: _builtins.bool
-    """O_EXCL"""
+    """Fail if the name exists (O_EXCL)."""
     ino: _builtins.int
-    """0 = the server picks; else a number from a range allocated to this session"""
+    """The new inode number, from a range allocated to this session. With 0, the server chooses it."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -1887,6 +2860,8 @@ Global___Create: _TypeAlias = Create  # noqa: Y015
 
 @_typing.final
 class MkDir(_message.Message):
+    """Creates a directory. Returns `attr`, `parent_attr`, `cookie` and possibly `lease`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
@@ -1897,14 +2872,21 @@ class MkDir(_message.Message):
     INO_FIELD_NUMBER: _builtins.int
     CLAIMS_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     mode: _builtins.int
+    """The permission bits."""
     umask: _builtins.int
+    """The caller's umask, which applies unless the directory has a default ACL."""
     ino: _builtins.int
+    """The new inode number, from a range allocated to this session. With 0, the server chooses it."""
     claims: _builtins.bool
-    """set by the leader, for the log: the session may get a lease on the new directory"""
+    """Set by the leader for the log: the session may get a lease on the new directory."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -1926,6 +2908,8 @@ Global___MkDir: _TypeAlias = MkDir  # noqa: Y015
 
 @_typing.final
 class MkNod(_message.Message):
+    """Creates a file as mknod(2) does. Returns `attr`, `parent_attr` and `cookie`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
@@ -1936,13 +2920,21 @@ class MkNod(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     mode: _builtins.int
+    """The file type and the permission bits."""
     umask: _builtins.int
+    """The caller's umask, which applies unless the directory has a default ACL."""
     rdev: _builtins.int
+    """The device number."""
     ino: _builtins.int
+    """The new inode number, from a range allocated to this session. With 0, the server chooses it."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -1964,6 +2956,8 @@ Global___MkNod: _TypeAlias = MkNod  # noqa: Y015
 
 @_typing.final
 class SymLink(_message.Message):
+    """Creates a symbolic link. Returns `attr`, `parent_attr` and `cookie`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
@@ -1972,11 +2966,17 @@ class SymLink(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     target: _builtins.bytes
+    """The target of the link."""
     ino: _builtins.int
+    """The new inode number, from a range allocated to this session. With 0, the server chooses it."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -1996,6 +2996,8 @@ Global___SymLink: _TypeAlias = SymLink  # noqa: Y015
 
 @_typing.final
 class Link(_message.Message):
+    """Creates a hard link. Returns `attr`, `parent_attr` and `cookie`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
@@ -2003,10 +3005,15 @@ class Link(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     parent: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -2025,7 +3032,7 @@ Global___Link: _TypeAlias = Link  # noqa: Y015
 
 @_typing.final
 class Unlink(_message.Message):
-    """-> attr (as left), parent_attr"""
+    """Removes a name of a file. Returns the resulting `attr`, and `parent_attr`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2034,11 +3041,15 @@ class Unlink(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     IN_TRASH_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     in_trash: _builtins.bool
-    """made under a lease in the trash: EBUSY if the directory has been restored"""
+    """The change was made under a lease in the trash. It fails with EBUSY if the directory has been restored."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -2057,7 +3068,7 @@ Global___Unlink: _TypeAlias = Unlink  # noqa: Y015
 
 @_typing.final
 class RmDir(_message.Message):
-    """-> attr, parent_attr"""
+    """Removes an empty directory. Returns `attr` and `parent_attr`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2068,16 +3079,21 @@ class RmDir(_message.Message):
     MARK_VALUE_FIELD_NUMBER: _builtins.int
     IN_TRASH_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The parent directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     mark: _builtins.bytes
-    mark_value: _builtins.bytes
-    """if set: ENODATA unless the directory has this "user." attribute with this value,"""
-    in_trash: _builtins.bool
-    """and EPERM if it has protection that a new directory would lack
-    as in Unlink
+    """If set, the removal fails with ENODATA unless the directory has this "user." attribute, and with EPERM if it has protection
+    that a new directory would lack.
     """
+    mark_value: _builtins.bytes
+    """The value that this attribute must have."""
+    in_trash: _builtins.bool
+    """As in Unlink."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -2098,7 +3114,7 @@ Global___RmDir: _TypeAlias = RmDir  # noqa: Y015
 
 @_typing.final
 class Rename(_message.Message):
-    """-> attr (moved), parent_attr (source), parent2_attr (target), other_attr (replaced or exchanged)"""
+    """Renames a file or directory. Returns `attr`, `parent_attr`, `parent2_attr`, `other_attr`, `cookie` and `losses`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2109,13 +3125,19 @@ class Rename(_message.Message):
     FLAGS_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The source directory."""
     name: _builtins.bytes
+    """The old name."""
     parent2: _builtins.int
+    """The target directory."""
     name2: _builtins.bytes
+    """The new name."""
     flags: _builtins.int
-    """of renameat2(2): RENAME_NOREPLACE 1, RENAME_EXCHANGE 2, RENAME_WHITEOUT 4; or RENAME_RESTORE of core/model.py"""
+    """RENAME_NOREPLACE (1), RENAME_EXCHANGE (2), RENAME_WHITEOUT (4), or RENAME_RESTORE of keelfs/core/model.py."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -2136,7 +3158,7 @@ Global___Rename: _TypeAlias = Rename  # noqa: Y015
 
 @_typing.final
 class SetAttr(_message.Message):
-    """-> attr"""
+    """Changes attributes. Returns `attr` and `has_more`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2154,22 +3176,35 @@ class SetAttr(_message.Message):
     ATIME_S_FIELD_NUMBER: _builtins.int
     MTIME_S_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     valid: _builtins.int
-    """bits of core/entry.py SetAttrValid"""
+    """Which attributes to set, as bits of SetAttrValid in keelfs/core/entry.py."""
     mode: _builtins.int
+    """The permission bits."""
     uid: _builtins.int
+    """The owner."""
     gid: _builtins.int
+    """The group."""
     size: _builtins.int
+    """The size in bytes."""
     atime_ns: _builtins.int
+    """The access time."""
     mtime_ns: _builtins.int
+    """The modification time."""
     ctime_ns: _builtins.int
+    """The change time."""
     atime_s: _builtins.int
+    """The seconds of an access time before 1677 or after 2262, otherwise 0 (protos/wide_times.py)."""
     mtime_s: _builtins.int
-    """0, but for times before 1677 and after 2262 (protos/wide_times.py)"""
+    """The same for the modification time."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     @_builtins.property
-    def checked(self) -> Global___OwnerCheck: ...
+    def checked(self) -> Global___OwnerCheck:
+        """What the mount's own permission check assumed."""
+
     def __init__(
         self,
         *,
@@ -2197,6 +3232,8 @@ Global___SetAttr: _TypeAlias = SetAttr  # noqa: Y015
 
 @_typing.final
 class NewSlice(_message.Message):
+    """Puts a range of a slice into a file."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CHUNK_FIELD_NUMBER: _builtins.int
@@ -2210,27 +3247,27 @@ class NewSlice(_message.Message):
     DIGESTS_FIELD_NUMBER: _builtins.int
     STORAGE_CLASS_FIELD_NUMBER: _builtins.int
     chunk: _builtins.int
-    """index of the 64 MiB chunk"""
+    """The index of the 64 MiB chunk."""
     pos: _builtins.int
-    """byte offset within the chunk"""
+    """The byte offset in the chunk."""
     slice: _builtins.int
-    """number from an allocated range; 0 = a hole; may serve several places of one chunk in one commit"""
+    """A number from an allocated range, or 0 for a hole. One commit may use it in several places of one chunk."""
     size: _builtins.int
-    """bytes the slice's objects hold"""
+    """The size of the whole slice."""
     off: _builtins.int
-    """first byte used of them"""
+    """The first byte of the slice that is used."""
     len: _builtins.int
-    """bytes used"""
+    """The number of bytes that are used."""
     data: _builtins.bytes
-    """inline: the slice's `size` bytes, kept in the metadata, no objects; empty otherwise. Inline slices"""
-    joins: _builtins.bool
-    """beyond the first 16 x inline_bytes of the file: EOPNOTSUPP if their chunk would have over 1 MiB inline
-    a pack: an earlier commit of this session gave the slice an owner, and it still has one
+    """The whole contents of an inline slice, which has no objects. Beyond the file's first 16 x inline_bytes, the commit fails
+    with EOPNOTSUPP if the chunk would have more than 1 MiB inline.
     """
+    joins: _builtins.bool
+    """The slice is a pack: an earlier commit of this session gave it an owner, and it still has one."""
     digests: _builtins.bytes
-    """32 bytes for each block of a new slice, or none (docs/internals/objects.md)"""
+    """32 bytes for each block of a new slice, or empty (docs/internals/objects.md)."""
     storage_class: _builtins.str
-    """of a new slice with digests; empty = the default"""
+    """The storage class of a new slice with digests, or empty for the default."""
     def __init__(
         self,
         *,
@@ -2255,7 +3292,7 @@ Global___NewSlice: _TypeAlias = NewSlice  # noqa: Y015
 
 @_typing.final
 class CommitSlices(_message.Message):
-    """-> attr; the slices' objects are durable already"""
+    """Adds data to a file. The slices' objects must be durable already. Returns `attr`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2270,23 +3307,27 @@ class CommitSlices(_message.Message):
     EXTENDS_FIELD_NUMBER: _builtins.int
     DATED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     mtime_ns: _builtins.int
-    """0 = when applied. So is a time in the future, unless `dated`"""
+    """The modification time. The time of the commit replaces 0, and also a future time unless `dated` is set."""
     kill_priv: _builtins.bool
-    """clear setuid, setgid (of group-executables) and security.capability"""
+    """Clear the setuid bit, the setgid bit of a group-executable file, and security.capability."""
     pool: _builtins.int
+    """The pool in which quota was reserved. It does not affect the state."""
     reserved_bytes: _builtins.int
-    """so much of a pool's reservation goes into the commit; of no meaning to the state"""
+    """How much of that reservation the commit uses."""
     append: _builtins.bool
-    """the first slice begins at the end of the file, wherever that is; the others keep their distance to it"""
+    """The first slice begins at the current end of the file, and the others keep their distance from it."""
     spills: _builtins.bool
-    """the data was meant for a pack, and is not in one (yet): up to 1 MiB may be inline, within the first 1 MiB of the file"""
+    """The data was meant for a pack, but is not in one. Up to 1 MiB may be inline, within the file's first 1 MiB."""
     extends: _builtins.bool
-    """EPERM if a slice begins before the end of the file; the leader sets it under an append-only grant"""
+    """Fail with EPERM if a slice begins before the end of the file. The leader sets this where only appends are allowed."""
     dated: _builtins.bool
-    """a program has set `mtime_ns`; it was not read from a clock"""
+    """A program has set `mtime_ns` explicitly."""
     @_builtins.property
-    def slices(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewSlice]: ...
+    def slices(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewSlice]:
+        """The written ranges, in order."""
+
     def __init__(
         self,
         *,
@@ -2311,8 +3352,8 @@ Global___CommitSlices: _TypeAlias = CommitSlices  # noqa: Y015
 
 @_typing.final
 class CreateFile(_message.Message):
-    """As a Create (exclusive), a CommitSlices, then chown, chmod and utimens. The session does not hold the file open.
-    -> attr, parent_attr
+    """Creates a complete file without opening it. It acts like an exclusive Create, a CommitSlices, and then chown, chmod and
+    utimens. Returns `attr` and `parent_attr`.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2333,25 +3374,38 @@ class CreateFile(_message.Message):
     SPILLS_FIELD_NUMBER: _builtins.int
     KILL_PRIV_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     mode: _builtins.int
+    """The permission bits."""
     umask: _builtins.int
+    """The caller's umask, which applies unless the directory has a default ACL."""
     ino: _builtins.int
+    """The new inode number, from a range allocated to this session. With 0, the server chooses it."""
     atime_ns: _builtins.int
+    """The final access time."""
     mtime_ns: _builtins.int
+    """The final modification time."""
     ctime_ns: _builtins.int
-    """the final ones. ctime_ns counts as Request.at_ns does"""
+    """The final change time, which is treated like Request.at_ns."""
     uid: _builtins.int
+    """The owner to set afterwards."""
     gid: _builtins.int
+    """The group to set afterwards."""
     chmod: _builtins.int
+    """The permission bits to set afterwards."""
     spills: _builtins.bool
+    """As in CommitSlices."""
     kill_priv: _builtins.bool
-    """as in CommitSlices"""
+    """As in CommitSlices."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     @_builtins.property
     def data(self) -> Global___NewSlice:
-        """the whole contents (chunk 0, pos 0), inline or in an object; absent = empty"""
+        """The whole contents, at the start of chunk 0. It is absent for an empty file."""
 
     def __init__(
         self,
@@ -2393,9 +3447,7 @@ Global___CreateFile: _TypeAlias = CreateFile  # noqa: Y015
 
 @_typing.final
 class Run(_message.Message):
-    """Up to 256 changes, all or none: CreateFile, MkDir, MkNod, SymLink, Unlink, RmDir, and Rename within one directory.
-    -> attr of the last step that has changed something
-    """
+    """Applies up to 256 changes atomically. Returns the `attr` of the last step that changed something."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2403,11 +3455,14 @@ class Run(_message.Message):
     POOL_FIELD_NUMBER: _builtins.int
     RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     pool: _builtins.int
+    """As in CommitSlices."""
     reserved_bytes: _builtins.int
-    """as in CommitSlices, for all files together"""
+    """As in CommitSlices, for all files together."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___Request]:
-        """their id, seq, after and late are ignored"""
+        """CreateFile, MkDir, MkNod, SymLink, Unlink, RmDir, or Rename within one directory. Their `id`, `seq`, `after` and `late` are
+        ignored.
+        """
 
     def __init__(
         self,
@@ -2426,6 +3481,8 @@ Global___Run: _TypeAlias = Run  # noqa: Y015
 
 @_typing.final
 class SetXattr(_message.Message):
+    """Sets an extended attribute. Returns `attr`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
@@ -2435,13 +3492,21 @@ class SetXattr(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     CHECKED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     name: _builtins.bytes
+    """The name of the attribute."""
     value: _builtins.bytes
+    """Its value."""
     flags: _builtins.int
+    """XATTR_CREATE (1), XATTR_REPLACE (2) or 0."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     @_builtins.property
-    def checked(self) -> Global___OwnerCheck: ...
+    def checked(self) -> Global___OwnerCheck:
+        """For an ACL: what the mount's own permission check assumed."""
+
     def __init__(
         self,
         *,
@@ -2462,6 +3527,8 @@ Global___SetXattr: _TypeAlias = SetXattr  # noqa: Y015
 
 @_typing.final
 class RemoveXattr(_message.Message):
+    """Removes an extended attribute. Returns `attr`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
@@ -2469,11 +3536,17 @@ class RemoveXattr(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     CHECKED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     name: _builtins.bytes
+    """The name of the attribute."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     @_builtins.property
-    def checked(self) -> Global___OwnerCheck: ...
+    def checked(self) -> Global___OwnerCheck:
+        """As in SetXattr."""
+
     def __init__(
         self,
         *,
@@ -2492,24 +3565,25 @@ Global___RemoveXattr: _TypeAlias = RemoveXattr  # noqa: Y015
 
 @_typing.final
 class AllocateIds(_message.Message):
-    """-> first, count"""
+    """Allocates a range of numbers to the session. Returns `first_id` and `id_count`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     KIND_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
-    kind: _builtins.int
-    """1 inodes, 2 slices"""
+    kind: Global___IdKind.ValueType
+    """The kind of numbers."""
     count: _builtins.int
+    """How many to allocate."""
     @_builtins.property
     def returned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """first numbers of allocated slice ranges of which nothing will be committed any more"""
+        """The first numbers of earlier slice ranges from which nothing more will be committed."""
 
     def __init__(
         self,
         *,
-        kind: _builtins.int = ...,
+        kind: Global___IdKind.ValueType = ...,
         count: _builtins.int = ...,
         returned: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
@@ -2523,11 +3597,15 @@ Global___AllocateIds: _TypeAlias = AllocateIds  # noqa: Y015
 
 @_typing.final
 class FinishDeletes(_message.Message):
+    """Removes slices from the delete queue. Returns their number in `affected`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SLICES_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def slices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def slices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The slices whose objects are deleted."""
+
     def __init__(
         self,
         *,
@@ -2543,9 +3621,7 @@ Global___FinishDeletes: _TypeAlias = FinishDeletes  # noqa: Y015
 
 @_typing.final
 class SetLock(_message.Message):
-    """Locks. An owner is what may hold several ranges without conflict with itself: (session, owner number). Kind 0: record locks
-    (fcntl, process and open-file-description ones), 1: flock, always the whole file. Ranges are inclusive, 0 .. 2^63-1.
-    """
+    """Takes, changes or releases a lock. Locks of the same session and owner never conflict. Returns `queued`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2558,21 +3634,27 @@ class SetLock(_message.Message):
     PID_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     owner: _builtins.int
-    kind: _builtins.int
+    """The lock owner within the session."""
+    kind: Global___LockKind.ValueType
+    """The kind of lock."""
     type: _builtins.int
-    """F_RDLCK 0, F_WRLCK 1, F_UNLCK 2"""
+    """F_RDLCK (0), F_WRLCK (1) or F_UNLCK (2)."""
     first: _builtins.int
+    """The first byte of the range."""
     last: _builtins.int
+    """The last byte of the range, at most 2^63 - 1."""
     pid: _builtins.int
+    """The process ID that GetLock reports."""
     wait: _builtins.bool
-    """queue instead of EAGAIN -> count 1: queued under this seq, LockGranted follows; EDEADLK for a cycle"""
+    """Queue a conflicting request instead of failing with EAGAIN. LockGranted follows. A cycle fails with EDEADLK."""
     def __init__(
         self,
         *,
         ino: _builtins.int = ...,
         owner: _builtins.int = ...,
-        kind: _builtins.int = ...,
+        kind: Global___LockKind.ValueType = ...,
         type: _builtins.int = ...,
         first: _builtins.int = ...,
         last: _builtins.int = ...,
@@ -2589,10 +3671,13 @@ Global___SetLock: _TypeAlias = SetLock  # noqa: Y015
 
 @_typing.final
 class CancelLock(_message.Message):
+    """Stops waiting for a lock. Returns `already_granted`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SEQ_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
+    """The seq of the SetLock."""
     def __init__(
         self,
         *,
@@ -2607,60 +3692,9 @@ class CancelLock(_message.Message):
 Global___CancelLock: _TypeAlias = CancelLock  # noqa: Y015
 
 @_typing.final
-class GetLock(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INO_FIELD_NUMBER: _builtins.int
-    OWNER_FIELD_NUMBER: _builtins.int
-    KIND_FIELD_NUMBER: _builtins.int
-    TYPE_FIELD_NUMBER: _builtins.int
-    FIRST_FIELD_NUMBER: _builtins.int
-    LAST_FIELD_NUMBER: _builtins.int
-    ino: _builtins.int
-    owner: _builtins.int
-    kind: _builtins.int
-    type: _builtins.int
-    first: _builtins.int
-    last: _builtins.int
-    def __init__(
-        self,
-        *,
-        ino: _builtins.int = ...,
-        owner: _builtins.int = ...,
-        kind: _builtins.int = ...,
-        type: _builtins.int = ...,
-        first: _builtins.int = ...,
-        last: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "ino", b"ino", "kind", b"kind", "last", b"last", "owner", b"owner", "type", b"type"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GetLock: _TypeAlias = GetLock  # noqa: Y015
-
-@_typing.final
-class LockWait(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SEQ_FIELD_NUMBER: _builtins.int
-    seq: _builtins.int
-    def __init__(
-        self,
-        *,
-        seq: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["seq", b"seq"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LockWait: _TypeAlias = LockWait  # noqa: Y015
-
-@_typing.final
 class Fallocate(_message.Message):
+    """Changes a file's space as fallocate(2) does. Returns `attr` and `bytes_done`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
@@ -2669,10 +3703,15 @@ class Fallocate(_message.Message):
     LENGTH_FIELD_NUMBER: _builtins.int
     KILL_PRIV_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     mode: _builtins.int
+    """The FALLOC_FL_* flags."""
     offset: _builtins.int
+    """The first byte of the range."""
     length: _builtins.int
+    """The length of the range."""
     kill_priv: _builtins.bool
+    """As in CommitSlices."""
     def __init__(
         self,
         *,
@@ -2692,7 +3731,7 @@ Global___Fallocate: _TypeAlias = Fallocate  # noqa: Y015
 
 @_typing.final
 class CopyRange(_message.Message):
-    """-> attr (target), other_attr (source), count: bytes copied, which may be fewer than asked for"""
+    """Copies a range by sharing its slices. Returns the target's `attr`, the source's `other_attr`, and `bytes_done`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2703,13 +3742,17 @@ class CopyRange(_message.Message):
     LENGTH_FIELD_NUMBER: _builtins.int
     KILL_PRIV_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The source file."""
     offset: _builtins.int
+    """The first byte in the source."""
     ino2: _builtins.int
+    """The target file."""
     offset2: _builtins.int
+    """The first byte in the target."""
     length: _builtins.int
-    """from ino to ino2"""
+    """The number of bytes."""
     kill_priv: _builtins.bool
-    """of the target"""
+    """As in CommitSlices, for the target."""
     def __init__(
         self,
         *,
@@ -2730,6 +3773,8 @@ Global___CopyRange: _TypeAlias = CopyRange  # noqa: Y015
 
 @_typing.final
 class TmpFile(_message.Message):
+    """Creates and opens a file without a name (O_TMPFILE). Returns `attr`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
@@ -2738,11 +3783,17 @@ class TmpFile(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The directory."""
     mode: _builtins.int
+    """The permission bits."""
     umask: _builtins.int
+    """The caller's umask, which applies unless the directory has a default ACL."""
     ino: _builtins.int
+    """The new inode number, from a range allocated to this session. With 0, the server chooses it."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -2762,15 +3813,21 @@ Global___TmpFile: _TypeAlias = TmpFile  # noqa: Y015
 
 @_typing.final
 class SetFlags(_message.Message):
+    """Sets an inode's flags. Returns `attr`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     FLAGS_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     flags: _builtins.int
+    """The FS_*_FL flags of ioctl_iflags(2)."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -2788,7 +3845,7 @@ Global___SetFlags: _TypeAlias = SetFlags  # noqa: Y015
 
 @_typing.final
 class NoteReads(_message.Message):
-    """-> count: whose atime moved"""
+    """Records that files were read. Returns the number of changed access times in `affected`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2796,12 +3853,14 @@ class NoteReads(_message.Message):
     ATIME_NS_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
     atime_ns: _builtins.int
-    """they were read, the last of them then"""
+    """When the last of them was read."""
     @_builtins.property
-    def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The inodes whose access time should advance."""
+
     @_builtins.property
     def used(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """they were read today, whatever their access times say (docs/internals/last-use.md)"""
+        """Inodes that were read today, whatever their access times say (docs/internals/last-use.md)."""
 
     def __init__(
         self,
@@ -2820,10 +3879,8 @@ Global___NoteReads: _TypeAlias = NoteReads  # noqa: Y015
 
 @_typing.final
 class CompactChunk(_message.Message):
-    """Places of a chunk get their bytes from one new slice, which holds them one after the other, instead of the extents that they
-    are made of now. `digest` names all extents from the first place to the end of the last, as ReadSlices gave them: SHA-256 of
-    their records, 24 bytes each, big-endian: pos u32, len u32, slice u64, off u32, size u32 with the highest bit set if inline.
-    -> count: extents fewer. EAGAIN: the range holds something else by now
+    """Replaces ranges of a chunk by one new slice. Returns the number of extents saved in `affected`, or fails with EAGAIN if the
+    ranges have changed.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2838,21 +3895,29 @@ class CompactChunk(_message.Message):
     PROOF_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The file."""
     chunk: _builtins.int
+    """The index of the chunk."""
     slice: _builtins.int
+    """The new slice, which holds the bytes of the ranges one after another."""
     digest: _builtins.bytes
+    """The SHA-256 of all extents from the first range to the end of the last, as ReadSlices returned them. Each has 24 big-endian
+    bytes: pos u32, len u32, slice u64, off u32, and size u32 with the highest bit set if it is inline.
+    """
     fills: _builtins.bool
-    """places may have holes and zeros, which become data; counts as a write -> attr"""
+    """The ranges may contain holes and zeros, which become data. This counts as a write, and also returns `attr`."""
     proof: _builtins.bytes
-    """from `check_copy` at this leader, else EAGAIN; needed where only appends are allowed"""
+    """Needed where only appends are allowed: the result of CheckCopy at this leader. Without it, the error is EAGAIN."""
     digests: _builtins.bytes
-    """as in NewSlice"""
+    """The digests of the new slice, as in NewSlice."""
     @_builtins.property
     def pos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """in the chunk, ascending; each place begins and ends with an extent and has no hole"""
+        """The ascending offsets of the ranges in the chunk. Each range consists of whole extents and has no hole."""
 
     @_builtins.property
-    def len(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def len(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The length of each range."""
+
     def __init__(
         self,
         *,
@@ -2875,47 +3940,9 @@ class CompactChunk(_message.Message):
 Global___CompactChunk: _TypeAlias = CompactChunk  # noqa: Y015
 
 @_typing.final
-class CheckCopy(_message.Message):
-    """of a CompactChunk -> data: its `proof`. EPERM: the new slice has other bytes than the places"""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INO_FIELD_NUMBER: _builtins.int
-    CHUNK_FIELD_NUMBER: _builtins.int
-    SLICE_FIELD_NUMBER: _builtins.int
-    POS_FIELD_NUMBER: _builtins.int
-    LEN_FIELD_NUMBER: _builtins.int
-    DIGEST_FIELD_NUMBER: _builtins.int
-    ino: _builtins.int
-    chunk: _builtins.int
-    slice: _builtins.int
-    digest: _builtins.bytes
-    @_builtins.property
-    def pos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def len(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    def __init__(
-        self,
-        *,
-        ino: _builtins.int = ...,
-        chunk: _builtins.int = ...,
-        slice: _builtins.int = ...,
-        pos: _abc.Iterable[_builtins.int] | None = ...,
-        len: _abc.Iterable[_builtins.int] | None = ...,
-        digest: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "digest", b"digest", "ino", b"ino", "len", b"len", "pos", b"pos", "slice", b"slice"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CheckCopy: _TypeAlias = CheckCopy  # noqa: Y015
-
-@_typing.final
 class Repack(_message.Message):
-    """A new slice holds copies of ranges of other slices. In the named chunks, each extent within such a range refers to the copy from now on.
-    -> count: chunks changed. ENOENT: none, and the new slice stays unused
+    """Points extents at copies of their bytes in a new slice. Returns the number of changed chunks in `affected`. If there are
+    none, it fails with ENOENT, and the slice stays unused.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2927,18 +3954,22 @@ class Repack(_message.Message):
     CHUNKS_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     slice: _builtins.int
+    """The new slice."""
     size: _builtins.int
+    """Its size."""
     digests: _builtins.bytes
-    """as in NewSlice"""
+    """The digests of the new slice, as in NewSlice."""
     @_builtins.property
-    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedRange]: ...
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopiedRange]:
+        """The ranges that it holds."""
+
     @_builtins.property
     def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """files that are gone are skipped"""
+        """The files to change. Those that no longer exist are skipped."""
 
     @_builtins.property
     def chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """one for each of `inodes`"""
+        """A chunk index for each of `inodes`."""
 
     def __init__(
         self,
@@ -2960,6 +3991,8 @@ Global___Repack: _TypeAlias = Repack  # noqa: Y015
 
 @_typing.final
 class CopiedRange(_message.Message):
+    """A range that was copied into a new slice."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SLICE_FIELD_NUMBER: _builtins.int
@@ -2967,9 +4000,13 @@ class CopiedRange(_message.Message):
     LEN_FIELD_NUMBER: _builtins.int
     TO_FIELD_NUMBER: _builtins.int
     slice: _builtins.int
+    """The old slice."""
     off: _builtins.int
+    """The offset in the old slice."""
     len: _builtins.int
+    """The length of the range."""
     to: _builtins.int
+    """The offset in the new slice."""
     def __init__(
         self,
         *,
@@ -2988,7 +4025,9 @@ Global___CopiedRange: _TypeAlias = CopiedRange  # noqa: Y015
 
 @_typing.final
 class Clone(_message.Message):
-    """a copy of a file, or of a directory and all below it, that shares its data -> attr (the copy), parent_attr, count: its inodes"""
+    """Copies a file or tree by sharing its data. Returns `attr`, `parent_attr`, `cookie`, `losses`, and the number of inodes in
+    `affected`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2998,14 +4037,16 @@ class Clone(_message.Message):
     CRED_FIELD_NUMBER: _builtins.int
     LOSSES_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The source."""
     parent: _builtins.int
+    """The directory for the copy."""
     name: _builtins.bytes
-    """where it is to be; EEXIST when there is something"""
+    """The name of the copy, which must not exist."""
     losses: _builtins.str
-    """set by the leader: what the copy lacks (core/inode/protection.py) -> detail"""
+    """Set by the leader for the log: the value of Response.losses."""
     @_builtins.property
     def cred(self) -> Global___Cred:
-        """without `skip_checks`: no kernel has looked at what is below the directory"""
+        """The caller. `skip_checks` is refused, because no kernel has checked the whole tree."""
 
     def __init__(
         self,
@@ -3026,7 +4067,7 @@ Global___Clone: _TypeAlias = Clone  # noqa: Y015
 
 @_typing.final
 class CreateSnapshot(_message.Message):
-    """Snapshots (docs/internals/snapshots.md). Each -> first: the snapshot's number"""
+    """Takes a snapshot of a directory. Returns `snapshot`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3037,14 +4078,19 @@ class CreateSnapshot(_message.Message):
     SCOPE_FIELD_NUMBER: _builtins.int
     PERIOD_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name of the snapshot."""
     path: _builtins.bytes
-    """of the directory from the volume's root, with a leading '/'; recorded if it is right"""
-    scope: _builtins.int
+    """The directory's path from the volume's root, with a leading "/". It is recorded if it is correct."""
+    scope: Global___SnapshotScope.ValueType
+    """What the snapshot is for. Only the service sets it."""
     period: _builtins.str
-    """only the service sets these, except for the period "before-restore" """
+    """The period of the schedule that takes it. Clients may set only "before-restore"."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -3052,7 +4098,7 @@ class CreateSnapshot(_message.Message):
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
         path: _builtins.bytes = ...,
-        scope: _builtins.int = ...,
+        scope: Global___SnapshotScope.ValueType = ...,
         period: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
@@ -3065,15 +4111,21 @@ Global___CreateSnapshot: _TypeAlias = CreateSnapshot  # noqa: Y015
 
 @_typing.final
 class DeleteSnapshot(_message.Message):
+    """Deletes a snapshot. Returns `snapshot`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     volume: _builtins.int
+    """The volume. Only the service sets it; a session's own volume applies instead."""
     number: _builtins.int
+    """The number of the snapshot."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -3091,6 +4143,8 @@ Global___DeleteSnapshot: _TypeAlias = DeleteSnapshot  # noqa: Y015
 
 @_typing.final
 class HoldSnapshot(_message.Message):
+    """Protects a snapshot from deletion, or ends that protection. Returns `snapshot`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
@@ -3099,11 +4153,17 @@ class HoldSnapshot(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     volume: _builtins.int
+    """The volume. Only the service sets it; a session's own volume applies instead."""
     number: _builtins.int
+    """The number of the snapshot."""
     hold: _builtins.str
+    """The name of the hold."""
     release: _builtins.bool
+    """Remove the hold instead of adding it."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -3123,7 +4183,7 @@ Global___HoldSnapshot: _TypeAlias = HoldSnapshot  # noqa: Y015
 
 @_typing.final
 class ScheduleSnapshots(_message.Message):
-    """replaces the directory's schedule; all counts 0: removes it"""
+    """Replaces a directory's snapshot schedule. If all counts are 0, the schedule is removed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3134,13 +4194,19 @@ class ScheduleSnapshots(_message.Message):
     WEEKLY_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     volume: _builtins.int
-    """only the service sets it"""
+    """The volume. Only the service sets it; a session's own volume applies instead."""
     ino: _builtins.int
+    """The directory."""
     hourly: _builtins.int
+    """The number of hourly snapshots to keep."""
     daily: _builtins.int
+    """The number of daily snapshots to keep."""
     weekly: _builtins.int
+    """The number of weekly snapshots to keep."""
     @_builtins.property
-    def cred(self) -> Global___Cred: ...
+    def cred(self) -> Global___Cred:
+        """The caller."""
+
     def __init__(
         self,
         *,
@@ -3160,279 +4226,9 @@ class ScheduleSnapshots(_message.Message):
 Global___ScheduleSnapshots: _TypeAlias = ScheduleSnapshots  # noqa: Y015
 
 @_typing.final
-class CloneProgress(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SEQ_FIELD_NUMBER: _builtins.int
-    seq: _builtins.int
-    def __init__(
-        self,
-        *,
-        seq: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["seq", b"seq"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CloneProgress: _TypeAlias = CloneProgress  # noqa: Y015
-
-@_typing.final
-class ListRemoved(_message.Message):
-    """The entries of the trash that the session's grant may restore, oldest first -> removed_entries, which may be none; eof, or
-    first: the next `after`. A Rename with RENAME_NOREPLACE from the `parent` in `attr` restores one.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    AFTER_FIELD_NUMBER: _builtins.int
-    CRED_FIELD_NUMBER: _builtins.int
-    after: _builtins.int
-    @_builtins.property
-    def cred(self) -> Global___Cred: ...
-    def __init__(
-        self,
-        *,
-        after: _builtins.int = ...,
-        cred: Global___Cred | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListRemoved: _TypeAlias = ListRemoved  # noqa: Y015
-
-@_typing.final
-class RemovedEntry(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ENTRY_FIELD_NUMBER: _builtins.int
-    PARENT_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    ATTR_FIELD_NUMBER: _builtins.int
-    entry: _builtins.bytes
-    parent: _builtins.int
-    name: _builtins.bytes
-    attr: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        entry: _builtins.bytes = ...,
-        parent: _builtins.int = ...,
-        name: _builtins.bytes = ...,
-        attr: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "entry", b"entry", "name", b"name", "parent", b"parent"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RemovedEntry: _TypeAlias = RemovedEntry  # noqa: Y015
-
-@_typing.final
-class ListSnapshots(_message.Message):
-    """The snapshots of the directory `ino`, newest first -> snapshots, which may be none; eof, or first: the next `after`"""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INO_FIELD_NUMBER: _builtins.int
-    AFTER_FIELD_NUMBER: _builtins.int
-    CRED_FIELD_NUMBER: _builtins.int
-    DISPLACED_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    FREES_AFTER_FIELD_NUMBER: _builtins.int
-    RECURSIVE_FIELD_NUMBER: _builtins.int
-    ino: _builtins.int
-    after: _builtins.int
-    displaced: _builtins.bytes
-    """instead those recorded at or below this path from the volume's root, whose directory has left"""
-    name: _builtins.bytes
-    """only those of this name, and without counting `frees`"""
-    frees_after: _builtins.bytes
-    """only the first snapshot, whose `frees` counts on from this `frees_next`"""
-    recursive: _builtins.bool
-    """with `displaced`: also those whose directory is still there. Only for root"""
-    @_builtins.property
-    def cred(self) -> Global___Cred: ...
-    def __init__(
-        self,
-        *,
-        ino: _builtins.int = ...,
-        after: _builtins.int = ...,
-        cred: Global___Cred | None = ...,
-        displaced: _builtins.bytes = ...,
-        name: _builtins.bytes = ...,
-        frees_after: _builtins.bytes = ...,
-        recursive: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "cred", b"cred", "displaced", b"displaced", "frees_after", b"frees_after", "ino", b"ino", "name", b"name", "recursive", b"recursive"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListSnapshots: _TypeAlias = ListSnapshots  # noqa: Y015
-
-@_typing.final
-class SnapshotInfo(_message.Message):
-    """as Snapshot in keelfs/client/snapshots.py"""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NUMBER_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    PATH_FIELD_NUMBER: _builtins.int
-    CREATED_NS_FIELD_NUMBER: _builtins.int
-    PERIOD_FIELD_NUMBER: _builtins.int
-    BACKUP_FIELD_NUMBER: _builtins.int
-    HOLDS_FIELD_NUMBER: _builtins.int
-    SIZE_FIELD_NUMBER: _builtins.int
-    FILES_FIELD_NUMBER: _builtins.int
-    DIRECTORIES_FIELD_NUMBER: _builtins.int
-    KEPT_BYTES_FIELD_NUMBER: _builtins.int
-    KEPT_INODES_FIELD_NUMBER: _builtins.int
-    FREES_FIELD_NUMBER: _builtins.int
-    ROOT_FIELD_NUMBER: _builtins.int
-    FREES_NEXT_FIELD_NUMBER: _builtins.int
-    SHARED_FIELD_NUMBER: _builtins.int
-    number: _builtins.int
-    name: _builtins.bytes
-    path: _builtins.bytes
-    created_ns: _builtins.int
-    period: _builtins.str
-    backup: _builtins.bool
-    size: _builtins.int
-    files: _builtins.int
-    directories: _builtins.int
-    kept_bytes: _builtins.int
-    kept_inodes: _builtins.int
-    frees: _builtins.int
-    root: _builtins.int
-    """the inode number of its top directory"""
-    frees_next: _builtins.bytes
-    """not empty: `frees` is of a part of its chunks"""
-    @_builtins.property
-    def holds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def shared(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedSlice]:
-        """of such a part: slices that are freed if all parts together drop all their owners"""
-
-    def __init__(
-        self,
-        *,
-        number: _builtins.int = ...,
-        name: _builtins.bytes = ...,
-        path: _builtins.bytes = ...,
-        created_ns: _builtins.int = ...,
-        period: _builtins.str = ...,
-        backup: _builtins.bool = ...,
-        holds: _abc.Iterable[_builtins.str] | None = ...,
-        size: _builtins.int = ...,
-        files: _builtins.int = ...,
-        directories: _builtins.int = ...,
-        kept_bytes: _builtins.int = ...,
-        kept_inodes: _builtins.int = ...,
-        frees: _builtins.int = ...,
-        root: _builtins.int = ...,
-        frees_next: _builtins.bytes = ...,
-        shared: _abc.Iterable[Global___SharedSlice] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "created_ns", b"created_ns", "directories", b"directories", "files", b"files", "frees", b"frees", "frees_next", b"frees_next", "holds", b"holds", "kept_bytes", b"kept_bytes", "kept_inodes", b"kept_inodes", "name", b"name", "number", b"number", "path", b"path", "period", b"period", "root", b"root", "shared", b"shared", "size", b"size"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SnapshotInfo: _TypeAlias = SnapshotInfo  # noqa: Y015
-
-@_typing.final
-class SharedSlice(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SLICE_FIELD_NUMBER: _builtins.int
-    SIZE_FIELD_NUMBER: _builtins.int
-    DROPPED_FIELD_NUMBER: _builtins.int
-    OWNERS_FIELD_NUMBER: _builtins.int
-    slice: _builtins.int
-    size: _builtins.int
-    dropped: _builtins.int
-    owners: _builtins.int
-    def __init__(
-        self,
-        *,
-        slice: _builtins.int = ...,
-        size: _builtins.int = ...,
-        dropped: _builtins.int = ...,
-        owners: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dropped", b"dropped", "owners", b"owners", "size", b"size", "slice", b"slice"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SharedSlice: _TypeAlias = SharedSlice  # noqa: Y015
-
-@_typing.final
-class ListChanged(_message.Message):
-    """The directories of the snapshot with the root `ino` in or below which something may have changed since, by their live numbers
-    -> changed, which may be none; eof, or data: the next `after`
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INO_FIELD_NUMBER: _builtins.int
-    AFTER_FIELD_NUMBER: _builtins.int
-    UNTIL_FIELD_NUMBER: _builtins.int
-    ino: _builtins.int
-    after: _builtins.bytes
-    until: _builtins.int
-    """not 0: changes after the snapshot with this number may be left out"""
-    def __init__(
-        self,
-        *,
-        ino: _builtins.int = ...,
-        after: _builtins.bytes = ...,
-        until: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "ino", b"ino", "until", b"until"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ListChanged: _TypeAlias = ListChanged  # noqa: Y015
-
-@_typing.final
-class AdminCall(_message.Message):
-    """A call of the admin port that reads about files -> data: its first reply. Without `method` -> data: its next reply, or eof"""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    METHOD_FIELD_NUMBER: _builtins.int
-    REQUEST_FIELD_NUMBER: _builtins.int
-    method: _builtins.str
-    request: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        method: _builtins.str = ...,
-        request: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["method", b"method", "request", b"request"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AdminCall: _TypeAlias = AdminCall  # noqa: Y015
-
-@_typing.final
 class Response(_message.Message):
+    """The answer to a Request. A change with Request.at_ns may return only `attr`, because the client has computed the rest."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -3522,101 +4318,183 @@ class Response(_message.Message):
     PARENT_ATTR_FIELD_NUMBER: _builtins.int
     PARENT2_ATTR_FIELD_NUMBER: _builtins.int
     OTHER_ATTR_FIELD_NUMBER: _builtins.int
-    EXISTED_FIELD_NUMBER: _builtins.int
+    COOKIE_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
-    PACKED_ENTRIES_FIELD_NUMBER: _builtins.int
     EOF_FIELD_NUMBER: _builtins.int
     EXTENTS_FIELD_NUMBER: _builtins.int
-    FIRST_FIELD_NUMBER: _builtins.int
-    COUNT_FIELD_NUMBER: _builtins.int
-    STATFS_FIELD_NUMBER: _builtins.int
-    PENDING_DELETIONS_FIELD_NUMBER: _builtins.int
-    OWNERS_FIELD_NUMBER: _builtins.int
-    CLASSES_FIELD_NUMBER: _builtins.int
     INLINE_DATA_FIELD_NUMBER: _builtins.int
-    LOCK_FIELD_NUMBER: _builtins.int
-    URLS_FIELD_NUMBER: _builtins.int
-    DIGESTS_FIELD_NUMBER: _builtins.int
-    LEASE_FIELD_NUMBER: _builtins.int
+    CHUNK_COUNT_FIELD_NUMBER: _builtins.int
+    FIRST_CHUNK_FIELD_NUMBER: _builtins.int
+    EXISTED_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
     UNACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     UNLOGGED_FIELD_NUMBER: _builtins.int
-    REMOVED_FIELD_NUMBER: _builtins.int
-    REMOVED_ENTRIES_FIELD_NUMBER: _builtins.int
-    SNAPSHOTS_FIELD_NUMBER: _builtins.int
-    CHANGED_FIELD_NUMBER: _builtins.int
-    SCHEDULE_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    BYTES_DONE_FIELD_NUMBER: _builtins.int
+    AFFECTED_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
+    PACKED_ENTRIES_FIELD_NUMBER: _builtins.int
     NEXT_NAME_FIELD_NUMBER: _builtins.int
-    FIRST_CHUNK_FIELD_NUMBER: _builtins.int
-    COOKIE_FIELD_NUMBER: _builtins.int
+    NEXT_AFTER_FIELD_NUMBER: _builtins.int
+    NEXT_POSITION_FIELD_NUMBER: _builtins.int
+    OWNERS_FIELD_NUMBER: _builtins.int
+    CLASSES_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
+    URLS_FIELD_NUMBER: _builtins.int
+    READABLE_BLOCKS_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
+    FIRST_ID_FIELD_NUMBER: _builtins.int
+    ID_COUNT_FIELD_NUMBER: _builtins.int
+    PENDING_DELETIONS_FIELD_NUMBER: _builtins.int
+    STATFS_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    GRANTED_BYTES_FIELD_NUMBER: _builtins.int
+    LOCK_FIELD_NUMBER: _builtins.int
+    QUEUED_FIELD_NUMBER: _builtins.int
+    ALREADY_GRANTED_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    ROTATION_SIZE_FIELD_NUMBER: _builtins.int
+    NAMES_COPIED_FIELD_NUMBER: _builtins.int
+    NAMES_TOTAL_FIELD_NUMBER: _builtins.int
+    REMOVED_ENTRIES_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
     id: _builtins.int
+    """The ID of the request."""
     errno: _builtins.int
-    """0 = done; else errno(3), and only `detail` may be set"""
+    """0 for success. Otherwise an errno(3) value, and only `detail` is set besides."""
     detail: _builtins.str
+    """An explanation of the error for people."""
     attr: _builtins.bytes
+    """The attributes of the inode that the request concerns."""
     parent_attr: _builtins.bytes
+    """The attributes of the directory `parent`."""
     parent2_attr: _builtins.bytes
+    """The attributes of the directory `parent2`, if that is another one."""
     other_attr: _builtins.bytes
-    existed: _builtins.bool
-    data: _builtins.bytes
-    eof: _builtins.bool
-    first: _builtins.int
-    count: _builtins.int
-    unacknowledged: _builtins.bool
-    """of a change of contents or size: other mounts may still show the old ones; see AwaitAcknowledged"""
-    unlogged: _builtins.bool
-    """the change has succeeded without a log entry, so it is not for Attach.logged_seqs"""
-    removed: _builtins.bool
-    """of Open: the file has no name any more, or one in the trash"""
-    next_name: _builtins.bytes
-    """of ReadDir.from_name, for the next page"""
-    first_chunk: _builtins.bytes
-    """of Lookup, as in DirEntry"""
+    """The attributes of a second inode: the one that Rename replaced or exchanged, or the source of CopyRange."""
     cookie: _builtins.int
-    """of Lookup, as in DirEntry"""
+    """The DirEntry.cookie of the name that was found or added."""
+    data: _builtins.bytes
+    """The bytes that were read."""
+    eof: _builtins.bool
+    """No further page follows."""
+    chunk_count: _builtins.int
+    """The number of chunks that `extents` covers, which may differ from the number requested."""
+    first_chunk: _builtins.bytes
+    """As in DirEntry."""
+    existed: _builtins.bool
+    """Create has opened an existing file."""
+    removed: _builtins.bool
+    """The opened file has no name any more, or is in the trash."""
+    unacknowledged: _builtins.bool
+    """Other mounts may still show the old contents or size. AwaitAcknowledged waits for them."""
+    unlogged: _builtins.bool
+    """The change has succeeded without a log entry, so it does not belong in Attach.logged_seqs."""
+    has_more: _builtins.bool
+    """The truncation is incomplete, and the client must request it again."""
+    bytes_done: _builtins.int
+    """The number of bytes processed, which may be fewer than requested."""
+    affected: _builtins.int
+    """The number of items that the change has affected."""
+    losses: _builtins.str
+    """The protection that a clone or a restored file lacks (keelfs/core/inode/protection.py)."""
+    next_name: _builtins.bytes
+    """The next page's ReadDir.from_name."""
+    next_after: _builtins.int
+    """The next page's `after`, for ListRemoved and ListSnapshots."""
+    next_position: _builtins.bytes
+    """The next page's ListChanged.after."""
+    readable_blocks: _builtins.int
+    """The number of blocks that the session may read in full."""
+    proof: _builtins.bytes
+    """The value for CompactChunk.proof."""
+    first_id: _builtins.int
+    """The first allocated number."""
+    id_count: _builtins.int
+    """How many numbers were allocated."""
+    pool: _builtins.int
+    """The pool that holds the reservation, or 0 if no limit on bytes applies to the file."""
+    granted_bytes: _builtins.int
+    """The bytes that were reserved."""
+    queued: _builtins.bool
+    """The lock request is waiting. Otherwise it was granted."""
+    already_granted: _builtins.bool
+    """The lock was granted before the cancellation arrived."""
+    rotation_size: _builtins.int
+    """The number of sessions that take turns, or 0 if this one is not among them."""
+    names_copied: _builtins.int
+    """The number of names that the clone has copied."""
+    names_total: _builtins.int
+    """The number of names that it has to copy in all."""
+    snapshot: _builtins.int
+    """The number of the snapshot."""
     @_builtins.property
-    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]: ...
-    @_builtins.property
-    def packed_entries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """consecutive parts, each a Response with only `entries`, compressed with zlib"""
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]:
+        """A page of a directory."""
 
     @_builtins.property
-    def extents(self) -> _containers.RepeatedCompositeFieldContainer[Global___Extent]: ...
+    def extents(self) -> _containers.RepeatedCompositeFieldContainer[Global___Extent]:
+        """The extents of the chunks, sorted and without overlaps."""
+
     @_builtins.property
-    def statfs(self) -> Global___StatFsResult: ...
+    def inline_data(self) -> _containers.RepeatedCompositeFieldContainer[Global___InlineData]:
+        """The contents of the inline slices among them."""
+
     @_builtins.property
-    def pending_deletions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingDeletion]: ...
+    def packed_entries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Consecutive parts of a directory page. Each is a Response with only `entries`, compressed with zlib."""
+
     @_builtins.property
     def owners(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """of ReadSlices: slice -> the number of chunks that hold it, if there are several"""
+        """For each slice that several chunks hold, their number."""
 
     @_builtins.property
     def classes(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
-        """of ReadSlices: slice -> its storage class, unless that is the default"""
+        """For each slice outside the default storage class, its class."""
 
     @_builtins.property
-    def inline_data(self) -> _containers.RepeatedCompositeFieldContainer[Global___InlineData]: ...
-    @_builtins.property
-    def lock(self) -> Global___HeldLock: ...
-    @_builtins.property
-    def urls(self) -> _containers.RepeatedCompositeFieldContainer[Global___BlockUrls]: ...
-    @_builtins.property
     def digests(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
-        """by slice, as in NewSlice"""
+        """For each slice, its digests as in NewSlice."""
+
+    @_builtins.property
+    def urls(self) -> _containers.RepeatedCompositeFieldContainer[Global___BlockUrls]:
+        """The presigned URLs of blocks."""
+
+    @_builtins.property
+    def pending_deletions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingDeletion]:
+        """The slices whose objects the client should delete."""
+
+    @_builtins.property
+    def statfs(self) -> Global___StatFsResult:
+        """Limits and usage."""
+
+    @_builtins.property
+    def lock(self) -> Global___HeldLock:
+        """A conflicting lock. Its type is F_UNLCK if there is none."""
 
     @_builtins.property
     def lease(self) -> Global___Lease:
-        """of AcquireLease, and of some MkDirs: this session now holds the directory"""
+        """An exclusive lease that the session now holds."""
 
     @_builtins.property
-    def removed_entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemovedEntry]: ...
+    def removed_entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemovedEntry]:
+        """A page of the trash."""
+
     @_builtins.property
-    def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotInfo]: ...
-    @_builtins.property
-    def changed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotInfo]:
+        """A page of snapshots."""
+
     @_builtins.property
     def schedule(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """of ListSnapshots: how many snapshots of each period the directory keeps"""
+        """For each period, the number of snapshots that the directory keeps."""
+
+    @_builtins.property
+    def changed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The live inode numbers of directories that may have changed."""
 
     def __init__(
         self,
@@ -3628,37 +4506,54 @@ class Response(_message.Message):
         parent_attr: _builtins.bytes = ...,
         parent2_attr: _builtins.bytes = ...,
         other_attr: _builtins.bytes = ...,
-        existed: _builtins.bool = ...,
+        cookie: _builtins.int = ...,
         data: _builtins.bytes = ...,
         entries: _abc.Iterable[Global___DirEntry] | None = ...,
-        packed_entries: _abc.Iterable[_builtins.bytes] | None = ...,
         eof: _builtins.bool = ...,
         extents: _abc.Iterable[Global___Extent] | None = ...,
-        first: _builtins.int = ...,
-        count: _builtins.int = ...,
-        statfs: Global___StatFsResult | None = ...,
-        pending_deletions: _abc.Iterable[Global___PendingDeletion] | None = ...,
-        owners: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
-        classes: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
         inline_data: _abc.Iterable[Global___InlineData] | None = ...,
-        lock: Global___HeldLock | None = ...,
-        urls: _abc.Iterable[Global___BlockUrls] | None = ...,
-        digests: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
-        lease: Global___Lease | None = ...,
+        chunk_count: _builtins.int = ...,
+        first_chunk: _builtins.bytes = ...,
+        existed: _builtins.bool = ...,
+        removed: _builtins.bool = ...,
         unacknowledged: _builtins.bool = ...,
         unlogged: _builtins.bool = ...,
-        removed: _builtins.bool = ...,
-        removed_entries: _abc.Iterable[Global___RemovedEntry] | None = ...,
-        snapshots: _abc.Iterable[Global___SnapshotInfo] | None = ...,
-        changed: _abc.Iterable[_builtins.int] | None = ...,
-        schedule: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        has_more: _builtins.bool = ...,
+        bytes_done: _builtins.int = ...,
+        affected: _builtins.int = ...,
+        losses: _builtins.str = ...,
+        packed_entries: _abc.Iterable[_builtins.bytes] | None = ...,
         next_name: _builtins.bytes = ...,
-        first_chunk: _builtins.bytes = ...,
-        cookie: _builtins.int = ...,
+        next_after: _builtins.int = ...,
+        next_position: _builtins.bytes = ...,
+        owners: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        classes: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        digests: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+        urls: _abc.Iterable[Global___BlockUrls] | None = ...,
+        readable_blocks: _builtins.int = ...,
+        proof: _builtins.bytes = ...,
+        first_id: _builtins.int = ...,
+        id_count: _builtins.int = ...,
+        pending_deletions: _abc.Iterable[Global___PendingDeletion] | None = ...,
+        statfs: Global___StatFsResult | None = ...,
+        pool: _builtins.int = ...,
+        granted_bytes: _builtins.int = ...,
+        lock: Global___HeldLock | None = ...,
+        queued: _builtins.bool = ...,
+        already_granted: _builtins.bool = ...,
+        lease: Global___Lease | None = ...,
+        rotation_size: _builtins.int = ...,
+        names_copied: _builtins.int = ...,
+        names_total: _builtins.int = ...,
+        removed_entries: _abc.Iterable[Global___RemovedEntry] | None = ...,
+        snapshot: _builtins.int = ...,
+        snapshots: _abc.Iterable[Global___SnapshotInfo] | None = ...,
+        schedule: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        changed: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "classes", b"classes", "cookie", b"cookie", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "first_chunk", b"first_chunk", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unlogged", b"unlogged", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["affected", b"affected", "already_granted", b"already_granted", "attr", b"attr", "bytes_done", b"bytes_done", "changed", b"changed", "chunk_count", b"chunk_count", "classes", b"classes", "cookie", b"cookie", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first_chunk", b"first_chunk", "first_id", b"first_id", "granted_bytes", b"granted_bytes", "has_more", b"has_more", "id", b"id", "id_count", b"id_count", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "losses", b"losses", "names_copied", b"names_copied", "names_total", b"names_total", "next_after", b"next_after", "next_name", b"next_name", "next_position", b"next_position", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "pool", b"pool", "proof", b"proof", "queued", b"queued", "readable_blocks", b"readable_blocks", "removed", b"removed", "removed_entries", b"removed_entries", "rotation_size", b"rotation_size", "schedule", b"schedule", "snapshot", b"snapshot", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "unlogged", b"unlogged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3681,27 +4576,30 @@ class Lease(_message.Message):
     LIST_AFTER_FIELD_NUMBER: _builtins.int
     IN_TRASH_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The directory."""
     format: _builtins.int
-    """of the records (docs/internals/keyspace.md); a client that has another one returns the lease"""
+    """The format of the records (docs/internals/keyspace.md). A client that does not support it returns the lease."""
     limit: _builtins.bytes
-    """identifies the innermost quota that applies; empty: none does"""
+    """Identifies the innermost quota that applies. It is empty if none does."""
     limits_owners: _builtins.bool
-    """a local change needs headroom for the users and groups that it charges (AcquireLease.owners)"""
+    """A local change needs ReserveHeadroom for the users and groups that it charges."""
     partial: _builtins.bool
-    """the records are only those of the directory itself"""
+    """The records are only those of the directory itself."""
     list_after: _builtins.int
-    """the cookie of the last of them; absent: no more follow"""
+    """The cookie of the last of these names. It is absent if no more follow."""
     in_trash: _builtins.bool
-    """it allows only removals, and ends with any InvalEntry for the directory"""
+    """The lease allows only removals, and ends with any InvalEntry for the directory."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """the records of the directory, its listing, and the files that the lease covers"""
+        """The keys of the records of the directory, its entries, and the files that the lease covers."""
 
     @_builtins.property
-    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The value for each key."""
+
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """for AcquireLease.list_after"""
+        """The page of names that LoadEntries.list_after has requested."""
 
     def __init__(
         self,
@@ -3729,6 +4627,8 @@ Global___Lease: _TypeAlias = Lease  # noqa: Y015
 
 @_typing.final
 class HeldLock(_message.Message):
+    """A lock that a session holds."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     TYPE_FIELD_NUMBER: _builtins.int
@@ -3737,10 +4637,15 @@ class HeldLock(_message.Message):
     PID_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     type: _builtins.int
+    """F_RDLCK (0), F_WRLCK (1) or F_UNLCK (2)."""
     first: _builtins.int
+    """The first byte of the range."""
     last: _builtins.int
+    """The last byte of the range, at most 2^63 - 1."""
     pid: _builtins.int
+    """The ID of the process that took it."""
     session: _builtins.int
+    """The session."""
     def __init__(
         self,
         *,
@@ -3760,6 +4665,8 @@ Global___HeldLock: _TypeAlias = HeldLock  # noqa: Y015
 
 @_typing.final
 class DirEntry(_message.Message):
+    """One name in a directory."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -3769,13 +4676,17 @@ class DirEntry(_message.Message):
     ATTR_FIELD_NUMBER: _builtins.int
     FIRST_CHUNK_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
+    """The name."""
     cookie: _builtins.int
+    """Its position. An entry keeps its cookie while it is in the directory, even if renamed. Cookies are never reused."""
     ino: _builtins.int
+    """The inode."""
     type: _builtins.int
+    """The file type (mode >> 12)."""
     attr: _builtins.bytes
-    """type: mode >> 12"""
+    """The inode's attributes, if they were requested and are available."""
     first_chunk: _builtins.bytes
-    """a Response as to ReadSlices of chunk 0, without `attr`. Only of small files with one name"""
+    """For a small file with one name: an encoded Response to ReadSlices of chunk 0, without `attr`."""
     def __init__(
         self,
         *,
@@ -3796,6 +4707,8 @@ Global___DirEntry: _TypeAlias = DirEntry  # noqa: Y015
 
 @_typing.final
 class Extent(_message.Message):
+    """A range of a chunk that refers to a range of a slice."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CHUNK_FIELD_NUMBER: _builtins.int
@@ -3806,12 +4719,19 @@ class Extent(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     INLINE_FIELD_NUMBER: _builtins.int
     chunk: _builtins.int
+    """The index of the chunk."""
     pos: _builtins.int
+    """The byte offset in the chunk."""
     len: _builtins.int
+    """The length of the range."""
     slice: _builtins.int
+    """The slice. 2^64 - 1 means allocated space that reads as zeros and has no objects."""
     off: _builtins.int
+    """The byte offset in the slice."""
     size: _builtins.int
+    """The size of the whole slice."""
     inline: _builtins.bool
+    """The slice is stored in the metadata."""
     def __init__(
         self,
         *,
@@ -3833,12 +4753,16 @@ Global___Extent: _TypeAlias = Extent  # noqa: Y015
 
 @_typing.final
 class InlineData(_message.Message):
+    """A slice that is stored in the metadata."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SLICE_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     slice: _builtins.int
+    """The slice."""
     data: _builtins.bytes
+    """Its contents."""
     def __init__(
         self,
         *,
@@ -3855,6 +4779,8 @@ Global___InlineData: _TypeAlias = InlineData  # noqa: Y015
 
 @_typing.final
 class StatFsResult(_message.Message):
+    """Limits and usage."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     BYTES_TOTAL_FIELD_NUMBER: _builtins.int
@@ -3862,9 +4788,13 @@ class StatFsResult(_message.Message):
     INODES_TOTAL_FIELD_NUMBER: _builtins.int
     INODES_USED_FIELD_NUMBER: _builtins.int
     bytes_total: _builtins.int
+    """The limit on bytes, or 0 for none."""
     bytes_used: _builtins.int
+    """The bytes in use."""
     inodes_total: _builtins.int
+    """The limit on inodes, or 0 for none."""
     inodes_used: _builtins.int
+    """The inodes in use."""
     def __init__(
         self,
         *,
@@ -3883,14 +4813,19 @@ Global___StatFsResult: _TypeAlias = StatFsResult  # noqa: Y015
 
 @_typing.final
 class PendingDeletion(_message.Message):
+    """A slice whose objects are to be deleted."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SLICE_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     slice: _builtins.int
+    """The slice."""
     size: _builtins.int
+    """Its size."""
     volume_id: _builtins.int
+    """The volume."""
     def __init__(
         self,
         *,
@@ -3908,61 +4843,83 @@ Global___PendingDeletion: _TypeAlias = PendingDeletion  # noqa: Y015
 
 @_typing.final
 class Notification(_message.Message):
+    """Something that the server sends without a request."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INVAL_INODE_FIELD_NUMBER: _builtins.int
     INVAL_ENTRY_FIELD_NUMBER: _builtins.int
+    WATCH_ENDED_FIELD_NUMBER: _builtins.int
+    RECALL_FIELD_NUMBER: _builtins.int
     SESSION_EXPIRED_FIELD_NUMBER: _builtins.int
     DELETES_WAITING_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     LOCK_GRANTED_FIELD_NUMBER: _builtins.int
     LIMITS_CHANGED_FIELD_NUMBER: _builtins.int
     QUOTA_WANTED_FIELD_NUMBER: _builtins.int
-    RECALL_FIELD_NUMBER: _builtins.int
-    WATCH_ENDED_FIELD_NUMBER: _builtins.int
     GROUP_CHANGED_FIELD_NUMBER: _builtins.int
     group_changed: _builtins.bytes
-    """a GroupChange. As bytes, so that the leader encodes it once for all members"""
+    """An encoded GroupChange. It is bytes so that the leader encodes it once for all members."""
     @_builtins.property
-    def inval_inode(self) -> Global___InvalInode: ...
+    def inval_inode(self) -> Global___InvalInode:
+        """An inode's attributes have changed."""
+
     @_builtins.property
-    def inval_entry(self) -> Global___InvalEntry: ...
+    def inval_entry(self) -> Global___InvalEntry:
+        """A name now refers to another inode, or to none."""
+
     @_builtins.property
-    def session_expired(self) -> Global___SessionExpired: ...
+    def watch_ended(self) -> Global___WatchEnded:
+        """An inode may change without notice from now on."""
+
     @_builtins.property
-    def deletes_waiting(self) -> Global___DeletesWaiting: ...
+    def recall(self) -> Global___Recall:
+        """A leaseholder must write back its changes."""
+
     @_builtins.property
-    def members(self) -> Global___Members: ...
+    def session_expired(self) -> Global___SessionExpired:
+        """The session has expired."""
+
     @_builtins.property
-    def lock_granted(self) -> Global___LockGranted: ...
+    def deletes_waiting(self) -> Global___DeletesWaiting:
+        """Slices are waiting for TakeDeletes."""
+
     @_builtins.property
-    def limits_changed(self) -> Global___LimitsChanged: ...
+    def members(self) -> Global___Members:
+        """The cluster has changed."""
+
     @_builtins.property
-    def quota_wanted(self) -> Global___QuotaWanted: ...
+    def lock_granted(self) -> Global___LockGranted:
+        """A queued lock request was granted."""
+
     @_builtins.property
-    def recall(self) -> Global___Recall: ...
+    def limits_changed(self) -> Global___LimitsChanged:
+        """Limits have changed, so the client must ask again which pool each file is in."""
+
     @_builtins.property
-    def watch_ended(self) -> Global___WatchEnded: ...
+    def quota_wanted(self) -> Global___QuotaWanted:
+        """Other clients need quota, so this one should return what it does not use."""
+
     def __init__(
         self,
         *,
         inval_inode: Global___InvalInode | None = ...,
         inval_entry: Global___InvalEntry | None = ...,
+        watch_ended: Global___WatchEnded | None = ...,
+        recall: Global___Recall | None = ...,
         session_expired: Global___SessionExpired | None = ...,
         deletes_waiting: Global___DeletesWaiting | None = ...,
         members: Global___Members | None = ...,
         lock_granted: Global___LockGranted | None = ...,
         limits_changed: Global___LimitsChanged | None = ...,
         quota_wanted: Global___QuotaWanted | None = ...,
-        recall: Global___Recall | None = ...,
-        watch_ended: Global___WatchEnded | None = ...,
         group_changed: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "watch_ended", b"watch_ended", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "recall", "watch_ended", "group_changed"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "watch_ended", "recall", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "group_changed"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -3970,7 +4927,7 @@ Global___Notification: _TypeAlias = Notification  # noqa: Y015
 
 @_typing.final
 class InvalInode(_message.Message):
-    """attributes changed; data: contents too"""
+    """An inode's attributes have changed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3978,9 +4935,11 @@ class InvalInode(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     WHOLE_SNAPSHOT_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     data: _builtins.bool
+    """Its contents have changed too."""
     whole_snapshot: _builtins.bool
-    """a snapshot was deleted: this goes for all inodes with the same upper 16 bits"""
+    """A snapshot was deleted, so this applies to all inodes with the same upper 16 bits."""
     def __init__(
         self,
         *,
@@ -3998,12 +4957,16 @@ Global___InvalInode: _TypeAlias = InvalInode  # noqa: Y015
 
 @_typing.final
 class InvalEntry(_message.Message):
+    """A name now refers to another inode, or to none."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
+    """The directory."""
     name: _builtins.bytes
+    """The name in that directory."""
     def __init__(
         self,
         *,
@@ -4019,111 +4982,17 @@ class InvalEntry(_message.Message):
 Global___InvalEntry: _TypeAlias = InvalEntry  # noqa: Y015
 
 @_typing.final
-class SessionExpired(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    REASON_FIELD_NUMBER: _builtins.int
-    reason: _builtins.str
-    def __init__(
-        self,
-        *,
-        reason: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SessionExpired: _TypeAlias = SessionExpired  # noqa: Y015
-
-@_typing.final
-class DeletesWaiting(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SLICES_FIELD_NUMBER: _builtins.int
-    slices: _builtins.int
-    def __init__(
-        self,
-        *,
-        slices: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["slices", b"slices"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DeletesWaiting: _TypeAlias = DeletesWaiting  # noqa: Y015
-
-@_typing.final
-class LockGranted(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SEQ_FIELD_NUMBER: _builtins.int
-    seq: _builtins.int
-    def __init__(
-        self,
-        *,
-        seq: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["seq", b"seq"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LockGranted: _TypeAlias = LockGranted  # noqa: Y015
-
-@_typing.final
-class LimitsChanged(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    LIMITED_FIELD_NUMBER: _builtins.int
-    limited: _builtins.bool
-    def __init__(
-        self,
-        *,
-        limited: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limited", b"limited"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LimitsChanged: _TypeAlias = LimitsChanged  # noqa: Y015
-
-@_typing.final
-class QuotaWanted(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    POOL_FIELD_NUMBER: _builtins.int
-    pool: _builtins.int
-    def __init__(
-        self,
-        *,
-        pool: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool", b"pool"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___QuotaWanted: _TypeAlias = QuotaWanted  # noqa: Y015
-
-@_typing.final
 class WatchEnded(_message.Message):
-    """the inode may change without notice from now on"""
+    """An inode may change without notice from now on."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
+    """The inode."""
     entries: _builtins.bool
-    """so may the entries of this directory, and their inodes"""
+    """So may the entries of this directory, and their inodes."""
     def __init__(
         self,
         *,
@@ -4140,52 +5009,111 @@ Global___WatchEnded: _TypeAlias = WatchEnded  # noqa: Y015
 
 @_typing.final
 class Recall(_message.Message):
-    """answered by ClientFrame.returned, when all changes so far are answered"""
+    """A leaseholder must write back its changes. It replies when all its changes so far have been answered."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    class _Special:
+    class _Scope:
         ValueType = _typing.NewType("ValueType", _builtins.int)
         V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _SpecialEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Recall._Special.ValueType], _builtins.type):
+    class _ScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Recall._Scope.ValueType], _builtins.type):
         DESCRIPTOR: _descriptor.EnumDescriptor
-        REPORT: Recall._Special.ValueType  # 0
-        """keep all leases"""
-        EVERYTHING: Recall._Special.ValueType  # 1
-        """return all leases"""
+        DIRECTORY: Recall._Scope.ValueType  # 0
+        """One lease. The reply is ClientFrame.returned."""
+        EVERYTHING: Recall._Scope.ValueType  # 1
+        """All leases. The reply is ClientFrame.returned_all."""
+        REPORT: Recall._Scope.ValueType  # 2
+        """No lease. The reply is ClientFrame.reported."""
 
-    class Special(_Special, metaclass=_SpecialEnumTypeWrapper): ...
-    REPORT: Recall.Special.ValueType  # 0
-    """keep all leases"""
-    EVERYTHING: Recall.Special.ValueType  # 1
-    """return all leases"""
+    class Scope(_Scope, metaclass=_ScopeEnumTypeWrapper):
+        """What the leaseholder must give up."""
 
+    DIRECTORY: Recall.Scope.ValueType  # 0
+    """One lease. The reply is ClientFrame.returned."""
+    EVERYTHING: Recall.Scope.ValueType  # 1
+    """All leases. The reply is ClientFrame.returned_all."""
+    REPORT: Recall.Scope.ValueType  # 2
+    """No lease. The reply is ClientFrame.reported."""
+
+    SCOPE_FIELD_NUMBER: _builtins.int
     INO_FIELD_NUMBER: _builtins.int
+    scope: Global___Recall.Scope.ValueType
+    """What the leaseholder must give up."""
     ino: _builtins.int
-    """the directory to return, or a Special"""
+    """With DIRECTORY: the directory."""
     def __init__(
         self,
         *,
+        scope: Global___Recall.Scope.ValueType = ...,
         ino: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "scope", b"scope"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Recall: _TypeAlias = Recall  # noqa: Y015
 
 @_typing.final
+class SessionExpired(_message.Message):
+    """The session has expired."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """Why it has expired."""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SessionExpired: _TypeAlias = SessionExpired  # noqa: Y015
+
+@_typing.final
+class DeletesWaiting(_message.Message):
+    """Slices are waiting for TakeDeletes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLICES_FIELD_NUMBER: _builtins.int
+    slices: _builtins.int
+    """Their number."""
+    def __init__(
+        self,
+        *,
+        slices: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["slices", b"slices"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeletesWaiting: _TypeAlias = DeletesWaiting  # noqa: Y015
+
+@_typing.final
 class Members(_message.Message):
+    """The cluster has changed."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ADDRESSES_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     sessions: _builtins.int
+    """The new value of Attached.sessions."""
     @_builtins.property
-    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The new value of Attached.addresses."""
+
     def __init__(
         self,
         *,
@@ -4199,3 +5127,69 @@ class Members(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Members: _TypeAlias = Members  # noqa: Y015
+
+@_typing.final
+class LockGranted(_message.Message):
+    """A queued lock request was granted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEQ_FIELD_NUMBER: _builtins.int
+    seq: _builtins.int
+    """The seq of the SetLock."""
+    def __init__(
+        self,
+        *,
+        seq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seq", b"seq"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LockGranted: _TypeAlias = LockGranted  # noqa: Y015
+
+@_typing.final
+class LimitsChanged(_message.Message):
+    """Limits have changed, so the client must ask again which pool each file is in."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIMITED_FIELD_NUMBER: _builtins.int
+    limited: _builtins.bool
+    """The new value of Attached.limited."""
+    def __init__(
+        self,
+        *,
+        limited: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limited", b"limited"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LimitsChanged: _TypeAlias = LimitsChanged  # noqa: Y015
+
+@_typing.final
+class QuotaWanted(_message.Message):
+    """Other clients need quota, so this one should return what it does not use."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
+    pool: _builtins.int
+    """The pool that is short."""
+    def __init__(
+        self,
+        *,
+        pool: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool", b"pool"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QuotaWanted: _TypeAlias = QuotaWanted  # noqa: Y015

@@ -19,8 +19,146 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class Frame(_message.Message):
+    """One message between nodes. Append and AppendReply have fixed layouts instead (raft/peer/peer_wire.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TERM_FIELD_NUMBER: _builtins.int
+    HELLO_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    WELCOME_FIELD_NUMBER: _builtins.int
+    PING_FIELD_NUMBER: _builtins.int
+    PONG_FIELD_NUMBER: _builtins.int
+    PROBE_FIELD_NUMBER: _builtins.int
+    PROBE_REPLY_FIELD_NUMBER: _builtins.int
+    READ_INDEX_FIELD_NUMBER: _builtins.int
+    READ_INDEX_REPLY_FIELD_NUMBER: _builtins.int
+    PRE_VOTE_FIELD_NUMBER: _builtins.int
+    PRE_VOTE_REPLY_FIELD_NUMBER: _builtins.int
+    VOTE_FIELD_NUMBER: _builtins.int
+    VOTE_REPLY_FIELD_NUMBER: _builtins.int
+    TIMEOUT_NOW_FIELD_NUMBER: _builtins.int
+    IMAGE_OFFER_FIELD_NUMBER: _builtins.int
+    IMAGE_PULL_FIELD_NUMBER: _builtins.int
+    IMAGE_PIECE_FIELD_NUMBER: _builtins.int
+    DIVERGED_FIELD_NUMBER: _builtins.int
+    STATE_REPORT_FIELD_NUMBER: _builtins.int
+    term: _builtins.int
+    """The Raft term, in messages that have one."""
+    @_builtins.property
+    def hello(self) -> Global___Hello:
+        """Introduces a node."""
+
+    @_builtins.property
+    def refusal(self) -> Global___Refusal:
+        """Says why the sender closes the connection."""
+
+    @_builtins.property
+    def welcome(self) -> Global___Welcome:
+        """Accepts the other node's Hello."""
+
+    @_builtins.property
+    def ping(self) -> Global___Ping:
+        """Checks that the connection is alive."""
+
+    @_builtins.property
+    def pong(self) -> Global___Ping:
+        """Answers `ping`."""
+
+    @_builtins.property
+    def probe(self) -> Global___Probe:
+        """Measures the round trip between voters."""
+
+    @_builtins.property
+    def probe_reply(self) -> Global___Ping:
+        """Answers `probe`."""
+
+    @_builtins.property
+    def read_index(self) -> Global___ReadIndex:
+        """Asks the leader which index a linearizable read must wait for."""
+
+    @_builtins.property
+    def read_index_reply(self) -> Global___ReadIndexReply:
+        """Answers ReadIndex."""
+
+    @_builtins.property
+    def pre_vote(self) -> Global___PreVote:
+        """Asks whether the sender would get a vote, without raising any term."""
+
+    @_builtins.property
+    def pre_vote_reply(self) -> Global___PreVoteReply:
+        """Answers PreVote."""
+
+    @_builtins.property
+    def vote(self) -> Global___Vote:
+        """Asks for a vote."""
+
+    @_builtins.property
+    def vote_reply(self) -> Global___VoteReply:
+        """Answers Vote."""
+
+    @_builtins.property
+    def timeout_now(self) -> Global___TimeoutNow:
+        """Tells a follower to start an election at once."""
+
+    @_builtins.property
+    def image_offer(self) -> Global___ImageOffer:
+        """Offers a state image to a follower."""
+
+    @_builtins.property
+    def image_pull(self) -> Global___ImagePull:
+        """Asks for a piece of a state image."""
+
+    @_builtins.property
+    def image_piece(self) -> Global___ImagePiece:
+        """Carries a piece of a state image."""
+
+    @_builtins.property
+    def diverged(self) -> Global___Diverged:
+        """Tells a node that its state differs from the majority's."""
+
+    @_builtins.property
+    def state_report(self) -> Global___StateReport:
+        """Reports a digest of the sender's state."""
+
+    def __init__(
+        self,
+        *,
+        term: _builtins.int = ...,
+        hello: Global___Hello | None = ...,
+        refusal: Global___Refusal | None = ...,
+        welcome: Global___Welcome | None = ...,
+        ping: Global___Ping | None = ...,
+        pong: Global___Ping | None = ...,
+        probe: Global___Probe | None = ...,
+        probe_reply: Global___Ping | None = ...,
+        read_index: Global___ReadIndex | None = ...,
+        read_index_reply: Global___ReadIndexReply | None = ...,
+        pre_vote: Global___PreVote | None = ...,
+        pre_vote_reply: Global___PreVoteReply | None = ...,
+        vote: Global___Vote | None = ...,
+        vote_reply: Global___VoteReply | None = ...,
+        timeout_now: Global___TimeoutNow | None = ...,
+        image_offer: Global___ImageOffer | None = ...,
+        image_pull: Global___ImagePull | None = ...,
+        image_piece: Global___ImagePiece | None = ...,
+        diverged: Global___Diverged | None = ...,
+        state_report: Global___StateReport | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "probe", b"probe", "probe_reply", b"probe_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "probe", b"probe", "probe_reply", b"probe_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "refusal", "welcome", "ping", "pong", "probe", "probe_reply", "read_index", "read_index_reply", "pre_vote", "pre_vote_reply", "vote", "vote_reply", "timeout_now", "image_offer", "image_pull", "image_piece", "diverged", "state_report"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
+
+Global___Frame: _TypeAlias = Frame  # noqa: Y015
+
+@_typing.final
 class Hello(_message.Message):
-    """The first frame of either side. A node that does not recognise the other ends the connection after a Refusal."""
+    """Introduces a node. It is the first frame of either side."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -39,27 +177,33 @@ class Hello(_message.Message):
     CLIENT_FIELD_NUMBER: _builtins.int
     ADMIN_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
+    """The version of this protocol."""
     cluster_id: _builtins.str
+    """The ID of the node's cluster."""
     name: _builtins.str
-    """must be the name in the certificate"""
+    """The node's name, which must match its certificate."""
     incarnation: _builtins.str
-    """the disk"""
+    """Identifies its data directory."""
     start: _builtins.int
-    """how often this disk was started"""
+    """How often that directory was started."""
     start_nonce: _builtins.bytes
-    """told from a copy of the disk that was started as often"""
+    """Distinguishes it from a copy that was started equally often."""
     term: _builtins.int
+    """The node's current term."""
     last_index: _builtins.int
-    """durable"""
+    """The index of its last durable log entry."""
     last_term: _builtins.int
+    """The term of that entry."""
     membership_index: _builtins.int
-    """of the members that the sender goes by: who knows newer ones decides who belongs"""
+    """The index of its membership. The node with the newer one decides who belongs to the cluster."""
     state_format: _builtins.int
-    """the newest that its state machine supports"""
+    """The newest state format that it supports."""
     peer: _builtins.str
+    """Its current address for other nodes, or empty if it does not know it."""
     client: _builtins.str
+    """The same for clients."""
     admin: _builtins.str
-    """where it is now, as in Member; empty = it does not know"""
+    """The same for administration."""
     def __init__(
         self,
         *,
@@ -87,36 +231,17 @@ class Hello(_message.Message):
 Global___Hello: _TypeAlias = Hello  # noqa: Y015
 
 @_typing.final
-class Welcome(_message.Message):
-    """The other's Hello is accepted. The node whose name sorts higher sends it first. The lower one's answer makes this the
-    connection of the pair; of two, the one with the larger serial is. Any other frame may follow it.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SERIAL_FIELD_NUMBER: _builtins.int
-    serial: _builtins.int
-    def __init__(
-        self,
-        *,
-        serial: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["serial", b"serial"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Welcome: _TypeAlias = Welcome  # noqa: Y015
-
-@_typing.final
 class Refusal(_message.Message):
+    """Says why the sender closes the connection."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REASON_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
+    """The reason for programs."""
     detail: _builtins.str
+    """An explanation for people."""
     def __init__(
         self,
         *,
@@ -132,108 +257,38 @@ class Refusal(_message.Message):
 Global___Refusal: _TypeAlias = Refusal  # noqa: Y015
 
 @_typing.final
-class Frame(_message.Message):
+class Welcome(_message.Message):
+    """Accepts the other node's Hello. The node whose name sorts higher sends it first, and the answer makes this the pair's
+    connection. Any other frame may follow.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    TERM_FIELD_NUMBER: _builtins.int
-    HELLO_FIELD_NUMBER: _builtins.int
-    REFUSAL_FIELD_NUMBER: _builtins.int
-    PRE_VOTE_FIELD_NUMBER: _builtins.int
-    PRE_VOTE_REPLY_FIELD_NUMBER: _builtins.int
-    VOTE_FIELD_NUMBER: _builtins.int
-    VOTE_REPLY_FIELD_NUMBER: _builtins.int
-    TIMEOUT_NOW_FIELD_NUMBER: _builtins.int
-    READ_INDEX_FIELD_NUMBER: _builtins.int
-    READ_INDEX_REPLY_FIELD_NUMBER: _builtins.int
-    IMAGE_OFFER_FIELD_NUMBER: _builtins.int
-    IMAGE_PULL_FIELD_NUMBER: _builtins.int
-    IMAGE_PIECE_FIELD_NUMBER: _builtins.int
-    DIVERGED_FIELD_NUMBER: _builtins.int
-    PING_FIELD_NUMBER: _builtins.int
-    PONG_FIELD_NUMBER: _builtins.int
-    WELCOME_FIELD_NUMBER: _builtins.int
-    STATE_REPORT_FIELD_NUMBER: _builtins.int
-    PROBE_FIELD_NUMBER: _builtins.int
-    PROBE_REPLY_FIELD_NUMBER: _builtins.int
-    term: _builtins.int
-    @_builtins.property
-    def hello(self) -> Global___Hello: ...
-    @_builtins.property
-    def refusal(self) -> Global___Refusal: ...
-    @_builtins.property
-    def pre_vote(self) -> Global___PreVote: ...
-    @_builtins.property
-    def pre_vote_reply(self) -> Global___PreVoteReply: ...
-    @_builtins.property
-    def vote(self) -> Global___Vote: ...
-    @_builtins.property
-    def vote_reply(self) -> Global___VoteReply: ...
-    @_builtins.property
-    def timeout_now(self) -> Global___TimeoutNow: ...
-    @_builtins.property
-    def read_index(self) -> Global___ReadIndex: ...
-    @_builtins.property
-    def read_index_reply(self) -> Global___ReadIndexReply: ...
-    @_builtins.property
-    def image_offer(self) -> Global___ImageOffer: ...
-    @_builtins.property
-    def image_pull(self) -> Global___ImagePull: ...
-    @_builtins.property
-    def image_piece(self) -> Global___ImagePiece: ...
-    @_builtins.property
-    def diverged(self) -> Global___Diverged: ...
-    @_builtins.property
-    def ping(self) -> Global___Ping: ...
-    @_builtins.property
-    def pong(self) -> Global___Ping: ...
-    @_builtins.property
-    def welcome(self) -> Global___Welcome: ...
-    @_builtins.property
-    def state_report(self) -> Global___StateReport: ...
-    @_builtins.property
-    def probe(self) -> Global___Probe: ...
-    @_builtins.property
-    def probe_reply(self) -> Global___Ping: ...
+    SERIAL_FIELD_NUMBER: _builtins.int
+    serial: _builtins.int
+    """Of two connections, the one with the larger serial wins."""
     def __init__(
         self,
         *,
-        term: _builtins.int = ...,
-        hello: Global___Hello | None = ...,
-        refusal: Global___Refusal | None = ...,
-        pre_vote: Global___PreVote | None = ...,
-        pre_vote_reply: Global___PreVoteReply | None = ...,
-        vote: Global___Vote | None = ...,
-        vote_reply: Global___VoteReply | None = ...,
-        timeout_now: Global___TimeoutNow | None = ...,
-        read_index: Global___ReadIndex | None = ...,
-        read_index_reply: Global___ReadIndexReply | None = ...,
-        image_offer: Global___ImageOffer | None = ...,
-        image_pull: Global___ImagePull | None = ...,
-        image_piece: Global___ImagePiece | None = ...,
-        diverged: Global___Diverged | None = ...,
-        ping: Global___Ping | None = ...,
-        pong: Global___Ping | None = ...,
-        welcome: Global___Welcome | None = ...,
-        state_report: Global___StateReport | None = ...,
-        probe: Global___Probe | None = ...,
-        probe_reply: Global___Ping | None = ...,
+        serial: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "probe", b"probe", "probe_reply", b"probe_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["diverged", b"diverged", "hello", b"hello", "image_offer", b"image_offer", "image_piece", b"image_piece", "image_pull", b"image_pull", "kind", b"kind", "ping", b"ping", "pong", b"pong", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "probe", b"probe", "probe_reply", b"probe_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "refusal", b"refusal", "state_report", b"state_report", "term", b"term", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["serial", b"serial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "refusal", "pre_vote", "pre_vote_reply", "vote", "vote_reply", "timeout_now", "read_index", "read_index_reply", "image_offer", "image_pull", "image_piece", "diverged", "ping", "pong", "welcome", "state_report", "probe", "probe_reply"]  # noqa: Y015
-    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Frame: _TypeAlias = Frame  # noqa: Y015
+Global___Welcome: _TypeAlias = Welcome  # noqa: Y015
 
 @_typing.final
 class Ping(_message.Message):
+    """A message that carries only an ID."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
     id: _builtins.int
+    """The ID, which a reply repeats."""
     def __init__(
         self,
         *,
@@ -249,12 +304,16 @@ Global___Ping: _TypeAlias = Ping  # noqa: Y015
 
 @_typing.final
 class Probe(_message.Message):
+    """Measures the round trip between voters."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
     STRAIN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
+    """The ID, which the reply repeats."""
     strain: _builtins.int
+    """How slow the sender is, for choosing a better leader."""
     def __init__(
         self,
         *,
@@ -270,13 +329,65 @@ class Probe(_message.Message):
 Global___Probe: _TypeAlias = Probe  # noqa: Y015
 
 @_typing.final
+class ReadIndex(_message.Message):
+    """Asks the leader which index a linearizable read must wait for."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """The ID, which the reply repeats."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadIndex: _TypeAlias = ReadIndex  # noqa: Y015
+
+@_typing.final
+class ReadIndexReply(_message.Message):
+    """Answers ReadIndex."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    """The ID of the question."""
+    index: _builtins.int
+    """The index to wait for."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadIndexReply: _TypeAlias = ReadIndexReply  # noqa: Y015
+
+@_typing.final
 class PreVote(_message.Message):
+    """Asks whether the sender would get a vote, without raising any term."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     LAST_INDEX_FIELD_NUMBER: _builtins.int
     LAST_TERM_FIELD_NUMBER: _builtins.int
     last_index: _builtins.int
+    """The index of the sender's last log entry."""
     last_term: _builtins.int
+    """The term of that entry."""
     def __init__(
         self,
         *,
@@ -293,10 +404,13 @@ Global___PreVote: _TypeAlias = PreVote  # noqa: Y015
 
 @_typing.final
 class PreVoteReply(_message.Message):
+    """Answers PreVote."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     GRANTED_FIELD_NUMBER: _builtins.int
     granted: _builtins.bool
+    """Whether it would get the vote."""
     def __init__(
         self,
         *,
@@ -312,14 +426,19 @@ Global___PreVoteReply: _TypeAlias = PreVoteReply  # noqa: Y015
 
 @_typing.final
 class Vote(_message.Message):
+    """Asks for a vote."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     LAST_INDEX_FIELD_NUMBER: _builtins.int
     LAST_TERM_FIELD_NUMBER: _builtins.int
     TRANSFER_FIELD_NUMBER: _builtins.int
     last_index: _builtins.int
+    """The index of the sender's last log entry."""
     last_term: _builtins.int
+    """The term of that entry."""
     transfer: _builtins.bool
+    """The leader has asked for this election with TimeoutNow."""
     def __init__(
         self,
         *,
@@ -337,10 +456,13 @@ Global___Vote: _TypeAlias = Vote  # noqa: Y015
 
 @_typing.final
 class VoteReply(_message.Message):
+    """Answers Vote."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     GRANTED_FIELD_NUMBER: _builtins.int
     granted: _builtins.bool
+    """Whether the candidate gets the vote."""
     def __init__(
         self,
         *,
@@ -356,6 +478,8 @@ Global___VoteReply: _TypeAlias = VoteReply  # noqa: Y015
 
 @_typing.final
 class TimeoutNow(_message.Message):
+    """Tells a follower to start an election at once."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -370,48 +494,9 @@ class TimeoutNow(_message.Message):
 Global___TimeoutNow: _TypeAlias = TimeoutNow  # noqa: Y015
 
 @_typing.final
-class ReadIndex(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ID_FIELD_NUMBER: _builtins.int
-    id: _builtins.int
-    def __init__(
-        self,
-        *,
-        id: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ReadIndex: _TypeAlias = ReadIndex  # noqa: Y015
-
-@_typing.final
-class ReadIndexReply(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ID_FIELD_NUMBER: _builtins.int
-    INDEX_FIELD_NUMBER: _builtins.int
-    id: _builtins.int
-    index: _builtins.int
-    def __init__(
-        self,
-        *,
-        id: _builtins.int = ...,
-        index: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "index", b"index"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ReadIndexReply: _TypeAlias = ReadIndexReply  # noqa: Y015
-
-@_typing.final
 class ImageOffer(_message.Message):
+    """Offers a state image to a follower."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
@@ -419,9 +504,13 @@ class ImageOffer(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
     index: _builtins.int
+    """The index of the last entry that the image includes."""
     index_term: _builtins.int
+    """The term of that entry."""
     size: _builtins.int
+    """The size of the image in bytes."""
     checksum: _builtins.bytes
+    """Its checksum."""
     def __init__(
         self,
         *,
@@ -440,14 +529,19 @@ Global___ImageOffer: _TypeAlias = ImageOffer  # noqa: Y015
 
 @_typing.final
 class ImagePull(_message.Message):
+    """Asks for a piece of a state image."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
     INDEX_TERM_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     index: _builtins.int
+    """The index of the last entry that the image includes."""
     index_term: _builtins.int
+    """The term of that entry."""
     offset: _builtins.int
+    """The first byte that is wanted."""
     def __init__(
         self,
         *,
@@ -465,6 +559,8 @@ Global___ImagePull: _TypeAlias = ImagePull  # noqa: Y015
 
 @_typing.final
 class ImagePiece(_message.Message):
+    """Carries a piece of a state image."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
@@ -472,9 +568,13 @@ class ImagePiece(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     index: _builtins.int
+    """The index of the last entry that the image includes."""
     index_term: _builtins.int
+    """The term of that entry."""
     offset: _builtins.int
+    """The position of the piece in the image."""
     data: _builtins.bytes
+    """Its bytes."""
     def __init__(
         self,
         *,
@@ -493,10 +593,13 @@ Global___ImagePiece: _TypeAlias = ImagePiece  # noqa: Y015
 
 @_typing.final
 class Diverged(_message.Message):
+    """Tells a node that its state differs from the majority's."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
     index: _builtins.int
+    """The index at which the states were compared."""
     def __init__(
         self,
         *,
@@ -512,12 +615,16 @@ Global___Diverged: _TypeAlias = Diverged  # noqa: Y015
 
 @_typing.final
 class StateReport(_message.Message):
+    """Reports a digest of the sender's state."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     index: _builtins.int
+    """The index of that state."""
     digest: _builtins.bytes
+    """The digest."""
     def __init__(
         self,
         *,
@@ -534,13 +641,15 @@ Global___StateReport: _TypeAlias = StateReport  # noqa: Y015
 
 @_typing.final
 class Membership(_message.Message):
-    """The cluster's members, as an entry of the log and a state image hold them."""
+    """The cluster's members, as log entries and state images store them."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     MEMBERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
+        """The nodes."""
+
     def __init__(
         self,
         *,
@@ -556,6 +665,8 @@ Global___Membership: _TypeAlias = Membership  # noqa: Y015
 
 @_typing.final
 class Member(_message.Message):
+    """A node of the cluster."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -565,11 +676,17 @@ class Member(_message.Message):
     ADMIN_FIELD_NUMBER: _builtins.int
     VOTER_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    """Its name."""
     incarnation: _builtins.str
+    """Identifies its data directory."""
     peer: _builtins.str
+    """Its address for other nodes."""
     client: _builtins.str
+    """Its address for clients."""
     admin: _builtins.str
+    """Its address for administration."""
     voter: _builtins.bool
+    """Whether it votes."""
     def __init__(
         self,
         *,

@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from keelfs.protos import meta_pb2 as _meta_pb2
 import builtins as _builtins
 import sys
@@ -21,6 +22,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class LogEntry(_message.Message):
+    """One entry of the log."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NOW_NS_FIELD_NUMBER: _builtins.int
@@ -29,15 +32,17 @@ class LogEntry(_message.Message):
     SWITCHED_FIELD_NUMBER: _builtins.int
     WALL_NS_FIELD_NUMBER: _builtins.int
     now_ns: _builtins.int
-    """the steady time; stamped once, by the proposer"""
+    """The steady time, which the proposer sets once."""
     volume: _builtins.int
-    """all items are of this volume; 0 = of none in particular; 2^32-1 = of one that they make"""
+    """The volume of all items. 0 means none in particular, and 2^32 - 1 a volume that they create."""
     switched: _builtins.bool
-    """the entry before was of another volume, or is not known"""
+    """The previous entry belongs to another volume, or is unknown."""
     wall_ns: _builtins.int
-    """the proposer's time of day, which files get; 0 = the same as now_ns"""
+    """The proposer's time of day, which files get. 0 means the same as `now_ns`."""
     @_builtins.property
-    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Item]: ...
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Item]:
+        """The operations."""
+
     def __init__(
         self,
         *,
@@ -57,6 +62,8 @@ Global___LogEntry: _TypeAlias = LogEntry  # noqa: Y015
 
 @_typing.final
 class Item(_message.Message):
+    """An operation and its sender."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SESSION_FIELD_NUMBER: _builtins.int
@@ -66,32 +73,26 @@ class Item(_message.Message):
     CLIENT_FIELD_NUMBER: _builtins.int
     OPEN_SESSION_FIELD_NUMBER: _builtins.int
     CLOSE_SESSION_FIELD_NUMBER: _builtins.int
+    SET_CLAIMS_FIELD_NUMBER: _builtins.int
+    REAP_FIELD_NUMBER: _builtins.int
+    SWEEP_FIELD_NUMBER: _builtins.int
+    MIRROR_RECORD_FIELD_NUMBER: _builtins.int
+    REMOVE_TREE_FIELD_NUMBER: _builtins.int
+    RECHARGE_FIELD_NUMBER: _builtins.int
+    GROW_CLONE_FIELD_NUMBER: _builtins.int
+    DROP_CLONE_FIELD_NUMBER: _builtins.int
     CREATE_VOLUME_FIELD_NUMBER: _builtins.int
     DESTROY_VOLUME_FIELD_NUMBER: _builtins.int
-    REAP_FIELD_NUMBER: _builtins.int
     SET_VOLUME_FIELD_NUMBER: _builtins.int
     SET_QUOTA_FIELD_NUMBER: _builtins.int
+    SET_JUNCTION_FIELD_NUMBER: _builtins.int
+    SET_POLICY_FIELD_NUMBER: _builtins.int
+    EXPIRE_FIELD_NUMBER: _builtins.int
+    CHANGE_CLASSES_FIELD_NUMBER: _builtins.int
     BEGIN_LOAD_FIELD_NUMBER: _builtins.int
     LOAD_NODES_FIELD_NUMBER: _builtins.int
     FINISH_LOAD_FIELD_NUMBER: _builtins.int
-    GROW_CLONE_FIELD_NUMBER: _builtins.int
-    DROP_CLONE_FIELD_NUMBER: _builtins.int
-    RECHARGE_FIELD_NUMBER: _builtins.int
-    SET_CLAIMS_FIELD_NUMBER: _builtins.int
-    CHANGE_CLASSES_FIELD_NUMBER: _builtins.int
     REPAIR_FIELD_NUMBER: _builtins.int
-    MIRROR_RECORD_FIELD_NUMBER: _builtins.int
-    END_MIRROR_FIELD_NUMBER: _builtins.int
-    NOTE_MIRROR_FIELD_NUMBER: _builtins.int
-    FORGET_MIRROR_FIELD_NUMBER: _builtins.int
-    FENCE_FIELD_NUMBER: _builtins.int
-    TURN_MIRROR_FIELD_NUMBER: _builtins.int
-    MIRROR_STORE_FIELD_NUMBER: _builtins.int
-    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
-    REMOVE_TREE_FIELD_NUMBER: _builtins.int
-    SWEEP_FIELD_NUMBER: _builtins.int
-    SET_POLICY_FIELD_NUMBER: _builtins.int
-    EXPIRE_FIELD_NUMBER: _builtins.int
     ADD_GRANT_FIELD_NUMBER: _builtins.int
     REVOKE_GRANT_FIELD_NUMBER: _builtins.int
     REVOKE_TOKEN_FIELD_NUMBER: _builtins.int
@@ -99,107 +100,197 @@ class Item(_message.Message):
     SKIP_NUMBERS_FIELD_NUMBER: _builtins.int
     SET_BACKUPS_FIELD_NUMBER: _builtins.int
     NOTE_REHEARSAL_FIELD_NUMBER: _builtins.int
+    END_MIRROR_FIELD_NUMBER: _builtins.int
+    MIRROR_STORE_FIELD_NUMBER: _builtins.int
+    MIRROR_SOURCE_FIELD_NUMBER: _builtins.int
+    NOTE_MIRROR_FIELD_NUMBER: _builtins.int
+    FORGET_MIRROR_FIELD_NUMBER: _builtins.int
+    FENCE_FIELD_NUMBER: _builtins.int
+    TURN_MIRROR_FIELD_NUMBER: _builtins.int
     SET_GROUP_FIELD_NUMBER: _builtins.int
     SET_PLACE_FIELD_NUMBER: _builtins.int
     JOIN_CATALOG_FIELD_NUMBER: _builtins.int
     LEAVE_VOLUME_FIELD_NUMBER: _builtins.int
     RECEIVE_VOLUME_FIELD_NUMBER: _builtins.int
     RAISE_NUMBERS_FIELD_NUMBER: _builtins.int
-    SET_JUNCTION_FIELD_NUMBER: _builtins.int
     session: _builtins.int
-    """0 = the service itself"""
+    """The session, or 0 for the service itself."""
     seq: _builtins.int
-    """0 = not deduplicated (the service's own, idempotent operations)"""
+    """The number of the change in its session. The service's own operations have 0, and are not deduplicated."""
     acked_seq: _builtins.int
-    """results up to here may be forgotten"""
+    """The session's results up to this seq may be forgotten."""
     identity: _builtins.str
-    """who asked the service for it, on the admin port"""
+    """Who requested the operation on the admin port."""
     client: _builtins.bytes
-    """a keelfs.meta.v1.Request, as the client sent it"""
+    """An encoded keelfs.meta.v1.Request."""
     @_builtins.property
-    def open_session(self) -> Global___OpenSession: ...
+    def open_session(self) -> Global___OpenSession:
+        """Opens a session."""
+
     @_builtins.property
-    def close_session(self) -> Global___CloseSession: ...
+    def close_session(self) -> Global___CloseSession:
+        """Closes a session and releases its locks."""
+
     @_builtins.property
-    def create_volume(self) -> Global___CreateVolume: ...
+    def set_claims(self) -> Global___SetClaims:
+        """Changes which directories a leaseholder claims."""
+
     @_builtins.property
-    def destroy_volume(self) -> Global___DestroyVolume: ...
+    def reap(self) -> Global___Reap:
+        """Frees orphans that no session has open."""
+
     @_builtins.property
-    def reap(self) -> Global___Reap: ...
+    def sweep(self) -> Global___Sweep:
+        """Frees part of the removed trees and the expired trash."""
+
     @_builtins.property
-    def set_volume(self) -> Global___SetVolume: ...
+    def mirror_record(self) -> Global___MirrorRecord:
+        """Applies a record of the source's changelog at a mirror."""
+
     @_builtins.property
-    def set_quota(self) -> Global___SetQuota: ...
+    def remove_tree(self) -> Global___RemoveTree:
+        """Removes a file or a whole tree."""
+
     @_builtins.property
-    def begin_load(self) -> Global___BeginLoad: ...
+    def recharge(self) -> Global___Recharge:
+        """Charges the next directories of a file with very many names for its current size."""
+
     @_builtins.property
-    def load_nodes(self) -> Global___LoadNodes: ...
+    def grow_clone(self) -> Global___GrowClone:
+        """Builds part of a clone, which has no name yet."""
+
     @_builtins.property
-    def finish_load(self) -> Global___FinishLoad: ...
+    def drop_clone(self) -> Global___DropClone:
+        """Discards a clone that has not got a name."""
+
     @_builtins.property
-    def grow_clone(self) -> Global___GrowClone: ...
+    def create_volume(self) -> Global___CreateVolume:
+        """Creates a volume."""
+
     @_builtins.property
-    def drop_clone(self) -> Global___DropClone: ...
+    def destroy_volume(self) -> Global___DestroyVolume:
+        """Deletes part of a volume."""
+
     @_builtins.property
-    def recharge(self) -> Global___Recharge: ...
+    def set_volume(self) -> Global___SetVolume:
+        """Changes a volume's settings."""
+
     @_builtins.property
-    def set_claims(self) -> Global___SetClaims: ...
+    def set_quota(self) -> Global___SetQuota:
+        """Sets the limits of a directory, user or group."""
+
     @_builtins.property
-    def change_classes(self) -> Global___ChangeClasses: ...
+    def set_junction(self) -> Global___SetJunction:
+        """Attaches another volume at a directory, or detaches it."""
+
     @_builtins.property
-    def repair(self) -> Global___Repair: ...
+    def set_policy(self) -> Global___SetPolicy:
+        """Sets a directory's lifecycle policy."""
+
     @_builtins.property
-    def mirror_record(self) -> Global___MirrorRecord: ...
+    def expire(self) -> Global___Expire:
+        """Moves a file or tree to the trash if a rule is still due for it."""
+
     @_builtins.property
-    def end_mirror(self) -> Global___EndMirror: ...
+    def change_classes(self) -> Global___ChangeClasses:
+        """Begins or ends moving slices to a storage class."""
+
     @_builtins.property
-    def note_mirror(self) -> Global___NoteMirror: ...
+    def begin_load(self) -> Global___BeginLoad:
+        """Creates a volume to be filled from a dump."""
+
     @_builtins.property
-    def forget_mirror(self) -> Global___ForgetMirror: ...
+    def load_nodes(self) -> Global___LoadNodes:
+        """Loads one batch of a dump."""
+
     @_builtins.property
-    def fence(self) -> Global___Fence: ...
+    def finish_load(self) -> Global___FinishLoad:
+        """Completes a load, so that the volume can be used."""
+
     @_builtins.property
-    def turn_mirror(self) -> Global___TurnMirror: ...
+    def repair(self) -> Global___Repair:
+        """Applies repairs of fsck atomically."""
+
     @_builtins.property
-    def mirror_store(self) -> Global___MirrorStore: ...
+    def add_grant(self) -> Global___AddGrant:
+        """Adds a grant."""
+
     @_builtins.property
-    def mirror_source(self) -> Global___MirrorSource: ...
+    def revoke_grant(self) -> Global___RevokeGrant:
+        """Revokes grants of an identity."""
+
     @_builtins.property
-    def remove_tree(self) -> Global___RemoveTree: ...
+    def revoke_token(self) -> Global___RevokeToken:
+        """Revokes a token."""
+
     @_builtins.property
-    def sweep(self) -> Global___Sweep: ...
+    def raise_format(self) -> Global___RaiseFormat:
+        """Raises the format of the state."""
+
     @_builtins.property
-    def set_policy(self) -> Global___SetPolicy: ...
+    def skip_numbers(self) -> Global___SkipNumbers:
+        """Skips slice numbers that may be in use elsewhere."""
+
     @_builtins.property
-    def expire(self) -> Global___Expire: ...
+    def set_backups(self) -> Global___SetBackups:
+        """Sets where backups go."""
+
     @_builtins.property
-    def add_grant(self) -> Global___AddGrant: ...
+    def note_rehearsal(self) -> Global___NoteRehearsal:
+        """Records the result of a rehearsed restore."""
+
     @_builtins.property
-    def revoke_grant(self) -> Global___RevokeGrant: ...
+    def end_mirror(self) -> Global___EndMirror:
+        """Promotes this mirror to the owner of its data."""
+
     @_builtins.property
-    def revoke_token(self) -> Global___RevokeToken: ...
+    def mirror_store(self) -> Global___MirrorStore:
+        """Records a mirror's own store, and which data is in it."""
+
     @_builtins.property
-    def raise_format(self) -> Global___RaiseFormat: ...
+    def mirror_source(self) -> Global___MirrorSource:
+        """Records new addresses of a mirror's source."""
+
     @_builtins.property
-    def skip_numbers(self) -> Global___SkipNumbers: ...
+    def note_mirror(self) -> Global___NoteMirror:
+        """Records the progress of a mirror of this cluster."""
+
     @_builtins.property
-    def set_backups(self) -> Global___SetBackups: ...
+    def forget_mirror(self) -> Global___ForgetMirror:
+        """Forgets a mirror of this cluster."""
+
     @_builtins.property
-    def note_rehearsal(self) -> Global___NoteRehearsal: ...
+    def fence(self) -> Global___Fence:
+        """Stops writes, because another cluster has replaced this one."""
+
     @_builtins.property
-    def set_group(self) -> Global___SetGroup: ...
+    def turn_mirror(self) -> Global___TurnMirror:
+        """Makes this mirror follow the cluster that has replaced its source."""
+
     @_builtins.property
-    def set_place(self) -> Global___SetPlace: ...
+    def set_group(self) -> Global___SetGroup:
+        """Records a Raft group in the catalog."""
+
     @_builtins.property
-    def join_catalog(self) -> Global___JoinCatalog: ...
+    def set_place(self) -> Global___SetPlace:
+        """Records in the catalog which Raft group has a volume."""
+
     @_builtins.property
-    def leave_volume(self) -> Global___LeaveVolume: ...
+    def join_catalog(self) -> Global___JoinCatalog:
+        """Makes this state that of a further Raft group."""
+
     @_builtins.property
-    def receive_volume(self) -> Global___ReceiveVolume: ...
+    def leave_volume(self) -> Global___LeaveVolume:
+        """Takes a step of a volume's move, at its source."""
+
     @_builtins.property
-    def raise_numbers(self) -> Global___RaiseNumbers: ...
+    def receive_volume(self) -> Global___ReceiveVolume:
+        """Takes a step of a volume's move, at its target."""
+
     @_builtins.property
-    def set_junction(self) -> Global___SetJunction: ...
+    def raise_numbers(self) -> Global___RaiseNumbers:
+        """Raises the counters and the version to those of a move's source."""
+
     def __init__(
         self,
         *,
@@ -210,32 +301,26 @@ class Item(_message.Message):
         client: _builtins.bytes = ...,
         open_session: Global___OpenSession | None = ...,
         close_session: Global___CloseSession | None = ...,
+        set_claims: Global___SetClaims | None = ...,
+        reap: Global___Reap | None = ...,
+        sweep: Global___Sweep | None = ...,
+        mirror_record: Global___MirrorRecord | None = ...,
+        remove_tree: Global___RemoveTree | None = ...,
+        recharge: Global___Recharge | None = ...,
+        grow_clone: Global___GrowClone | None = ...,
+        drop_clone: Global___DropClone | None = ...,
         create_volume: Global___CreateVolume | None = ...,
         destroy_volume: Global___DestroyVolume | None = ...,
-        reap: Global___Reap | None = ...,
         set_volume: Global___SetVolume | None = ...,
         set_quota: Global___SetQuota | None = ...,
+        set_junction: Global___SetJunction | None = ...,
+        set_policy: Global___SetPolicy | None = ...,
+        expire: Global___Expire | None = ...,
+        change_classes: Global___ChangeClasses | None = ...,
         begin_load: Global___BeginLoad | None = ...,
         load_nodes: Global___LoadNodes | None = ...,
         finish_load: Global___FinishLoad | None = ...,
-        grow_clone: Global___GrowClone | None = ...,
-        drop_clone: Global___DropClone | None = ...,
-        recharge: Global___Recharge | None = ...,
-        set_claims: Global___SetClaims | None = ...,
-        change_classes: Global___ChangeClasses | None = ...,
         repair: Global___Repair | None = ...,
-        mirror_record: Global___MirrorRecord | None = ...,
-        end_mirror: Global___EndMirror | None = ...,
-        note_mirror: Global___NoteMirror | None = ...,
-        forget_mirror: Global___ForgetMirror | None = ...,
-        fence: Global___Fence | None = ...,
-        turn_mirror: Global___TurnMirror | None = ...,
-        mirror_store: Global___MirrorStore | None = ...,
-        mirror_source: Global___MirrorSource | None = ...,
-        remove_tree: Global___RemoveTree | None = ...,
-        sweep: Global___Sweep | None = ...,
-        set_policy: Global___SetPolicy | None = ...,
-        expire: Global___Expire | None = ...,
         add_grant: Global___AddGrant | None = ...,
         revoke_grant: Global___RevokeGrant | None = ...,
         revoke_token: Global___RevokeToken | None = ...,
@@ -243,19 +328,25 @@ class Item(_message.Message):
         skip_numbers: Global___SkipNumbers | None = ...,
         set_backups: Global___SetBackups | None = ...,
         note_rehearsal: Global___NoteRehearsal | None = ...,
+        end_mirror: Global___EndMirror | None = ...,
+        mirror_store: Global___MirrorStore | None = ...,
+        mirror_source: Global___MirrorSource | None = ...,
+        note_mirror: Global___NoteMirror | None = ...,
+        forget_mirror: Global___ForgetMirror | None = ...,
+        fence: Global___Fence | None = ...,
+        turn_mirror: Global___TurnMirror | None = ...,
         set_group: Global___SetGroup | None = ...,
         set_place: Global___SetPlace | None = ...,
         join_catalog: Global___JoinCatalog | None = ...,
         leave_volume: Global___LeaveVolume | None = ...,
         receive_volume: Global___ReceiveVolume | None = ...,
         raise_numbers: Global___RaiseNumbers | None = ...,
-        set_junction: Global___SetJunction | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "add_grant", b"add_grant", "begin_load", b"begin_load", "change_classes", b"change_classes", "client", b"client", "close_session", b"close_session", "create_volume", b"create_volume", "destroy_volume", b"destroy_volume", "drop_clone", b"drop_clone", "end_mirror", b"end_mirror", "expire", b"expire", "fence", b"fence", "finish_load", b"finish_load", "forget_mirror", b"forget_mirror", "grow_clone", b"grow_clone", "identity", b"identity", "join_catalog", b"join_catalog", "leave_volume", b"leave_volume", "load_nodes", b"load_nodes", "mirror_record", b"mirror_record", "mirror_source", b"mirror_source", "mirror_store", b"mirror_store", "note_mirror", b"note_mirror", "note_rehearsal", b"note_rehearsal", "op", b"op", "open_session", b"open_session", "raise_format", b"raise_format", "raise_numbers", b"raise_numbers", "reap", b"reap", "receive_volume", b"receive_volume", "recharge", b"recharge", "remove_tree", b"remove_tree", "repair", b"repair", "revoke_grant", b"revoke_grant", "revoke_token", b"revoke_token", "seq", b"seq", "session", b"session", "set_backups", b"set_backups", "set_claims", b"set_claims", "set_group", b"set_group", "set_junction", b"set_junction", "set_place", b"set_place", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_volume", b"set_volume", "skip_numbers", b"skip_numbers", "sweep", b"sweep", "turn_mirror", b"turn_mirror"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "create_volume", "destroy_volume", "reap", "set_volume", "set_quota", "begin_load", "load_nodes", "finish_load", "grow_clone", "drop_clone", "recharge", "set_claims", "change_classes", "repair", "mirror_record", "end_mirror", "note_mirror", "forget_mirror", "fence", "turn_mirror", "mirror_store", "mirror_source", "remove_tree", "sweep", "set_policy", "expire", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers", "set_junction"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["client", "open_session", "close_session", "set_claims", "reap", "sweep", "mirror_record", "remove_tree", "recharge", "grow_clone", "drop_clone", "create_volume", "destroy_volume", "set_volume", "set_quota", "set_junction", "set_policy", "expire", "change_classes", "begin_load", "load_nodes", "finish_load", "repair", "add_grant", "revoke_grant", "revoke_token", "raise_format", "skip_numbers", "set_backups", "note_rehearsal", "end_mirror", "mirror_store", "mirror_source", "note_mirror", "forget_mirror", "fence", "turn_mirror", "set_group", "set_place", "join_catalog", "leave_volume", "receive_volume", "raise_numbers"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -263,6 +354,8 @@ Global___Item: _TypeAlias = Item  # noqa: Y015
 
 @_typing.final
 class OpenSession(_message.Message):
+    """Opens a session."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_ID_FIELD_NUMBER: _builtins.int
@@ -273,12 +366,19 @@ class OpenSession(_message.Message):
     WAKES_FIELD_NUMBER: _builtins.int
     STATELESS_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
+    """The volume."""
     secret: _builtins.bytes
+    """What the server checks when a client resumes the session."""
     client: _builtins.str
+    """A description of the client for people."""
     root: _builtins.int
+    """The session's root directory."""
     identity: _builtins.str
+    """The client's identity."""
     wakes: _builtins.int
+    """A dormant session to reopen, or 0 for a new one."""
     stateless: _builtins.bool
+    """As in keelfs.meta.v1.Attach."""
     def __init__(
         self,
         *,
@@ -299,291 +399,20 @@ class OpenSession(_message.Message):
 Global___OpenSession: _TypeAlias = OpenSession  # noqa: Y015
 
 @_typing.final
-class SetBackups(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ARCHIVE_FIELD_NUMBER: _builtins.int
-    STORE_FIELD_NUMBER: _builtins.int
-    SECRET_FIELD_NUMBER: _builtins.int
-    SINCE_S_FIELD_NUMBER: _builtins.int
-    archive: _builtins.str
-    store: _builtins.str
-    secret: _builtins.bytes
-    since_s: _builtins.int
-    def __init__(
-        self,
-        *,
-        archive: _builtins.str = ...,
-        store: _builtins.str = ...,
-        secret: _builtins.bytes = ...,
-        since_s: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "secret", b"secret", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetBackups: _TypeAlias = SetBackups  # noqa: Y015
-
-@_typing.final
-class NoteRehearsal(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ARCHIVE_FIELD_NUMBER: _builtins.int
-    ERROR_FIELD_NUMBER: _builtins.int
-    WARNING_FIELD_NUMBER: _builtins.int
-    archive: _builtins.str
-    error: _builtins.str
-    warning: _builtins.str
-    def __init__(
-        self,
-        *,
-        archive: _builtins.str = ...,
-        error: _builtins.str = ...,
-        warning: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "warning", b"warning"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___NoteRehearsal: _TypeAlias = NoteRehearsal  # noqa: Y015
-
-@_typing.final
-class RaiseFormat(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    FORMAT_FIELD_NUMBER: _builtins.int
-    format: _builtins.int
-    def __init__(
-        self,
-        *,
-        format: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RaiseFormat: _TypeAlias = RaiseFormat  # noqa: Y015
-
-@_typing.final
-class SkipNumbers(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    DISTANCE_FIELD_NUMBER: _builtins.int
-    IS_FORK_FIELD_NUMBER: _builtins.int
-    distance: _builtins.int
-    is_fork: _builtins.bool
-    def __init__(
-        self,
-        *,
-        distance: _builtins.int = ...,
-        is_fork: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["distance", b"distance", "is_fork", b"is_fork"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SkipNumbers: _TypeAlias = SkipNumbers  # noqa: Y015
-
-@_typing.final
-class SetGroup(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NUMBER_FIELD_NUMBER: _builtins.int
-    NODES_FIELD_NUMBER: _builtins.int
-    FOUNDER_FIELD_NUMBER: _builtins.int
-    DRAINING_FIELD_NUMBER: _builtins.int
-    number: _builtins.int
-    founder: _builtins.str
-    draining: _builtins.bool
-    @_builtins.property
-    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    def __init__(
-        self,
-        *,
-        number: _builtins.int = ...,
-        nodes: _abc.Iterable[_builtins.str] | None = ...,
-        founder: _builtins.str = ...,
-        draining: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "founder", b"founder", "nodes", b"nodes", "number", b"number"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetGroup: _TypeAlias = SetGroup  # noqa: Y015
-
-@_typing.final
-class SetPlace(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    GROUP_FIELD_NUMBER: _builtins.int
-    MOVES_FIELD_NUMBER: _builtins.int
-    HOW_FIELD_NUMBER: _builtins.int
-    CREATED_NS_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    group: _builtins.int
-    moves: _builtins.int
-    how: _builtins.int
-    created_ns: _builtins.int
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        group: _builtins.int = ...,
-        moves: _builtins.int = ...,
-        how: _builtins.int = ...,
-        created_ns: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ns", b"created_ns", "group", b"group", "how", b"how", "moves", b"moves", "name", b"name"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetPlace: _TypeAlias = SetPlace  # noqa: Y015
-
-@_typing.final
-class JoinCatalog(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    GROUP_FIELD_NUMBER: _builtins.int
-    COUNTERS_FIELD_NUMBER: _builtins.int
-    group: _builtins.int
-    @_builtins.property
-    def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    def __init__(
-        self,
-        *,
-        group: _builtins.int = ...,
-        counters: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "group", b"group"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___JoinCatalog: _TypeAlias = JoinCatalog  # noqa: Y015
-
-@_typing.final
-class AddGrant(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    GRANT_JSON_FIELD_NUMBER: _builtins.int
-    grant_json: _builtins.str
-    def __init__(
-        self,
-        *,
-        grant_json: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant_json", b"grant_json"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AddGrant: _TypeAlias = AddGrant  # noqa: Y015
-
-@_typing.final
-class RevokeToken(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TOKEN_FIELD_NUMBER: _builtins.int
-    EXPIRES_S_FIELD_NUMBER: _builtins.int
-    NOW_S_FIELD_NUMBER: _builtins.int
-    token: _builtins.str
-    expires_s: _builtins.int
-    now_s: _builtins.int
-    def __init__(
-        self,
-        *,
-        token: _builtins.str = ...,
-        expires_s: _builtins.int = ...,
-        now_s: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_s", b"expires_s", "now_s", b"now_s", "token", b"token"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RevokeToken: _TypeAlias = RevokeToken  # noqa: Y015
-
-@_typing.final
-class RevokeGrant(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    ROLE_FIELD_NUMBER: _builtins.int
-    VOLUME_NAME_FIELD_NUMBER: _builtins.int
-    PATH_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    role: _builtins.str
-    volume_name: _builtins.str
-    path: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        role: _builtins.str = ...,
-        volume_name: _builtins.str = ...,
-        path: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "path", b"path", "role", b"role", "volume_name", b"volume_name"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RevokeGrant: _TypeAlias = RevokeGrant  # noqa: Y015
-
-@_typing.final
-class SetClaims(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SESSION_FIELD_NUMBER: _builtins.int
-    ADDED_FIELD_NUMBER: _builtins.int
-    REMOVED_FIELD_NUMBER: _builtins.int
-    session: _builtins.int
-    @_builtins.property
-    def added(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    def __init__(
-        self,
-        *,
-        session: _builtins.int = ...,
-        added: _abc.Iterable[_builtins.int] | None = ...,
-        removed: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "removed", b"removed", "session", b"session"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetClaims: _TypeAlias = SetClaims  # noqa: Y015
-
-@_typing.final
 class CloseSession(_message.Message):
+    """Closes a session and releases its locks."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SESSION_FIELD_NUMBER: _builtins.int
     EXPIRED_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
     session: _builtins.int
+    """The session."""
     expired: _builtins.bool
+    """It has expired, rather than detached."""
     keep: _builtins.bool
+    """It becomes dormant, so that its client can wake it."""
     def __init__(
         self,
         *,
@@ -600,546 +429,116 @@ class CloseSession(_message.Message):
 Global___CloseSession: _TypeAlias = CloseSession  # noqa: Y015
 
 @_typing.final
-class CreateVolume(_message.Message):
+class SetClaims(_message.Message):
+    """Changes which directories a leaseholder claims. See keelfs/core/lock/claims.py."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: _builtins.int
-    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
-    UID_FIELD_NUMBER: _builtins.int
-    GID_FIELD_NUMBER: _builtins.int
-    MODE_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    settings_json: _builtins.str
-    uid: _builtins.int
-    gid: _builtins.int
-    mode: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    ADDED_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """The session."""
+    @_builtins.property
+    def added(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The directories that it now claims."""
+
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The directories that it no longer claims."""
+
     def __init__(
         self,
         *,
-        name: _builtins.str = ...,
-        settings_json: _builtins.str = ...,
-        uid: _builtins.int = ...,
-        gid: _builtins.int = ...,
-        mode: _builtins.int = ...,
+        session: _builtins.int = ...,
+        added: _abc.Iterable[_builtins.int] | None = ...,
+        removed: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "mode", b"mode", "name", b"name", "settings_json", b"settings_json", "uid", b"uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "removed", b"removed", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreateVolume: _TypeAlias = CreateVolume  # noqa: Y015
+Global___SetClaims: _TypeAlias = SetClaims  # noqa: Y015
 
 @_typing.final
-class DestroyVolume(_message.Message):
+class Reap(_message.Message):
+    """Frees orphans that no session has open."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INODES_FIELD_NUMBER: _builtins.int
+    CHUNK_LIMIT_FIELD_NUMBER: _builtins.int
+    chunk_limit: _builtins.int
+    """An orphan with more chunks loses this many, and stays for the next step."""
+    @_builtins.property
+    def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The orphans."""
+
+    def __init__(
+        self,
+        *,
+        inodes: _abc.Iterable[_builtins.int] | None = ...,
+        chunk_limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_limit", b"chunk_limit", "inodes", b"inodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Reap: _TypeAlias = Reap  # noqa: Y015
+
+@_typing.final
+class Sweep(_message.Message):
+    """Frees part of the removed trees and the expired trash."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    SPARE_ALL_FIELD_NUMBER: _builtins.int
+    VICTIMS_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
+    """The volume."""
     limit: _builtins.int
+    """The approximate number of inodes to free."""
+    since: _builtins.int
+    """Inodes created after this version stay too."""
+    spare_all: _builtins.bool
+    """All inodes stay, because too many are open to list them."""
+    @_builtins.property
+    def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Inodes that were open at the version `since`. They stay as orphans."""
+
+    @_builtins.property
+    def victims(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """If not empty, the step only evicts these entries of the trash."""
+
     def __init__(
         self,
         *,
         volume_id: _builtins.int = ...,
         limit: _builtins.int = ...,
+        held: _abc.Iterable[_builtins.int] | None = ...,
+        since: _builtins.int = ...,
+        spare_all: _builtins.bool = ...,
+        victims: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "limit", b"limit", "since", b"since", "spare_all", b"spare_all", "victims", b"victims", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DestroyVolume: _TypeAlias = DestroyVolume  # noqa: Y015
-
-@_typing.final
-class SetVolume(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
-    volume_id: _builtins.int
-    settings_json: _builtins.str
-    def __init__(
-        self,
-        *,
-        volume_id: _builtins.int = ...,
-        settings_json: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["settings_json", b"settings_json", "volume_id", b"volume_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetVolume: _TypeAlias = SetVolume  # noqa: Y015
-
-@_typing.final
-class SetJunction(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PARENT_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    TARGET_FIELD_NUMBER: _builtins.int
-    parent: _builtins.int
-    name: _builtins.bytes
-    target: _builtins.str
-    def __init__(
-        self,
-        *,
-        parent: _builtins.int = ...,
-        name: _builtins.bytes = ...,
-        target: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "parent", b"parent", "target", b"target"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetJunction: _TypeAlias = SetJunction  # noqa: Y015
-
-@_typing.final
-class SetPolicy(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INO_FIELD_NUMBER: _builtins.int
-    POLICY_FIELD_NUMBER: _builtins.int
-    ino: _builtins.int
-    policy: _builtins.str
-    def __init__(
-        self,
-        *,
-        ino: _builtins.int = ...,
-        policy: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "policy", b"policy"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetPolicy: _TypeAlias = SetPolicy  # noqa: Y015
-
-@_typing.final
-class Expire(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PARENT_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    RULE_FIELD_NUMBER: _builtins.int
-    WAY_FIELD_NUMBER: _builtins.int
-    NEWER_FIELD_NUMBER: _builtins.int
-    DIGEST_FIELD_NUMBER: _builtins.int
-    UNIT_PARTS_FIELD_NUMBER: _builtins.int
-    NEXT_COOKIES_FIELD_NUMBER: _builtins.int
-    parent: _builtins.int
-    name: _builtins.bytes
-    rule: _builtins.str
-    digest: _builtins.bytes
-    unit_parts: _builtins.int
-    @_builtins.property
-    def way(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def newer(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def next_cookies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    def __init__(
-        self,
-        *,
-        parent: _builtins.int = ...,
-        name: _builtins.bytes = ...,
-        rule: _builtins.str = ...,
-        way: _abc.Iterable[_builtins.int] | None = ...,
-        newer: _abc.Iterable[_builtins.int] | None = ...,
-        digest: _builtins.bytes = ...,
-        unit_parts: _builtins.int = ...,
-        next_cookies: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name", "newer", b"newer", "next_cookies", b"next_cookies", "parent", b"parent", "rule", b"rule", "unit_parts", b"unit_parts", "way", b"way"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Expire: _TypeAlias = Expire  # noqa: Y015
-
-@_typing.final
-class SetQuota(_message.Message):
-    """what a directory, user or group may hold"""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    KIND_FIELD_NUMBER: _builtins.int
-    NUMBER_FIELD_NUMBER: _builtins.int
-    UNSET_FIELD_NUMBER: _builtins.int
-    BYTES_FIELD_NUMBER: _builtins.int
-    INODES_FIELD_NUMBER: _builtins.int
-    SOFT_BYTES_FIELD_NUMBER: _builtins.int
-    SOFT_INODES_FIELD_NUMBER: _builtins.int
-    GRACE_S_FIELD_NUMBER: _builtins.int
-    TRASH_BYTES_FIELD_NUMBER: _builtins.int
-    TRASH_INODES_FIELD_NUMBER: _builtins.int
-    volume_id: _builtins.int
-    kind: _builtins.int
-    """0 directory, 1 user, 2 group"""
-    number: _builtins.int
-    """inode, uid or gid; 2^32-1: new users or groups"""
-    unset: _builtins.bool
-    """no limits of its own"""
-    bytes: _builtins.int
-    inodes: _builtins.int
-    soft_bytes: _builtins.int
-    soft_inodes: _builtins.int
-    grace_s: _builtins.int
-    trash_bytes: _builtins.int
-    trash_inodes: _builtins.int
-    def __init__(
-        self,
-        *,
-        volume_id: _builtins.int = ...,
-        kind: _builtins.int = ...,
-        number: _builtins.int = ...,
-        unset: _builtins.bool = ...,
-        bytes: _builtins.int = ...,
-        inodes: _builtins.int = ...,
-        soft_bytes: _builtins.int = ...,
-        soft_inodes: _builtins.int = ...,
-        grace_s: _builtins.int = ...,
-        trash_bytes: _builtins.int = ...,
-        trash_inodes: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "kind", b"kind", "number", b"number", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes", "unset", b"unset", "volume_id", b"volume_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SetQuota: _TypeAlias = SetQuota  # noqa: Y015
-
-@_typing.final
-class LeaveVolume(_message.Message):
-    """The steps of a volume's move to another Raft group, at its source and at its target (keelfs/core/entry.py)."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    STEP_FIELD_NUMBER: _builtins.int
-    GROUP_FIELD_NUMBER: _builtins.int
-    ATTEMPT_FIELD_NUMBER: _builtins.int
-    BATCHES_FIELD_NUMBER: _builtins.int
-    KEYS_FIELD_NUMBER: _builtins.int
-    WHY_FIELD_NUMBER: _builtins.int
-    CREATED_NS_FIELD_NUMBER: _builtins.int
-    volume_id: _builtins.int
-    step: _builtins.int
-    group: _builtins.int
-    attempt: _builtins.int
-    batches: _builtins.int
-    why: _builtins.str
-    created_ns: _builtins.int
-    @_builtins.property
-    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    def __init__(
-        self,
-        *,
-        volume_id: _builtins.int = ...,
-        step: _builtins.int = ...,
-        group: _builtins.int = ...,
-        attempt: _builtins.int = ...,
-        batches: _builtins.int = ...,
-        keys: _abc.Iterable[_builtins.bytes] | None = ...,
-        why: _builtins.str = ...,
-        created_ns: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batches", b"batches", "created_ns", b"created_ns", "group", b"group", "keys", b"keys", "step", b"step", "volume_id", b"volume_id", "why", b"why"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LeaveVolume: _TypeAlias = LeaveVolume  # noqa: Y015
-
-@_typing.final
-class ReceiveVolume(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    STEP_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    GROUP_FIELD_NUMBER: _builtins.int
-    MOVES_FIELD_NUMBER: _builtins.int
-    ATTEMPT_FIELD_NUMBER: _builtins.int
-    BATCH_FIELD_NUMBER: _builtins.int
-    KEYS_FIELD_NUMBER: _builtins.int
-    VALUES_FIELD_NUMBER: _builtins.int
-    DELETED_FIELD_NUMBER: _builtins.int
-    OWNER_FIELD_NUMBER: _builtins.int
-    OWNER_IN_FIELD_NUMBER: _builtins.int
-    volume_id: _builtins.int
-    step: _builtins.int
-    name: _builtins.str
-    group: _builtins.int
-    moves: _builtins.int
-    attempt: _builtins.int
-    batch: _builtins.int
-    owner: _builtins.str
-    owner_in: _builtins.str
-    @_builtins.property
-    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def deleted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    def __init__(
-        self,
-        *,
-        volume_id: _builtins.int = ...,
-        step: _builtins.int = ...,
-        name: _builtins.str = ...,
-        group: _builtins.int = ...,
-        moves: _builtins.int = ...,
-        attempt: _builtins.int = ...,
-        batch: _builtins.int = ...,
-        keys: _abc.Iterable[_builtins.bytes] | None = ...,
-        values: _abc.Iterable[_builtins.bytes] | None = ...,
-        deleted: _abc.Iterable[_builtins.bytes] | None = ...,
-        owner: _builtins.str = ...,
-        owner_in: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "deleted", b"deleted", "group", b"group", "keys", b"keys", "moves", b"moves", "name", b"name", "owner", b"owner", "owner_in", b"owner_in", "step", b"step", "values", b"values", "volume_id", b"volume_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ReceiveVolume: _TypeAlias = ReceiveVolume  # noqa: Y015
-
-@_typing.final
-class RaiseNumbers(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    COUNTERS_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    version: _builtins.int
-    @_builtins.property
-    def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    def __init__(
-        self,
-        *,
-        counters: _abc.Iterable[_builtins.int] | None = ...,
-        version: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RaiseNumbers: _TypeAlias = RaiseNumbers  # noqa: Y015
-
-@_typing.final
-class BeginLoad(_message.Message):
-    """A volume that is made from a dump (protos/dump.proto), in steps."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
-    DUMP_FIELD_NUMBER: _builtins.int
-    NODES_MAX_FIELD_NUMBER: _builtins.int
-    ORIGINS_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    settings_json: _builtins.str
-    dump: _builtins.str
-    nodes_max: _builtins.int
-    @_builtins.property
-    def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoadOrigin]: ...
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        settings_json: _builtins.str = ...,
-        dump: _builtins.str = ...,
-        nodes_max: _builtins.int = ...,
-        origins: _abc.Iterable[Global___LoadOrigin] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dump", b"dump", "name", b"name", "nodes_max", b"nodes_max", "origins", b"origins", "settings_json", b"settings_json"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___BeginLoad: _TypeAlias = BeginLoad  # noqa: Y015
-
-@_typing.final
-class LoadOrigin(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NUMBER_FIELD_NUMBER: _builtins.int
-    PREFIX_FIELD_NUMBER: _builtins.int
-    OWNED_FIELD_NUMBER: _builtins.int
-    LAST_FIELD_NUMBER: _builtins.int
-    UUID_FIELD_NUMBER: _builtins.int
-    number: _builtins.int
-    prefix: _builtins.str
-    owned: _builtins.bool
-    last: _builtins.int
-    uuid: _builtins.str
-    def __init__(
-        self,
-        *,
-        number: _builtins.int = ...,
-        prefix: _builtins.str = ...,
-        owned: _builtins.bool = ...,
-        last: _builtins.int = ...,
-        uuid: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["last", b"last", "number", b"number", "owned", b"owned", "prefix", b"prefix", "uuid", b"uuid"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LoadOrigin: _TypeAlias = LoadOrigin  # noqa: Y015
-
-@_typing.final
-class LoadNodes(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    BATCH_FIELD_NUMBER: _builtins.int
-    NODES_FIELD_NUMBER: _builtins.int
-    volume_id: _builtins.int
-    batch: _builtins.int
-    nodes: _builtins.bytes
-    def __init__(
-        self,
-        *,
-        volume_id: _builtins.int = ...,
-        batch: _builtins.int = ...,
-        nodes: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "nodes", b"nodes", "volume_id", b"volume_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LoadNodes: _TypeAlias = LoadNodes  # noqa: Y015
-
-@_typing.final
-class FinishLoad(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    BATCHES_FIELD_NUMBER: _builtins.int
-    NODES_FIELD_NUMBER: _builtins.int
-    volume_id: _builtins.int
-    batches: _builtins.int
-    nodes: _builtins.int
-    def __init__(
-        self,
-        *,
-        volume_id: _builtins.int = ...,
-        batches: _builtins.int = ...,
-        nodes: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "nodes", b"nodes", "volume_id", b"volume_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___FinishLoad: _TypeAlias = FinishLoad  # noqa: Y015
-
-@_typing.final
-class Repair(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    CHANGES_FIELD_NUMBER: _builtins.int
-    CORRECTIONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyChange]: ...
-    @_builtins.property
-    def corrections(self) -> _containers.RepeatedCompositeFieldContainer[Global___Correction]: ...
-    def __init__(
-        self,
-        *,
-        changes: _abc.Iterable[Global___KeyChange] | None = ...,
-        corrections: _abc.Iterable[Global___Correction] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "corrections", b"corrections"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Repair: _TypeAlias = Repair  # noqa: Y015
-
-@_typing.final
-class KeyChange(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    EXPECTED_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    REMOVE_FIELD_NUMBER: _builtins.int
-    key: _builtins.bytes
-    expected: _builtins.bytes
-    """blake2b-128 of the value that is there; empty: there is none"""
-    value: _builtins.bytes
-    """what it becomes"""
-    remove: _builtins.bool
-    """there is to be no such key"""
-    def __init__(
-        self,
-        *,
-        key: _builtins.bytes = ...,
-        expected: _builtins.bytes = ...,
-        value: _builtins.bytes = ...,
-        remove: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "key", b"key", "remove", b"remove", "value", b"value"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___KeyChange: _TypeAlias = KeyChange  # noqa: Y015
-
-@_typing.final
-class Correction(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    BYTES_FIELD_NUMBER: _builtins.int
-    FILES_FIELD_NUMBER: _builtins.int
-    DIRS_FIELD_NUMBER: _builtins.int
-    key: _builtins.bytes
-    bytes: _builtins.int
-    files: _builtins.int
-    dirs: _builtins.int
-    def __init__(
-        self,
-        *,
-        key: _builtins.bytes = ...,
-        bytes: _builtins.int = ...,
-        files: _builtins.int = ...,
-        dirs: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "dirs", b"dirs", "files", b"files", "key", b"key"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Correction: _TypeAlias = Correction  # noqa: Y015
+Global___Sweep: _TypeAlias = Sweep  # noqa: Y015
 
 @_typing.final
 class MirrorRecord(_message.Message):
-    """of the changelog of the cluster that this one mirrors"""
+    """Applies a record of the source's changelog at a mirror."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1150,16 +549,18 @@ class MirrorRecord(_message.Message):
     NOW_NS_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
+    """The record's index at the source."""
     previous: _builtins.int
+    """The index of the record before it."""
     digest: _builtins.bytes
-    """as in keelfs.changelog.v1.Record"""
+    """As in keelfs.changelog.v1.Record."""
     payload: _builtins.bytes
-    """a LogEntry; empty: of volumes that this mirror does not have"""
+    """An encoded LogEntry. It is empty for volumes that this mirror does not have."""
     now_ns: _builtins.int
-    """of one that is empty"""
+    """The time of a record without a payload."""
     @_builtins.property
     def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """as in keelfs.changelog.v1.Record"""
+        """As in keelfs.changelog.v1.Record."""
 
     def __init__(
         self,
@@ -1180,8 +581,1033 @@ class MirrorRecord(_message.Message):
 Global___MirrorRecord: _TypeAlias = MirrorRecord  # noqa: Y015
 
 @_typing.final
+class RemoveTree(_message.Message):
+    """Removes a file or a whole tree."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARENT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SKIP_TRASH_FIELD_NUMBER: _builtins.int
+    CRED_FIELD_NUMBER: _builtins.int
+    SPLIT_FIELD_NUMBER: _builtins.int
+    parent: _builtins.int
+    """The directory."""
+    name: _builtins.bytes
+    """The name in that directory."""
+    skip_trash: _builtins.bool
+    """Remove it permanently."""
+    split: _builtins.bool
+    """It is part of a tree in the trash, and becomes a trash entry of its own."""
+    @_builtins.property
+    def cred(self) -> _meta_pb2.Cred:
+        """The caller."""
+
+    def __init__(
+        self,
+        *,
+        parent: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        skip_trash: _builtins.bool = ...,
+        cred: _meta_pb2.Cred | None = ...,
+        split: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "name", b"name", "parent", b"parent", "skip_trash", b"skip_trash", "split", b"split"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveTree: _TypeAlias = RemoveTree  # noqa: Y015
+
+@_typing.final
+class Recharge(_message.Message):
+    """Charges the next directories of a file with very many names for its current size."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The file."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Recharge: _TypeAlias = Recharge  # noqa: Y015
+
+@_typing.final
+class GrowClone(_message.Message):
+    """Builds part of a clone, which has no name yet. Its inodes are numbered from 0, which is the top."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQ_FIELD_NUMBER: _builtins.int
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    INODES_MAX_FIELD_NUMBER: _builtins.int
+    INODES_DONE_FIELD_NUMBER: _builtins.int
+    PIECES_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """The session of the Clone request."""
+    seq: _builtins.int
+    """The seq of that request."""
+    volume_id: _builtins.int
+    """The volume."""
+    inodes_max: _builtins.int
+    """The maximum number of inodes in the copy. Only the first step uses it."""
+    inodes_done: _builtins.int
+    """The number of inodes that the copy already has."""
+    @_builtins.property
+    def pieces(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClonePiece]:
+        """What to add."""
+
+    def __init__(
+        self,
+        *,
+        session: _builtins.int = ...,
+        seq: _builtins.int = ...,
+        volume_id: _builtins.int = ...,
+        inodes_max: _builtins.int = ...,
+        inodes_done: _builtins.int = ...,
+        pieces: _abc.Iterable[Global___ClonePiece] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["inodes_done", b"inodes_done", "inodes_max", b"inodes_max", "pieces", b"pieces", "seq", b"seq", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GrowClone: _TypeAlias = GrowClone  # noqa: Y015
+
+@_typing.final
+class ClonePiece(_message.Message):
+    """An inode of a clone, or more of an existing one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    INODE_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    ACL_FIELD_NUMBER: _builtins.int
+    DEFAULT_ACL_FIELD_NUMBER: _builtins.int
+    XATTRS_FIELD_NUMBER: _builtins.int
+    CHUNKS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """The inode's number within the copy."""
+    parent: _builtins.int
+    """The number of its directory within the copy."""
+    name: _builtins.bytes
+    """Its name. It is empty for the top, and for a continuation."""
+    inode: _builtins.bytes
+    """The record of a new inode, as the state stores it."""
+    target: _builtins.bytes
+    """The target of a symbolic link."""
+    acl: _builtins.bytes
+    """The access ACL."""
+    default_acl: _builtins.bytes
+    """The default ACL."""
+    @_builtins.property
+    def xattrs(self) -> _containers.RepeatedCompositeFieldContainer[Global___CloneXattr]:
+        """Extended attributes."""
+
+    @_builtins.property
+    def chunks(self) -> _containers.RepeatedCompositeFieldContainer[Global___CloneChunk]:
+        """Chunks of the file."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        parent: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        inode: _builtins.bytes = ...,
+        target: _builtins.bytes = ...,
+        acl: _builtins.bytes = ...,
+        default_acl: _builtins.bytes = ...,
+        xattrs: _abc.Iterable[Global___CloneXattr] | None = ...,
+        chunks: _abc.Iterable[Global___CloneChunk] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acl", b"acl", "chunks", b"chunks", "default_acl", b"default_acl", "inode", b"inode", "name", b"name", "number", b"number", "parent", b"parent", "target", b"target", "xattrs", b"xattrs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClonePiece: _TypeAlias = ClonePiece  # noqa: Y015
+
+@_typing.final
+class CloneXattr(_message.Message):
+    """An extended attribute in a clone."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    """The name of the attribute."""
+    value: _builtins.bytes
+    """Its value."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CloneXattr: _TypeAlias = CloneXattr  # noqa: Y015
+
+@_typing.final
+class CloneChunk(_message.Message):
+    """A chunk in a clone."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    EXTENTS_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """The index of the chunk."""
+    extents: _builtins.bytes
+    """Its extents, as the state stores them."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        extents: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["extents", b"extents", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CloneChunk: _TypeAlias = CloneChunk  # noqa: Y015
+
+@_typing.final
+class DropClone(_message.Message):
+    """Discards a clone that has not got a name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQ_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    """The session of the Clone request."""
+    seq: _builtins.int
+    """The seq of that request."""
+    def __init__(
+        self,
+        *,
+        session: _builtins.int = ...,
+        seq: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seq", b"seq", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DropClone: _TypeAlias = DropClone  # noqa: Y015
+
+@_typing.final
+class CreateVolume(_message.Message):
+    """Creates a volume."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
+    UID_FIELD_NUMBER: _builtins.int
+    GID_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name."""
+    settings_json: _builtins.str
+    """Its settings."""
+    uid: _builtins.int
+    """The owner of its root directory."""
+    gid: _builtins.int
+    """The group of that directory."""
+    mode: _builtins.int
+    """The permission bits of that directory."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        settings_json: _builtins.str = ...,
+        uid: _builtins.int = ...,
+        gid: _builtins.int = ...,
+        mode: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gid", b"gid", "mode", b"mode", "name", b"name", "settings_json", b"settings_json", "uid", b"uid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateVolume: _TypeAlias = CreateVolume  # noqa: Y015
+
+@_typing.final
+class DestroyVolume(_message.Message):
+    """Deletes part of a volume. It is repeated until nothing is left."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    """The volume."""
+    limit: _builtins.int
+    """The maximum number of items to delete in this step."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DestroyVolume: _TypeAlias = DestroyVolume  # noqa: Y015
+
+@_typing.final
+class SetVolume(_message.Message):
+    """Changes a volume's settings."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    """The volume."""
+    settings_json: _builtins.str
+    """Only the settings that change."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        settings_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["settings_json", b"settings_json", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetVolume: _TypeAlias = SetVolume  # noqa: Y015
+
+@_typing.final
+class SetQuota(_message.Message):
+    """Sets the limits of a directory, user or group. A limit of 0 means none."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SetQuota._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        DIRECTORY: SetQuota._Kind.ValueType  # 0
+        """A directory tree."""
+        USER: SetQuota._Kind.ValueType  # 1
+        """A user's files."""
+        GROUP: SetQuota._Kind.ValueType  # 2
+        """A group's files."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper):
+        """What a quota applies to."""
+
+    DIRECTORY: SetQuota.Kind.ValueType  # 0
+    """A directory tree."""
+    USER: SetQuota.Kind.ValueType  # 1
+    """A user's files."""
+    GROUP: SetQuota.Kind.ValueType  # 2
+    """A group's files."""
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    UNSET_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    INODES_FIELD_NUMBER: _builtins.int
+    SOFT_BYTES_FIELD_NUMBER: _builtins.int
+    SOFT_INODES_FIELD_NUMBER: _builtins.int
+    GRACE_S_FIELD_NUMBER: _builtins.int
+    TRASH_BYTES_FIELD_NUMBER: _builtins.int
+    TRASH_INODES_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    """The volume."""
+    kind: Global___SetQuota.Kind.ValueType
+    """What the quota applies to."""
+    number: _builtins.int
+    """The inode number, uid or gid. The ID 2^32 - 1 sets the default for users or groups."""
+    unset: _builtins.bool
+    """Remove the limits, so that the default applies."""
+    bytes: _builtins.int
+    """The hard limit on bytes."""
+    inodes: _builtins.int
+    """The hard limit on inodes."""
+    soft_bytes: _builtins.int
+    """The soft limit on bytes."""
+    soft_inodes: _builtins.int
+    """The soft limit on inodes."""
+    grace_s: _builtins.int
+    """How long a soft limit may be exceeded."""
+    trash_bytes: _builtins.int
+    """The limit on bytes in the trash."""
+    trash_inodes: _builtins.int
+    """The limit on inodes in the trash."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        kind: Global___SetQuota.Kind.ValueType = ...,
+        number: _builtins.int = ...,
+        unset: _builtins.bool = ...,
+        bytes: _builtins.int = ...,
+        inodes: _builtins.int = ...,
+        soft_bytes: _builtins.int = ...,
+        soft_inodes: _builtins.int = ...,
+        grace_s: _builtins.int = ...,
+        trash_bytes: _builtins.int = ...,
+        trash_inodes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "kind", b"kind", "number", b"number", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes", "unset", b"unset", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetQuota: _TypeAlias = SetQuota  # noqa: Y015
+
+@_typing.final
+class SetJunction(_message.Message):
+    """Attaches another volume at a directory, or detaches it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARENT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    parent: _builtins.int
+    """The parent directory."""
+    name: _builtins.bytes
+    """The name of the junction, which is created if it is missing."""
+    target: _builtins.str
+    """The volume to attach, or empty to detach."""
+    def __init__(
+        self,
+        *,
+        parent: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        target: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "parent", b"parent", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetJunction: _TypeAlias = SetJunction  # noqa: Y015
+
+@_typing.final
+class SetPolicy(_message.Message):
+    """Sets a directory's lifecycle policy."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INO_FIELD_NUMBER: _builtins.int
+    POLICY_FIELD_NUMBER: _builtins.int
+    ino: _builtins.int
+    """The directory."""
+    policy: _builtins.str
+    """The rules (keelfs/core/lifecycle/rules.py), or empty to remove them."""
+    def __init__(
+        self,
+        *,
+        ino: _builtins.int = ...,
+        policy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "policy", b"policy"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetPolicy: _TypeAlias = SetPolicy  # noqa: Y015
+
+@_typing.final
+class Expire(_message.Message):
+    """Moves a file or tree to the trash if a rule is still due for it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARENT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    RULE_FIELD_NUMBER: _builtins.int
+    PATH_COOKIES_FIELD_NUMBER: _builtins.int
+    NEWER_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    UNIT_PARTS_FIELD_NUMBER: _builtins.int
+    NEXT_COOKIES_FIELD_NUMBER: _builtins.int
+    parent: _builtins.int
+    """The directory."""
+    name: _builtins.bytes
+    """The name in that directory."""
+    rule: _builtins.str
+    """The rule."""
+    digest: _builtins.bytes
+    """A digest of the policy and all these entries, as the leader saw them."""
+    unit_parts: _builtins.int
+    """For keep=N: the number of parts of the unit (keelfs/core/lifecycle/units.py)."""
+    @_builtins.property
+    def path_cookies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The cookies of the entries from the policy's directory down to this one."""
+
+    @_builtins.property
+    def newer(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For keep=N: the level on that path, and the cookie, of each entry that supersedes this one."""
+
+    @_builtins.property
+    def next_cookies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For keep=N: the next cookies of the unit's directory and its parent, when the leader read their links."""
+
+    def __init__(
+        self,
+        *,
+        parent: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        rule: _builtins.str = ...,
+        path_cookies: _abc.Iterable[_builtins.int] | None = ...,
+        newer: _abc.Iterable[_builtins.int] | None = ...,
+        digest: _builtins.bytes = ...,
+        unit_parts: _builtins.int = ...,
+        next_cookies: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "name", b"name", "newer", b"newer", "next_cookies", b"next_cookies", "parent", b"parent", "path_cookies", b"path_cookies", "rule", b"rule", "unit_parts", b"unit_parts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Expire: _TypeAlias = Expire  # noqa: Y015
+
+@_typing.final
+class ChangeClasses(_message.Message):
+    """Begins or ends moving slices to a storage class."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    STORAGE_CLASS_FIELD_NUMBER: _builtins.int
+    BEGUN_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
+    CHUNKS_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    ENDED_CLASSES_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    """The volume."""
+    storage_class: _builtins.str
+    """The target class. Empty means a recall."""
+    @_builtins.property
+    def begun(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The slices whose move begins."""
+
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The size of each slice in `begun`."""
+
+    @_builtins.property
+    def chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """For each slice in `begun`, the key of a live or saved chunk that holds it."""
+
+    @_builtins.property
+    def ended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The slices whose move has ended."""
+
+    @_builtins.property
+    def ended_classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The class that each slice in `ended` now has."""
+
+    @_builtins.property
+    def dropped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The slices whose move ends without a new record."""
+
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        storage_class: _builtins.str = ...,
+        begun: _abc.Iterable[_builtins.int] | None = ...,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
+        chunks: _abc.Iterable[_builtins.bytes] | None = ...,
+        ended: _abc.Iterable[_builtins.int] | None = ...,
+        ended_classes: _abc.Iterable[_builtins.str] | None = ...,
+        dropped: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun", b"begun", "chunks", b"chunks", "dropped", b"dropped", "ended", b"ended", "ended_classes", b"ended_classes", "sizes", b"sizes", "storage_class", b"storage_class", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChangeClasses: _TypeAlias = ChangeClasses  # noqa: Y015
+
+@_typing.final
+class BeginLoad(_message.Message):
+    """Creates a volume to be filled from a dump. With the same dump, it resumes the load."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
+    DUMP_FIELD_NUMBER: _builtins.int
+    NODES_MAX_FIELD_NUMBER: _builtins.int
+    ORIGINS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the volume."""
+    settings_json: _builtins.str
+    """Its settings."""
+    dump: _builtins.str
+    """Identifies the dump (protos/dump.proto)."""
+    nodes_max: _builtins.int
+    """The maximum number of nodes in the dump."""
+    @_builtins.property
+    def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoadOrigin]:
+        """Where the objects of its slices are."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        settings_json: _builtins.str = ...,
+        dump: _builtins.str = ...,
+        nodes_max: _builtins.int = ...,
+        origins: _abc.Iterable[Global___LoadOrigin] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dump", b"dump", "name", b"name", "nodes_max", b"nodes_max", "origins", b"origins", "settings_json", b"settings_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BeginLoad: _TypeAlias = BeginLoad  # noqa: Y015
+
+@_typing.final
+class LoadOrigin(_message.Message):
+    """A place that has objects of a dump."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    OWNED_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    UUID_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """The number by which slices refer to this origin."""
+    prefix: _builtins.str
+    """The prefix of the objects' names."""
+    owned: _builtins.bool
+    """The new volume may delete the objects."""
+    last: _builtins.int
+    """The last slice number there."""
+    uuid: _builtins.str
+    """The UUID of the volume that wrote them."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        prefix: _builtins.str = ...,
+        owned: _builtins.bool = ...,
+        last: _builtins.int = ...,
+        uuid: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last", b"last", "number", b"number", "owned", b"owned", "prefix", b"prefix", "uuid", b"uuid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoadOrigin: _TypeAlias = LoadOrigin  # noqa: Y015
+
+@_typing.final
+class LoadNodes(_message.Message):
+    """Loads one batch of a dump."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    """The volume."""
+    batch: _builtins.int
+    """The position of the batch in the dump."""
+    nodes: _builtins.bytes
+    """An encoded keelfs.dump.v1.Batch."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        batch: _builtins.int = ...,
+        nodes: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "nodes", b"nodes", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoadNodes: _TypeAlias = LoadNodes  # noqa: Y015
+
+@_typing.final
+class FinishLoad(_message.Message):
+    """Completes a load, so that the volume can be used."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    """The volume."""
+    batches: _builtins.int
+    """The number of batches that must have arrived."""
+    nodes: _builtins.int
+    """The number of nodes that must have arrived."""
+    def __init__(
+        self,
+        *,
+        volume_id: _builtins.int = ...,
+        batches: _builtins.int = ...,
+        nodes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "nodes", b"nodes", "volume_id", b"volume_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FinishLoad: _TypeAlias = FinishLoad  # noqa: Y015
+
+@_typing.final
+class Repair(_message.Message):
+    """Applies repairs of fsck atomically."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    CORRECTIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyChange]:
+        """Records to replace or remove."""
+
+    @_builtins.property
+    def corrections(self) -> _containers.RepeatedCompositeFieldContainer[Global___Correction]:
+        """Usage counters to adjust."""
+
+    def __init__(
+        self,
+        *,
+        changes: _abc.Iterable[Global___KeyChange] | None = ...,
+        corrections: _abc.Iterable[Global___Correction] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "corrections", b"corrections"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Repair: _TypeAlias = Repair  # noqa: Y015
+
+@_typing.final
+class KeyChange(_message.Message):
+    """Changes a record if it still has the expected value."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """The key of the record."""
+    expected: _builtins.bytes
+    """The BLAKE2b-128 digest of the current value, or empty if the key must not exist."""
+    value: _builtins.bytes
+    """The new value."""
+    remove: _builtins.bool
+    """Remove the key instead."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        expected: _builtins.bytes = ...,
+        value: _builtins.bytes = ...,
+        remove: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "key", b"key", "remove", b"remove", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeyChange: _TypeAlias = KeyChange  # noqa: Y015
+
+@_typing.final
+class Correction(_message.Message):
+    """Adjusts the usage in an account or ledger."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    DIRS_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """The key of the record."""
+    bytes: _builtins.int
+    """The bytes to add."""
+    files: _builtins.int
+    """The files to add."""
+    dirs: _builtins.int
+    """The directories to add."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        bytes: _builtins.int = ...,
+        files: _builtins.int = ...,
+        dirs: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "dirs", b"dirs", "files", b"files", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Correction: _TypeAlias = Correction  # noqa: Y015
+
+@_typing.final
+class AddGrant(_message.Message):
+    """Adds a grant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GRANT_JSON_FIELD_NUMBER: _builtins.int
+    grant_json: _builtins.str
+    """The grant (keelfs/core/access/grant.py)."""
+    def __init__(
+        self,
+        *,
+        grant_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant_json", b"grant_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddGrant: _TypeAlias = AddGrant  # noqa: Y015
+
+@_typing.final
+class RevokeGrant(_message.Message):
+    """Revokes grants of an identity."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    VOLUME_NAME_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The identity."""
+    role: _builtins.str
+    """The role of the grant. Empty revokes all grants of the identity."""
+    volume_name: _builtins.str
+    """The volume of the grant."""
+    path: _builtins.bytes
+    """The directory of the grant."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        role: _builtins.str = ...,
+        volume_name: _builtins.str = ...,
+        path: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "path", b"path", "role", b"role", "volume_name", b"volume_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeGrant: _TypeAlias = RevokeGrant  # noqa: Y015
+
+@_typing.final
+class RevokeToken(_message.Message):
+    """Revokes a token."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    EXPIRES_S_FIELD_NUMBER: _builtins.int
+    NOW_S_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
+    """The ID of the token."""
+    expires_s: _builtins.int
+    """When the token expires."""
+    now_s: _builtins.int
+    """The time by which the proposer judges tokens. Unlike the entry's time, it does not follow jumps of the clock."""
+    def __init__(
+        self,
+        *,
+        token: _builtins.str = ...,
+        expires_s: _builtins.int = ...,
+        now_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_s", b"expires_s", "now_s", b"now_s", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeToken: _TypeAlias = RevokeToken  # noqa: Y015
+
+@_typing.final
+class RaiseFormat(_message.Message):
+    """Raises the format of the state. See keelfs/core/cluster/formats.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FORMAT_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    """The new format."""
+    def __init__(
+        self,
+        *,
+        format: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RaiseFormat: _TypeAlias = RaiseFormat  # noqa: Y015
+
+@_typing.final
+class SkipNumbers(_message.Message):
+    """Skips slice numbers that may be in use elsewhere. See keelfs/core/cluster/forks.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DISTANCE_FIELD_NUMBER: _builtins.int
+    IS_FORK_FIELD_NUMBER: _builtins.int
+    distance: _builtins.int
+    """How many numbers to skip."""
+    is_fork: _builtins.bool
+    """The state has forked, so inode and session numbers are skipped too."""
+    def __init__(
+        self,
+        *,
+        distance: _builtins.int = ...,
+        is_fork: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["distance", b"distance", "is_fork", b"is_fork"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SkipNumbers: _TypeAlias = SkipNumbers  # noqa: Y015
+
+@_typing.final
+class SetBackups(_message.Message):
+    """Sets where backups go. See keelfs/core/cluster/backups.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ARCHIVE_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    SINCE_S_FIELD_NUMBER: _builtins.int
+    archive: _builtins.str
+    """The name of the archive."""
+    store: _builtins.str
+    """The URL of its object store."""
+    secret: _builtins.bytes
+    """The key that encrypts it."""
+    since_s: _builtins.int
+    """When these backups began."""
+    def __init__(
+        self,
+        *,
+        archive: _builtins.str = ...,
+        store: _builtins.str = ...,
+        secret: _builtins.bytes = ...,
+        since_s: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "secret", b"secret", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetBackups: _TypeAlias = SetBackups  # noqa: Y015
+
+@_typing.final
+class NoteRehearsal(_message.Message):
+    """Records the result of a rehearsed restore."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ARCHIVE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    archive: _builtins.str
+    """The archive that was restored."""
+    error: _builtins.str
+    """Why the restore failed, or empty."""
+    warning: _builtins.str
+    """A problem that did not stop it, or empty."""
+    def __init__(
+        self,
+        *,
+        archive: _builtins.str = ...,
+        error: _builtins.str = ...,
+        warning: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NoteRehearsal: _TypeAlias = NoteRehearsal  # noqa: Y015
+
+@_typing.final
 class EndMirror(_message.Message):
-    """this cluster is its own from now on, and the owner of what it mirrored"""
+    """Promotes this mirror to the owner of its data."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1195,23 +1621,24 @@ class EndMirror(_message.Message):
     SPREAD_FIELD_NUMBER: _builtins.int
     FORMER_STORE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
-    """its own id"""
+    """This cluster's ID."""
     source: _builtins.str
-    """where the nodes of the one that it replaces are; empty: as the state has it"""
+    """The addresses of the cluster that it replaces, or empty for those in the state."""
     index: _builtins.int
+    """The index of the last record that it has of that cluster."""
     digest: _builtins.bytes
-    """the last record of it that this one has"""
+    """The digest of that record."""
     store: _builtins.str
-    """where its volumes have their data from now on; empty: where they had it"""
+    """The store of its volumes from now on, or empty for no change."""
     whole: _builtins.bool
-    """nothing is missing there"""
+    """That store is complete. Otherwise, missing data is read from the previous one."""
     spread: _builtins.int
-    """numbers to skip beyond the minimum; random"""
+    """A random count of numbers to skip beyond the minimum."""
     former_store: _builtins.str
-    """in a switchover: `store` of the source's Fence"""
+    """In a switchover: the `store` of the source's Fence."""
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """what of them, as in MirrorStore"""
+        """Which data is in that store, as in MirrorStore."""
 
     def __init__(
         self,
@@ -1236,7 +1663,7 @@ Global___EndMirror: _TypeAlias = EndMirror  # noqa: Y015
 
 @_typing.final
 class MirrorStore(_message.Message):
-    """the mirror's own store, and which data is in it"""
+    """Records a mirror's own store, and which data is in it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1246,20 +1673,18 @@ class MirrorStore(_message.Message):
     ONLY_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     url: _builtins.str
-    """empty = it has none"""
+    """The URL of the store, or empty if the mirror has none."""
     index: _builtins.int
-    """of the source: all data that was named up to here is there; 0 = the store is a new one"""
+    """The store has all data up to this index of the source. It is 0 for a new store."""
     now_ns: _builtins.int
-    """the time of that record"""
+    """The time of that record."""
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """of a new store: whose data it gets: VOLUME, or VOLUME/INODE for what is below a directory;"""
+        """For a new store: the data that it gets, each as VOLUME or VOLUME/INODE for a tree. Empty means all data."""
 
     @_builtins.property
     def incomplete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """none = all
-        the volumes of which it lacks blocks all the same; 0 = all
-        """
+        """The volumes of which it nevertheless lacks blocks. 0 stands for all."""
 
     def __init__(
         self,
@@ -1280,15 +1705,16 @@ Global___MirrorStore: _TypeAlias = MirrorStore  # noqa: Y015
 
 @_typing.final
 class MirrorSource(_message.Message):
-    """the mirror's source has other addresses now"""
+    """Records new addresses of a mirror's source."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
+    """The source's ID."""
     source: _builtins.str
-    """its id, and the admin addresses of its nodes"""
+    """The admin addresses of that cluster's nodes, separated by commas."""
     def __init__(
         self,
         *,
@@ -1305,7 +1731,7 @@ Global___MirrorSource: _TypeAlias = MirrorSource  # noqa: Y015
 
 @_typing.final
 class NoteMirror(_message.Message):
-    """a cluster that mirrors this one has everything up to here"""
+    """Records the progress of a mirror of this cluster."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1321,22 +1747,30 @@ class NoteMirror(_message.Message):
     COVERS_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
+    """The mirror's ID."""
     source: _builtins.str
-    """its id, and the admin addresses of its nodes"""
+    """The admin addresses of that cluster's nodes, separated by commas."""
     index: _builtins.int
+    """It has all records up to this index."""
     now_ns: _builtins.int
+    """The time of that record."""
     node: _builtins.str
-    """the identity that has reported this"""
+    """The identity that has reported this."""
     site: _builtins.str
-    """As in KnownMirror of changelog.proto:"""
+    """Identifies the mirror across all its Raft groups."""
     announced: _builtins.bool
+    """It is being created, and its server has not reported yet."""
     in_part: _builtins.bool
+    """It has the metadata of only some volumes."""
     own_store: _builtins.bool
+    """It has an object store of its own."""
     @_builtins.property
-    def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The volumes whose data is copied to that store."""
+
     @_builtins.property
     def incomplete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """as in MirrorStore"""
+        """As in MirrorStore."""
 
     def __init__(
         self,
@@ -1363,10 +1797,13 @@ Global___NoteMirror: _TypeAlias = NoteMirror  # noqa: Y015
 
 @_typing.final
 class ForgetMirror(_message.Message):
+    """Forgets a mirror of this cluster."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
+    """The mirror's ID."""
     def __init__(
         self,
         *,
@@ -1382,7 +1819,7 @@ Global___ForgetMirror: _TypeAlias = ForgetMirror  # noqa: Y015
 
 @_typing.final
 class Fence(_message.Message):
-    """this cluster was replaced by another one, and takes no more writes"""
+    """Stops writes, because another cluster has replaced this one."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1392,23 +1829,27 @@ class Fence(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     CLIENTS_FIELD_NUMBER: _builtins.int
-    OWN_FIELD_NUMBER: _builtins.int
+    OWN_CLUSTER_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
-    """the new owner's"""
+    """The new owner's epoch."""
     cluster: _builtins.str
+    """The new owner's ID."""
     source: _builtins.str
-    """its id, and the admin addresses of its nodes"""
+    """The admin addresses of that cluster's nodes, separated by commas."""
     index: _builtins.int
+    """The last record of this cluster that it has. 0 means everything before this entry."""
     digest: _builtins.bytes
-    """the last record of this cluster that it has; 0: everything before this entry"""
+    """The digest of that record."""
     clients: _builtins.str
-    """where its nodes serve clients"""
-    own: _builtins.str
-    """In a switchover: this cluster's id, and the own store and the site that it will have as a mirror."""
+    """The client addresses of its nodes."""
+    own_cluster: _builtins.str
+    """In a switchover: this cluster's ID."""
     store: _builtins.str
+    """In a switchover: the store that this cluster will have as a mirror."""
     site: _builtins.str
+    """In a switchover: the site that it will have as a mirror."""
     def __init__(
         self,
         *,
@@ -1418,13 +1859,13 @@ class Fence(_message.Message):
         index: _builtins.int = ...,
         digest: _builtins.bytes = ...,
         clients: _builtins.str = ...,
-        own: _builtins.str = ...,
+        own_cluster: _builtins.str = ...,
         store: _builtins.str = ...,
         site: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "cluster", b"cluster", "digest", b"digest", "epoch", b"epoch", "index", b"index", "own", b"own", "site", b"site", "source", b"source", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "cluster", b"cluster", "digest", b"digest", "epoch", b"epoch", "index", b"index", "own_cluster", b"own_cluster", "site", b"site", "source", b"source", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1432,7 +1873,7 @@ Global___Fence: _TypeAlias = Fence  # noqa: Y015
 
 @_typing.final
 class TurnMirror(_message.Message):
-    """follow the cluster that has replaced the source from now on"""
+    """Makes this mirror follow the cluster that has replaced its source."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1442,11 +1883,15 @@ class TurnMirror(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     PAYLOAD_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
+    """The new source's ID."""
     source: _builtins.str
+    """The admin addresses of that cluster's nodes, separated by commas."""
     index: _builtins.int
+    """The index of its record of the promotion."""
     digest: _builtins.bytes
+    """The digest of that record."""
     payload: _builtins.bytes
-    """its record of the promotion"""
+    """That record's encoded LogEntry."""
     def __init__(
         self,
         *,
@@ -1465,319 +1910,368 @@ class TurnMirror(_message.Message):
 Global___TurnMirror: _TypeAlias = TurnMirror  # noqa: Y015
 
 @_typing.final
-class RemoveTree(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
+class SetGroup(_message.Message):
+    """Records a Raft group in the catalog. See keelfs/core/cluster/catalog.py."""
 
-    PARENT_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    FOR_GOOD_FIELD_NUMBER: _builtins.int
-    CRED_FIELD_NUMBER: _builtins.int
-    SPLIT_FIELD_NUMBER: _builtins.int
-    parent: _builtins.int
-    name: _builtins.bytes
-    for_good: _builtins.bool
-    split: _builtins.bool
-    @_builtins.property
-    def cred(self) -> _meta_pb2.Cred: ...
-    def __init__(
-        self,
-        *,
-        parent: _builtins.int = ...,
-        name: _builtins.bytes = ...,
-        for_good: _builtins.bool = ...,
-        cred: _meta_pb2.Cred | None = ...,
-        split: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "for_good", b"for_good", "name", b"name", "parent", b"parent", "split", b"split"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RemoveTree: _TypeAlias = RemoveTree  # noqa: Y015
-
-@_typing.final
-class Sweep(_message.Message):
-    """a step in removing trees, and what has been in the trash for its time"""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    LIMIT_FIELD_NUMBER: _builtins.int
-    HELD_FIELD_NUMBER: _builtins.int
-    SINCE_FIELD_NUMBER: _builtins.int
-    SPARE_ALL_FIELD_NUMBER: _builtins.int
-    VICTIMS_FIELD_NUMBER: _builtins.int
-    volume_id: _builtins.int
-    limit: _builtins.int
-    since: _builtins.int
-    """what was made since then stays, too"""
-    spare_all: _builtins.bool
-    """too many are open to name them"""
-    @_builtins.property
-    def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """open somewhere, as the leader knew at the index `since`: they stay, without a name"""
-
-    @_builtins.property
-    def victims(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """entries of the trash to evict, instead"""
-
-    def __init__(
-        self,
-        *,
-        volume_id: _builtins.int = ...,
-        limit: _builtins.int = ...,
-        held: _abc.Iterable[_builtins.int] | None = ...,
-        since: _builtins.int = ...,
-        spare_all: _builtins.bool = ...,
-        victims: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "limit", b"limit", "since", b"since", "spare_all", b"spare_all", "victims", b"victims", "volume_id", b"volume_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Sweep: _TypeAlias = Sweep  # noqa: Y015
-
-@_typing.final
-class Reap(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    INODES_FIELD_NUMBER: _builtins.int
-    CHUNK_LIMIT_FIELD_NUMBER: _builtins.int
-    chunk_limit: _builtins.int
-    @_builtins.property
-    def inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    def __init__(
-        self,
-        *,
-        inodes: _abc.Iterable[_builtins.int] | None = ...,
-        chunk_limit: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_limit", b"chunk_limit", "inodes", b"inodes"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Reap: _TypeAlias = Reap  # noqa: Y015
-
-@_typing.final
-class GrowClone(_message.Message):
-    """The copy that the Clone of (session, seq) asks for, in steps, before it has a name. Its inodes are numbered from 0, the top."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SESSION_FIELD_NUMBER: _builtins.int
-    SEQ_FIELD_NUMBER: _builtins.int
-    VOLUME_ID_FIELD_NUMBER: _builtins.int
-    NUMBERS_FIELD_NUMBER: _builtins.int
-    AT_FIELD_NUMBER: _builtins.int
-    PIECES_FIELD_NUMBER: _builtins.int
-    session: _builtins.int
-    seq: _builtins.int
-    volume_id: _builtins.int
-    numbers: _builtins.int
-    """how many inodes it has at most"""
-    at: _builtins.int
-    """how many are there"""
-    @_builtins.property
-    def pieces(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClonePiece]: ...
-    def __init__(
-        self,
-        *,
-        session: _builtins.int = ...,
-        seq: _builtins.int = ...,
-        volume_id: _builtins.int = ...,
-        numbers: _builtins.int = ...,
-        at: _builtins.int = ...,
-        pieces: _abc.Iterable[Global___ClonePiece] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "numbers", b"numbers", "pieces", b"pieces", "seq", b"seq", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GrowClone: _TypeAlias = GrowClone  # noqa: Y015
-
-@_typing.final
-class ClonePiece(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NUMBER_FIELD_NUMBER: _builtins.int
-    PARENT_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    INODE_FIELD_NUMBER: _builtins.int
-    TARGET_FIELD_NUMBER: _builtins.int
-    ACL_FIELD_NUMBER: _builtins.int
-    DEFAULT_ACL_FIELD_NUMBER: _builtins.int
-    XATTRS_FIELD_NUMBER: _builtins.int
-    CHUNKS_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    FOUNDER_FIELD_NUMBER: _builtins.int
+    DRAINING_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    parent: _builtins.int
-    name: _builtins.bytes
-    """no name: the top, or more of what is there"""
-    inode: _builtins.bytes
-    """a new inode, as the state keeps it"""
-    target: _builtins.bytes
-    acl: _builtins.bytes
-    default_acl: _builtins.bytes
+    """The number of the group."""
+    founder: _builtins.str
+    """The incarnation of the one node that may found the group."""
+    draining: _builtins.bool
+    """The group takes no new volumes."""
     @_builtins.property
-    def xattrs(self) -> _containers.RepeatedCompositeFieldContainer[Global___CloneXattr]: ...
-    @_builtins.property
-    def chunks(self) -> _containers.RepeatedCompositeFieldContainer[Global___CloneChunk]: ...
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of its nodes."""
+
     def __init__(
         self,
         *,
         number: _builtins.int = ...,
-        parent: _builtins.int = ...,
-        name: _builtins.bytes = ...,
-        inode: _builtins.bytes = ...,
-        target: _builtins.bytes = ...,
-        acl: _builtins.bytes = ...,
-        default_acl: _builtins.bytes = ...,
-        xattrs: _abc.Iterable[Global___CloneXattr] | None = ...,
-        chunks: _abc.Iterable[Global___CloneChunk] | None = ...,
+        nodes: _abc.Iterable[_builtins.str] | None = ...,
+        founder: _builtins.str = ...,
+        draining: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acl", b"acl", "chunks", b"chunks", "default_acl", b"default_acl", "inode", b"inode", "name", b"name", "number", b"number", "parent", b"parent", "target", b"target", "xattrs", b"xattrs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["draining", b"draining", "founder", b"founder", "nodes", b"nodes", "number", b"number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ClonePiece: _TypeAlias = ClonePiece  # noqa: Y015
+Global___SetGroup: _TypeAlias = SetGroup  # noqa: Y015
 
 @_typing.final
-class CloneXattr(_message.Message):
+class SetPlace(_message.Message):
+    """Records in the catalog which Raft group has a volume."""
+
     DESCRIPTOR: _descriptor.Descriptor
+
+    class _Action:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _ActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SetPlace._Action.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        COPY: SetPlace._Action.ValueType  # 0
+        """Store it as the first group has it. Group 0 means that there is none."""
+        REGISTER: SetPlace._Action.ValueType  # 1
+        """Store it, unless the name has a record that it cannot replace."""
+        RELEASE: SetPlace._Action.ValueType  # 2
+        """Delete exactly this record, unless its volume is here."""
+        RESERVE: SetPlace._Action.ValueType  # 3
+        """Store it for a free name, with the current time."""
+
+    class Action(_Action, metaclass=_ActionEnumTypeWrapper):
+        """What to do with the record."""
+
+    COPY: SetPlace.Action.ValueType  # 0
+    """Store it as the first group has it. Group 0 means that there is none."""
+    REGISTER: SetPlace.Action.ValueType  # 1
+    """Store it, unless the name has a record that it cannot replace."""
+    RELEASE: SetPlace.Action.ValueType  # 2
+    """Delete exactly this record, unless its volume is here."""
+    RESERVE: SetPlace.Action.ValueType  # 3
+    """Store it for a free name, with the current time."""
 
     NAME_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    name: _builtins.bytes
-    value: _builtins.bytes
+    GROUP_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    CREATED_NS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the volume."""
+    group: _builtins.int
+    """Its Raft group."""
+    moves: _builtins.int
+    """How often it has moved."""
+    action: Global___SetPlace.Action.ValueType
+    """What to do with the record."""
+    created_ns: _builtins.int
+    """When the volume was created."""
     def __init__(
         self,
         *,
-        name: _builtins.bytes = ...,
-        value: _builtins.bytes = ...,
+        name: _builtins.str = ...,
+        group: _builtins.int = ...,
+        moves: _builtins.int = ...,
+        action: Global___SetPlace.Action.ValueType = ...,
+        created_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "created_ns", b"created_ns", "group", b"group", "moves", b"moves", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CloneXattr: _TypeAlias = CloneXattr  # noqa: Y015
+Global___SetPlace: _TypeAlias = SetPlace  # noqa: Y015
 
 @_typing.final
-class CloneChunk(_message.Message):
+class JoinCatalog(_message.Message):
+    """Makes this state that of a further Raft group."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    INDEX_FIELD_NUMBER: _builtins.int
-    EXTENTS_FIELD_NUMBER: _builtins.int
-    index: _builtins.int
-    extents: _builtins.bytes
+    GROUP_FIELD_NUMBER: _builtins.int
+    COUNTERS_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    """The number of the group."""
+    @_builtins.property
+    def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The first group's counters."""
+
     def __init__(
         self,
         *,
-        index: _builtins.int = ...,
-        extents: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        counters: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["extents", b"extents", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "group", b"group"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CloneChunk: _TypeAlias = CloneChunk  # noqa: Y015
+Global___JoinCatalog: _TypeAlias = JoinCatalog  # noqa: Y015
 
 @_typing.final
-class ChangeClasses(_message.Message):
-    """keelfs/core/ops/change_classes.py"""
+class LeaveVolume(_message.Message):
+    """Takes a step of a volume's move, at its source. See docs/internals/moves.md."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    class _Step:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[LeaveVolume._Step.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        UNSPECIFIED: LeaveVolume._Step.ValueType  # 0
+        """Invalid."""
+        BEGIN: LeaveVolume._Step.ValueType  # 1
+        """Begin an attempt. This also ends the pause of an earlier one."""
+        PAUSE: LeaveVolume._Step.ValueType  # 2
+        """Stop changes of the volume."""
+        COMMIT: LeaveVolume._Step.ValueType  # 3
+        """Hand the volume over to the target."""
+        ACTIVATED: LeaveVolume._Step.ValueType  # 4
+        """Record that the target serves it."""
+        REMOVE: LeaveVolume._Step.ValueType  # 5
+        """Remove some of its keys here."""
+        FINISH: LeaveVolume._Step.ValueType  # 6
+        """Complete the move."""
+        ABORT: LeaveVolume._Step.ValueType  # 7
+        """Abandon the move."""
+        DISCARDED: LeaveVolume._Step.ValueType  # 8
+        """Record that the target has discarded its copy."""
+        OUTDATED: LeaveVolume._Step.ValueType  # 9
+        """Remove a copy that a restore has brought back, because `group` owns the volume."""
+
+    class Step(_Step, metaclass=_StepEnumTypeWrapper):
+        """The steps at the source."""
+
+    UNSPECIFIED: LeaveVolume.Step.ValueType  # 0
+    """Invalid."""
+    BEGIN: LeaveVolume.Step.ValueType  # 1
+    """Begin an attempt. This also ends the pause of an earlier one."""
+    PAUSE: LeaveVolume.Step.ValueType  # 2
+    """Stop changes of the volume."""
+    COMMIT: LeaveVolume.Step.ValueType  # 3
+    """Hand the volume over to the target."""
+    ACTIVATED: LeaveVolume.Step.ValueType  # 4
+    """Record that the target serves it."""
+    REMOVE: LeaveVolume.Step.ValueType  # 5
+    """Remove some of its keys here."""
+    FINISH: LeaveVolume.Step.ValueType  # 6
+    """Complete the move."""
+    ABORT: LeaveVolume.Step.ValueType  # 7
+    """Abandon the move."""
+    DISCARDED: LeaveVolume.Step.ValueType  # 8
+    """Record that the target has discarded its copy."""
+    OUTDATED: LeaveVolume.Step.ValueType  # 9
+    """Remove a copy that a restore has brought back, because `group` owns the volume."""
 
     VOLUME_ID_FIELD_NUMBER: _builtins.int
-    STORAGE_CLASS_FIELD_NUMBER: _builtins.int
-    BEGUN_FIELD_NUMBER: _builtins.int
-    SIZES_FIELD_NUMBER: _builtins.int
-    CHUNKS_FIELD_NUMBER: _builtins.int
-    ENDED_FIELD_NUMBER: _builtins.int
-    FOUND_FIELD_NUMBER: _builtins.int
-    DROPPED_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    CREATED_NS_FIELD_NUMBER: _builtins.int
     volume_id: _builtins.int
-    storage_class: _builtins.str
+    """The volume."""
+    step: Global___LeaveVolume.Step.ValueType
+    """The step."""
+    group: _builtins.int
+    """The target group."""
+    attempt: _builtins.int
+    """Identifies the attempt."""
+    batches: _builtins.int
+    """The number of batches that the target has received."""
+    why: _builtins.str
+    """With ABORT: the reason."""
+    created_ns: _builtins.int
+    """With OUTDATED: when the volume was created."""
     @_builtins.property
-    def begun(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
-    @_builtins.property
-    def ended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
-    @_builtins.property
-    def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def dropped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """With REMOVE: the keys."""
+
     def __init__(
         self,
         *,
         volume_id: _builtins.int = ...,
-        storage_class: _builtins.str = ...,
-        begun: _abc.Iterable[_builtins.int] | None = ...,
-        sizes: _abc.Iterable[_builtins.int] | None = ...,
-        chunks: _abc.Iterable[_builtins.bytes] | None = ...,
-        ended: _abc.Iterable[_builtins.int] | None = ...,
-        found: _abc.Iterable[_builtins.str] | None = ...,
-        dropped: _abc.Iterable[_builtins.int] | None = ...,
+        step: Global___LeaveVolume.Step.ValueType = ...,
+        group: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        batches: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        why: _builtins.str = ...,
+        created_ns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun", b"begun", "chunks", b"chunks", "dropped", b"dropped", "ended", b"ended", "found", b"found", "sizes", b"sizes", "storage_class", b"storage_class", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batches", b"batches", "created_ns", b"created_ns", "group", b"group", "keys", b"keys", "step", b"step", "volume_id", b"volume_id", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ChangeClasses: _TypeAlias = ChangeClasses  # noqa: Y015
+Global___LeaveVolume: _TypeAlias = LeaveVolume  # noqa: Y015
 
 @_typing.final
-class Recharge(_message.Message):
+class ReceiveVolume(_message.Message):
+    """Takes a step of a volume's move, at its target."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    INO_FIELD_NUMBER: _builtins.int
-    ino: _builtins.int
+    class _Step:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _StepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[ReceiveVolume._Step.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        UNSPECIFIED: ReceiveVolume._Step.ValueType  # 0
+        """Invalid."""
+        BEGIN: ReceiveVolume._Step.ValueType  # 1
+        """Begin an attempt."""
+        KEYS: ReceiveVolume._Step.ValueType  # 2
+        """Store a batch of records."""
+        ACTIVATE: ReceiveVolume._Step.ValueType  # 3
+        """Begin to serve the volume."""
+        RELEASE: ReceiveVolume._Step.ValueType  # 4
+        """Record that the source and its mirrors no longer show it."""
+        DISCARD: ReceiveVolume._Step.ValueType  # 5
+        """Remove the copy of an abandoned move."""
+
+    class Step(_Step, metaclass=_StepEnumTypeWrapper):
+        """The steps at the target."""
+
+    UNSPECIFIED: ReceiveVolume.Step.ValueType  # 0
+    """Invalid."""
+    BEGIN: ReceiveVolume.Step.ValueType  # 1
+    """Begin an attempt."""
+    KEYS: ReceiveVolume.Step.ValueType  # 2
+    """Store a batch of records."""
+    ACTIVATE: ReceiveVolume.Step.ValueType  # 3
+    """Begin to serve the volume."""
+    RELEASE: ReceiveVolume.Step.ValueType  # 4
+    """Record that the source and its mirrors no longer show it."""
+    DISCARD: ReceiveVolume.Step.ValueType  # 5
+    """Remove the copy of an abandoned move."""
+
+    VOLUME_ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    OWNER_IN_FIELD_NUMBER: _builtins.int
+    volume_id: _builtins.int
+    """The volume."""
+    step: Global___ReceiveVolume.Step.ValueType
+    """The step."""
+    name: _builtins.str
+    """The name of the volume."""
+    group: _builtins.int
+    """The source group."""
+    moves: _builtins.int
+    """The volume's count of moves, which identifies this move."""
+    attempt: _builtins.int
+    """Identifies the attempt."""
+    batch: _builtins.int
+    """The number of batches before this one."""
+    owner: _builtins.str
+    """The cluster ID under which the volume owns its objects."""
+    owner_in: _builtins.str
+    """`owner` applies as long as the volume is in the Raft cluster with this ID."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The keys to store."""
+
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The value for each key."""
+
+    @_builtins.property
+    def deleted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The keys to delete."""
+
     def __init__(
         self,
         *,
-        ino: _builtins.int = ...,
+        volume_id: _builtins.int = ...,
+        step: Global___ReceiveVolume.Step.ValueType = ...,
+        name: _builtins.str = ...,
+        group: _builtins.int = ...,
+        moves: _builtins.int = ...,
+        attempt: _builtins.int = ...,
+        batch: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        deleted: _abc.Iterable[_builtins.bytes] | None = ...,
+        owner: _builtins.str = ...,
+        owner_in: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "batch", b"batch", "deleted", b"deleted", "group", b"group", "keys", b"keys", "moves", b"moves", "name", b"name", "owner", b"owner", "owner_in", b"owner_in", "step", b"step", "values", b"values", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Recharge: _TypeAlias = Recharge  # noqa: Y015
+Global___ReceiveVolume: _TypeAlias = ReceiveVolume  # noqa: Y015
 
 @_typing.final
-class DropClone(_message.Message):
+class RaiseNumbers(_message.Message):
+    """Raises the counters and the version to those of a move's source."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: _builtins.int
-    SEQ_FIELD_NUMBER: _builtins.int
-    session: _builtins.int
-    seq: _builtins.int
+    COUNTERS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """The source's version."""
+    @_builtins.property
+    def counters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The source's counters."""
+
     def __init__(
         self,
         *,
-        session: _builtins.int = ...,
-        seq: _builtins.int = ...,
+        counters: _abc.Iterable[_builtins.int] | None = ...,
+        version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["seq", b"seq", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DropClone: _TypeAlias = DropClone  # noqa: Y015
+Global___RaiseNumbers: _TypeAlias = RaiseNumbers  # noqa: Y015

@@ -27,7 +27,7 @@ from keelfs.client.statistics.reports import INTERVAL_S
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos import packed_entries
+from keelfs.protos import packed_entries, recalls
 from keelfs.protos.report_pb2 import MountReport
 
 _LOADS: Final = 4
@@ -94,7 +94,7 @@ class SimulatedMount:
 
     def _notified(self, notification: pb.Notification) -> None:
         if notification.HasField("recall"):
-            self.meta.sender.send_frame(pb.ClientFrame(returned=[notification.recall.ino]))
+            self.meta.sender.send_frame(recalls.reply([recalls.target_of(notification.recall)]))
         self.invalidations += notification.HasField("inval_entry")
 
     def _reset(self, reason: str) -> None:

@@ -99,7 +99,7 @@ class Inputs:
         return long_name(f"n{next(self._names)}")  # the chains have inode numbers as names
 
     def numbers(self, kind: int, count: int) -> Iterator[int]:
-        first = self.tenant.do("allocate_ids", kind=kind, count=count).first
+        first = self.tenant.do("allocate_ids", kind=kind, count=count).first_id
         return iter(range(first, first + count))
 
     def largest(self, operation: str, fields: Callable[[int], dict[str, Any]], count: int) -> pb.Response:

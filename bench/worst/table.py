@@ -77,8 +77,8 @@ def _creating(name: str, **fields: Any) -> Row:
 
 
 def _until_done(w: Inputs, name: str, **fields: Any) -> None:
-    """A truncation that has more to do answers with a count."""
-    while w.tenant.do(name, **fields).count:
+    """A truncation that has more to do answers with `has_more`."""
+    while w.tenant.do(name, **fields).has_more:
         pass
 
 
@@ -135,7 +135,7 @@ def _resolve(w: Inputs) -> Fields:
     chain = list(w.numbers(ops.INODE_IDS, min(w.depth - 1, wire.PATH_BYTES_MAX // 2)))
     pairs = itertools.pairwise([w.top, *chain])
     w.tenant.all(("mkdir", {"parent": at, "name": b"d", "mode": 0o777, "ino": ino}) for at, ino in pairs)
-    return {"from": w.top, "path": b"/".join([b"d"] * len(chain))}
+    return {"start": w.top, "path": b"/".join([b"d"] * len(chain))}
 
 
 def _acquire_lease(w: Inputs) -> Iterator[None]:
@@ -148,7 +148,9 @@ def _acquire_lease(w: Inputs) -> Iterator[None]:
         holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, entries_max=1 << 20)
     for ino, name in zip(places, (next(iter(heavy)), long_name(0)), strict=True):  # the loads of partial leases
         holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, partial=True)
-        holder.do("acquire_lease", allowed=errno.EAGAIN, ino=ino, name=name, entries_max=1 << 20, list_after=0)
+        holder.do("load_entries", allowed=errno.EAGAIN, ino=ino, name=name, entries_max=1 << 20, list_after=0)
+        holder.do("reserve_headroom", allowed=errno.EAGAIN, owners=range(4))
+        holder.do("rotate_lease", ino=ino)
     holder.close()
 
 
@@ -331,7 +333,7 @@ def _open_session(w: Inputs) -> Iterator[None]:
 
 def _allocate_ids(w: Inputs) -> Iterator[None]:
     session = w.session()
-    firsts = [one.first for one in session.all([("allocate_ids", {"kind": ops.SLICE_IDS, "count": 1024})] * 256)]
+    firsts = [one.first_id for one in session.all([("allocate_ids", {"kind": ops.SLICE_IDS, "count": 1024})] * 256)]
     yield
     session.do("allocate_ids", kind=ops.SLICE_IDS, count=wire.ALLOCATION_MAX // 2, returned=firsts)
     session.close()
@@ -373,13 +375,15 @@ def _snapshots(w: Inputs) -> Iterator[None]:
     made.append(w.root.do("create_snapshot", name=w.name(), ino=w.bottom, cred=CRED))
     w.file()
     w.tenant.do("list_snapshots", ino=w.bottom)
-    w.tenant.do("list_changed", ino=number_in(slot_of(made[0].first), w.bottom))
+    w.tenant.do("measure_snapshot", ino=w.bottom, number=made[0].snapshot)
+    w.tenant.do("get_schedule", ino=w.bottom)
+    w.tenant.do("list_changed", ino=number_in(slot_of(made[0].snapshot), w.bottom))
     w.tenant.do("readdir", ino=list_of(w.bottom), attrs=True)
     for release in (False, True):
-        w.root.do("hold_snapshot", number=made[0].first, hold="job", release=release)
+        w.root.do("hold_snapshot", number=made[0].snapshot, hold="job", release=release)
     for hourly in (24, 0):
         w.root.do("schedule_snapshots", hourly=hourly, ino=w.bottom, cred=CRED)
-    w.root.all(("delete_snapshot", {"number": one.first}) for one in made)
+    w.root.all(("delete_snapshot", {"number": one.snapshot}) for one in made)
 
 
 def _remove_tree(w: Inputs) -> Iterator[None]:
@@ -485,14 +489,14 @@ WORST: Final[dict[str, Row]] = {
     "open": _each("open", lambda _, ino: {"ino": ino, "flags": 2, "want_slices": True, "cred": CRED}),
     "read_slices": _each("read_slices", lambda _, ino: {"ino": ino, "chunks": 64, "owners": True}),
     "read_digests": _once("read_digests", _first_slice),
-    "file_urls": _once("file_urls", lambda w: _first_slice(w) | {"check": True}),
+    "check_blocks": _once("check_blocks", _first_slice),
     "getxattr": _once("getxattr", lambda w: {"ino": w.inheriting, "name": acl.ACCESS, "cred": CRED}),
     "readlink": _once(
         "readlink", lambda w: {"ino": ino_of(w.tenant.do("symlink", parent=w.bottom, name=w.name(), target=b"x" * 4095))}
     ),
     "readdir": _readdir,
     "resolve": _once("resolve", _resolve),
-    "reserve_quota": _each("reserve_quota", lambda _, ino: {"ino": ino, "least": 1, "wanted": 1 << 20}),
+    "reserve_quota": _each("reserve_quota", lambda _, ino: {"ino": ino, "needed": 1, "wanted": 1 << 20}),
     "create": _creating("create", mode=0o644),
     "mkdir": _creating("mkdir", mode=0o755),
     "mknod": _creating("mknod", mode=0o010644),
@@ -504,8 +508,9 @@ WORST: Final[dict[str, Row]] = {
     "rename": _rename,
     "list_removed": _once("list_removed"),
     "admin_call": _once("admin_call", lambda _: {"method": "Changelog.Stat"}),  # the other methods have their own rows
-    **_rows("create_snapshot list_snapshots list_changed hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
-    **_rows("acquire_lease SetClaims", _acquire_lease),
+    **_rows("create_snapshot list_snapshots measure_snapshot get_schedule", _snapshots),
+    **_rows("list_changed hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
+    **_rows("acquire_lease load_entries reserve_headroom rotate_lease SetClaims", _acquire_lease),
     "create_file": _create_file,
     "run": _run,
     **_rows("commit_slices Recharge", _commit_slices),
@@ -576,7 +581,12 @@ WITHOUT_ROW: Final = {
         *("Admin.ListGroups", "Admin.SetGroup", "Admin.ReadCatalog", "Admin.SetPlace", "SetGroup", "SetPlace", "JoinCatalog"),
         *[name for name in CALLS if name.startswith("Mirror.")],
     ),
-    "they need S3 and concern one block, and `file_urls` makes the same checks": ("probe_store", "slice_urls", "read_block"),
+    "they need S3 and concern one block, and `check_blocks` makes the same checks": (
+        "probe_store",
+        "file_urls",
+        "slice_urls",
+        "read_block",
+    ),
     "it needs a store; one step is the first half of `compact_chunk`, and the rest is paced": ("check_copy",),
     "they carry the requests about snapshots above": ("Admin.ReadSnapshots", "Admin.ChangeSnapshots", "Admin.RestoreSnapshot"),
     "only servers send their keys, in batches of a bounded size": (

@@ -163,7 +163,7 @@ class RecordingDriver(KernelDriver):
         if first is None:
             return self._write_data(port, ino, request, caller)
         request.data.release()
-        return port.operations.written_before(ino, request.fh, request.offset, first.count)
+        return port.operations.written_before(ino, request.fh, request.offset, first.bytes_done)
 
     def _answer_later(
         self,

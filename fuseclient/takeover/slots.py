@@ -27,7 +27,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 
 #: A release that changes the meaning of a record must raise this number, and still read the previous format.
-FORMAT_VERSION: Final = 3
+FORMAT_VERSION: Final = 4
 SLABS_MAX: Final = 512
 MISSING: Final = -1  # instead of the slot of a record that found no room
 

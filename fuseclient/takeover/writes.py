@@ -97,7 +97,7 @@ class RecordedWrites:
         self._fresh_bytes += size + _EXTRA_BYTES
         if size:
             self._requests.expect(unique)
-            self._requests.earlier[unique][WRITTEN] = pb.Response(count=size)
+            self._requests.earlier[unique][WRITTEN] = pb.Response(bytes_done=size)
 
     def encrypt_with(self, data_keys: Iterable[bytes]) -> None:
         """Encrypt recorded writes with the newest of `data_keys` (oldest first). An unencrypted volume has no keys."""
@@ -142,7 +142,7 @@ class RecordedWrites:
 
     def drop(self, write: RecordedWrite) -> None:
         if write.size and write.unique in self._requests.open:
-            self._requests.keep(write.unique, WRITTEN, pb.Response(count=write.size).SerializeToString())
+            self._requests.keep(write.unique, WRITTEN, pb.Response(bytes_done=write.size).SerializeToString())
         self.slots.drop(write.slot)
         self._space.add(write.user, -write.size - _EXTRA_BYTES)
 

@@ -70,7 +70,7 @@ async def _changed(at: Snapshots, snapshots: list[pb.SnapshotInfo]) -> set[int]:
     older, *newer = sorted(snapshots, key=lambda one: one.number)
     found, page = set[int](), pb.Response()
     while not page.eof:
-        asked = pb.ListChanged(ino=older.root, until=newer[0].number if newer else 0, after=page.data)
+        asked = pb.ListChanged(ino=older.root, until=newer[0].number if newer else 0, after=page.next_position)
         page = await at.meta.read(pb.Request(list_changed=asked))
         found.update(page.changed)
     return found

@@ -201,7 +201,7 @@ class _Tree(NamedTuple):
 
     async def clone(self, old: Attr, parent: int, name: bytes, path: bytes) -> int:
         made = await self.meta.change(pb.Request(clone=pb.Clone(ino=old.ino, parent=parent, name=name, cred=self.cred)))
-        self.losses.add_encoded(made.detail, path.lstrip(b"/"))
+        self.losses.add_encoded(made.losses, path.lstrip(b"/"))
         return parse(made.attr).ino
 
     async def unlink(self, parent: int, name: bytes) -> None:

@@ -61,7 +61,7 @@ class Snapshots:
     async def create(self, name: bytes, period: str = "") -> int:
         """Create a snapshot, and return its number."""
         create = pb.CreateSnapshot(ino=self._directory(), name=name, path=self.path, period=period, cred=self.cred)
-        return (await self.meta.change(pb.Request(create_snapshot=create))).first
+        return (await self.meta.change(pb.Request(create_snapshot=create))).snapshot
 
     async def all(self, counts: int = COUNTS, *, recursive: bool = False) -> list[SnapshotDetails]:
         """The directory's snapshots, and those of directories that were at or below the path. The oldest comes first.
@@ -75,9 +75,9 @@ class Snapshots:
     async def details(self, name: bytes) -> SnapshotDetails:
         """Describe one snapshot, which may be a backup's, with a short count of what deleting it frees."""
         number, path = (info := await self._named(name)).number, info.path
-        asked = pb.ListSnapshots(ino=self.ino or self.meta.root, displaced=path, after=number + 1, cred=self.cred)
-        page = (await self.meta.read(pb.Request(list_snapshots=asked))).snapshots
-        info = next((counted for counted in page if counted.number == number), info)
+        asked = pb.MeasureSnapshot(ino=self.ino or self.meta.root, displaced=path, number=number, cred=self.cred)
+        page = (await self.meta.read(pb.Request(measure_snapshot=asked))).snapshots
+        info = page[0] if page else info
         await self._count_on(info, _COUNTS_OF_ONE)
         return _described(info)
 
@@ -86,10 +86,10 @@ class Snapshots:
         dropped, made = Counter({shared.slice: shared.dropped for shared in one.shared}), 0
         while one.frees_next and made < most:
             made += 1
-            asked = pb.ListSnapshots(ino=self.ino or self.meta.root, displaced=one.path, after=one.number + 1, cred=self.cred)
-            asked.frees_after, asked.recursive = one.frees_next, recursive
-            parts = (await self.meta.read(pb.Request(list_snapshots=asked))).snapshots
-            if not parts or parts[0].number != one.number:  # deleted meanwhile
+            asked = pb.MeasureSnapshot(ino=self.ino or self.meta.root, displaced=one.path, number=one.number, cred=self.cred)
+            asked.after, asked.recursive = one.frees_next, recursive
+            parts = (await self.meta.read(pb.Request(measure_snapshot=asked))).snapshots
+            if not parts:  # deleted meanwhile
                 break
             one.frees, one.frees_next = one.frees + parts[0].frees, parts[0].frees_next
             for shared in parts[0].shared:
@@ -109,8 +109,8 @@ class Snapshots:
 
     async def schedule(self) -> dict[str, int]:
         """How many snapshots the directory's schedule keeps, by period."""
-        asked = pb.ListSnapshots(ino=self._directory(), after=1, cred=self.cred)  # no snapshot is that old
-        kept = (await self.meta.read(pb.Request(list_snapshots=asked))).schedule
+        asked = pb.GetSchedule(ino=self._directory(), cred=self.cred)
+        kept = (await self.meta.read(pb.Request(get_schedule=asked))).schedule
         return {period: kept.get(period, 0) for period in ("hourly", "daily", "weekly")}
 
     async def set_schedule(self, hourly: int, daily: int, weekly: int) -> None:
@@ -147,7 +147,7 @@ class Snapshots:
         while not page.eof:
             ino = self.ino or self.meta.root
             asked = pb.ListSnapshots(
-                ino=ino, displaced=displaced, name=name, after=page.first, cred=self.cred, recursive=recursive
+                ino=ino, displaced=displaced, name=name, after=page.next_after, cred=self.cred, recursive=recursive
             )
             page = await self.meta.read(pb.Request(list_snapshots=asked))
             found += page.snapshots

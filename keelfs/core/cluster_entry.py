@@ -87,7 +87,7 @@ class SetPlace(Op):
     name: str
     group: int
     moves: int
-    how: int  # a catalog.How
+    action: int  # a catalog.How
     created_ns: int = 0
 
 
@@ -176,7 +176,7 @@ class Fence(Op):
     digest: bytes
     clients: str = ""  # where its nodes serve clients
     # Only in a switchover: this cluster's id, and the own store and the site that it will have as a mirror.
-    own: str = ""
+    own_cluster: str = ""
     store: str = ""
     site: str = ""
 

@@ -21,7 +21,7 @@ from keelfs.core.result import Result
 
 VERSION: Final = 1
 #: The format of the records that leases carry, and of a state until it is raised (keys.FORMAT, cluster/formats.py).
-FORMAT_VERSION: Final = 8
+FORMAT_VERSION: Final = 9
 MARK: Final = b"\x01"
 
 _NS: Final = 1_000_000_000

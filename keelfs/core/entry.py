@@ -623,11 +623,11 @@ class Repair(Op):
 @operation("remove_tree", "ops.remove.remove_tree", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.REGRANT,
     DiskUse.SAVES, Despite.NOTHING, visible=True, since=0, volume="of_parent", sent=None)  # fmt: skip
 class RemoveTree(Op):
-    """Remove a file, or a directory with everything in it: to the trash, or permanently (`for_good`)."""
+    """Remove a file, or a directory with everything in it: to the trash, or permanently (`skip_trash`)."""
 
     parent: Ino
     name: bytes
-    for_good: bool
+    skip_trash: bool
     cred: Cred
     split: bool = False  # it is part of a tree in the trash, and becomes an entry of its own
 
@@ -726,8 +726,8 @@ class GrowClone(Op):
     session: int
     seq: int
     volume: int
-    numbers: int  # the copy's maximum number of inodes; only used in the first step
-    at: int  # how many inodes the copy already has
+    inodes_max: int  # the copy's maximum number of inodes; only used in the first step
+    inodes_done: int  # how many inodes the copy already has
     pieces: tuple[ClonePiece, ...]
 
 

@@ -179,7 +179,7 @@ def overwrites(kind: str, message: Any) -> bool:
 
 def victim(request: Any, kind: str) -> int:
     """The inode that a change from a journal has removed or replaced in its mount; 0 if there is none."""
-    found = request.found[1:] if kind == "rename" else request.found  # a rename's first inode only moves
+    found = request.expected_inodes[1:] if kind == "rename" else request.expected_inodes  # a rename's first inode only moves
     return found[0] if found and kind in REMOVING and not request.rename.flags & RENAME_EXCHANGE else 0
 
 

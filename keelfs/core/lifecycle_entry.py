@@ -23,8 +23,8 @@ class Expire(Op):
     parent: Ino
     name: bytes
     rule: str
-    way: tuple[int, ...]  # the cookies of the entries from the policy's directory down to this one
-    newer: tuple[int, ...]  # for keep=N: the level on that way and the cookie of each entry that supersedes it
+    path_cookies: tuple[int, ...]  # the cookies of the entries from the policy's directory down to this one
+    newer: tuple[int, ...]  # for keep=N: the level on that path and the cookie of each entry that supersedes it
     digest: bytes  # of the policy and all these entries, as the leader saw them
     unit_parts: int = 0  # from here on: for a rule with keep=N (lifecycle/units.py)
     next_cookies: tuple[int, ...] = ()  # of the unit's directory and the one above, when the leader read their links
@@ -41,5 +41,5 @@ class ChangeClasses(Op):
     sizes: tuple[int, ...] = ()  # of each slice in `begun`
     chunks: tuple[bytes, ...] = ()  # for each of them, the key of a live or saved chunk that holds it
     ended: tuple[int, ...] = ()
-    found: tuple[str, ...] = ()  # the class in which each slice in `ended` is now
+    ended_classes: tuple[str, ...] = ()  # the class in which each slice in `ended` is now
     dropped: tuple[int, ...] = ()  # their changes end without a new record

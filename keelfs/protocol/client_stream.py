@@ -154,7 +154,7 @@ class ClientStream(asyncio.Protocol):
 
     async def leave(self) -> None:
         """Tell the node that the client has dropped its caches, and close the connection."""
-        self.write(pb.ClientFrame(leaves=True).SerializeToString())
+        self.write(pb.ClientFrame(leaving=True).SerializeToString())
         await asyncio.wait([self._gone], timeout=_LEAVE_S)  # the node closes it; an abort could drop the frame
         await self.close()
 

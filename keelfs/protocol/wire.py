@@ -395,8 +395,8 @@ def without_padding(request: meta_pb2.Request, kind: str) -> bytes:
 
 
 def _strip(request: meta_pb2.Request, kind: str) -> None:
-    request.ClearField("found")
-    request.ClearField("before")
+    request.ClearField("expected_inodes")
+    request.ClearField("expected_values")
     if kind in _WITH_CRED and (cred := getattr(request, kind).cred).skip_checks and (cred.groups or cred.barring):
         cred.ClearField("groups")
         cred.ClearField("barring")
@@ -416,6 +416,14 @@ def decode_change(raw: bytes) -> tuple[ops.Op, int, int, bool, int]:
 
 
 # --- results -> responses -------------------------------------------------------------------------------------------
+
+
+#: By kind, the fields of a Response for `Result.first` and `Result.count`, unless they are `cookie` and `affected`.
+_FIRST_FIELDS: Final = {"allocate_ids": "first_id"} | dict.fromkeys(
+    ("create_snapshot", "delete_snapshot", "hold_snapshot"), "snapshot"
+)
+_COUNT_FIELDS: Final = {"allocate_ids": "id_count", "fallocate": "bytes_done", "copy_range": "bytes_done"}
+_COUNT_FLAGS: Final = {"setattr": "has_more", "set_lock": "queued", "cancel_lock": "already_granted"}
 
 
 def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
@@ -473,16 +481,16 @@ def encode_attr(inode: Inode, shift: int = VERSION_SHIFT) -> bytes:
     )
 
 
-def encode_result(frame: meta_pb2.ServerFrame, request_id: int, result: ops.Result) -> None:
+def encode_result(frame: meta_pb2.ServerFrame, request_id: int, kind: str, result: ops.Result) -> None:
     """Add the answer to a change."""
     if result.errno:
         frame.responses.add(id=request_id, errno=result.errno, detail=printable(result.detail))
     else:
-        encode_success(frame.responses.add(id=request_id), result, VERSION_SHIFT)
+        encode_success(frame.responses.add(id=request_id), kind, result, VERSION_SHIFT)
 
 
-def encode_success(response: meta_pb2.Response, result: ops.Result, shift: int) -> None:
-    """Fill a response from a result, alike for all kinds: unset fields take no space. `shift`: see encode_attr."""
+def encode_success(response: meta_pb2.Response, kind: str, result: ops.Result, shift: int) -> None:
+    """Fill a response from the result of a change of this kind. `shift`: see encode_attr."""
     if result.inode is not None:
         response.attr = encode_attr(result.inode, shift)
     if result.parent is not None:
@@ -492,13 +500,16 @@ def encode_success(response: meta_pb2.Response, result: ops.Result, shift: int) 
     if result.other is not None:
         response.other_attr = encode_attr(result.other, shift)
     if result.detail:
-        response.detail = result.detail
+        response.losses = result.detail
     if result.existed:
         response.existed = True
     if result.first:
-        response.first = result.first
+        setattr(response, _FIRST_FIELDS.get(kind, "cookie"), result.first)
     if result.count:
-        response.count = result.count
+        if kind in _COUNT_FLAGS:
+            setattr(response, _COUNT_FLAGS[kind], True)
+        else:
+            setattr(response, _COUNT_FIELDS.get(kind, "affected"), result.count)
 
 
 def encode_slices(response: meta_pb2.Response, slices: Slices) -> int:

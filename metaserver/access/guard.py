@@ -188,7 +188,7 @@ def _lookup(guard: Guard, m: pb.Lookup) -> None:
 
 
 def _resolve(guard: Guard, m: pb.ResolvePath) -> None:
-    names, ino = components(m.path[: wire.PATH_BYTES_MAX]), getattr(m, "from")
+    names, ino = components(m.path[: wire.PATH_BYTES_MAX]), m.start
     if b".." in names:
         raise Forbidden(errno.EINVAL, "the grant does not allow '..' in a path")
     for name in names:
@@ -254,7 +254,7 @@ def _rename(guard: Guard, m: pb.Rename) -> None:
         guard.require(m.parent, EXEC)
 
 
-def _list_own(guard: Guard, m: pb.ListRemoved | pb.ListSnapshots) -> None:
+def _list_own(guard: Guard, m: pb.ListRemoved | pb.ListSnapshots | pb.MeasureSnapshot | pb.GetSchedule) -> None:
     if guard.grant.squash:
         m.cred.uid = guard.grant.users[0]
 
@@ -399,7 +399,7 @@ _MORE: Final[dict[str, Callable[[Guard, Any], None]]] = {
     "rename": _rename,
     "run": _run,
     "repack": _repack,
-    **dict.fromkeys(("list_removed", "list_snapshots"), _list_own),
+    **dict.fromkeys(("list_removed", "list_snapshots", "measure_snapshot", "get_schedule"), _list_own),
     **dict.fromkeys(("create_snapshot", "schedule_snapshots"), _create_snapshot),
     **dict.fromkeys(("delete_snapshot", "hold_snapshot"), _change_snapshot),
 }

@@ -77,5 +77,5 @@ class OwnTrash:
                 parent, name = trash.origin_of(label, txn.get(keys.xattr(ino, trash.FULL_NAME)))
                 response.removed_entries.add(entry=label, parent=parent, name=name, attr=wire.encode_attr(inode))
             if count + self.steps >= PAGE:
-                response.eof, response.first = False, turn
+                response.eof, response.next_after = False, turn
                 return

@@ -33,7 +33,7 @@ from keelfs.protocol import wire
 from keelfs.protos import decoding
 from keelfs.protos import meta_pb2 as pb
 
-_READS: Final = ("list_snapshots", "list_changed", "getattr", "readdir")
+_READS: Final = (*snapshot_list.ANSWERS, "list_changed", "getattr", "readdir")
 _ENTRIES_MAX: Final = 128
 
 
@@ -43,8 +43,8 @@ def read(txn: ReadTxn, scope: GrantScope | None, encoded: bytes) -> pb.Response:
     (request, kind), guard = _decoded(encoded, _READS), _guard(shown, scope)
     if guard is not None:
         guard.check(request, kind)
-    if kind == "list_snapshots":
-        snapshot_list.page(shown, guard, request.list_snapshots, response)
+    if kind in snapshot_list.ANSWERS:
+        snapshot_list.ANSWERS[kind](shown, guard, getattr(request, kind), response)
     elif kind == "list_changed":
         snapshot_changes.page(shown, guard, request.list_changed, response)
     elif kind == "getattr":
@@ -79,7 +79,7 @@ async def change(
         op = ops.DeleteSnapshot(one.volume, one.number, wire.decode_cred(message.cred))
     result = await leader_state.writes.call(op, by=by)
     require_success(result)
-    return pb.Response(first=result.first)
+    return pb.Response(snapshot=result.first)
 
 
 async def restore(resources: ServerResources, volume: str, path: bytes, name: bytes) -> bytes:

@@ -139,8 +139,15 @@ class ObjectRequests:
         return pb.Response(urls=urls)
 
     async def file_urls(self, stream: Stream, m: pb.FileUrls) -> pb.Response:
+        blocks = await self._readable_blocks(stream, m)
+        return pb.Response(urls=await self.objects(stream.volume).sign(blocks, writing=False))
+
+    async def check_blocks(self, stream: Stream, m: pb.CheckBlocks) -> pb.Response:
+        return pb.Response(readable_blocks=len(await self._readable_blocks(stream, m)))
+
+    async def _readable_blocks(self, stream: Stream, m: pb.FileUrls | pb.CheckBlocks) -> list[Block]:
+        """The consecutive blocks from `m.block` on that the session may read in full."""
         chunk, extent = self._extent(stream, m)
-        objects = None if m.check else self.objects(stream.volume)
         guard, block_bytes = stream.guard, self._block_bytes(stream)
         used = range(extent.off, extent.off + extent.length)
         if not used.start // block_bytes <= m.block <= used[-1] // block_bytes:
@@ -154,9 +161,7 @@ class ObjectRequests:
             if not is_readable:
                 break
             blocks.append(Block(m.slice, start // block_bytes, len(held)))
-        return (
-            pb.Response(count=len(blocks)) if objects is None else pb.Response(urls=await objects.sign(blocks, writing=False))
-        )
+        return blocks
 
     async def read_block(self, stream: Stream, m: pb.ReadBlock) -> pb.Response:
         _, extent = self._extent(stream, m)
@@ -190,7 +195,7 @@ class ObjectRequests:
         objects, lane = self._objects_of(volume), stream.lane
         check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.token)
         await check.require_same(chunk, op)
-        return pb.Response(data=b"" if guard is None else guard.proof(change))
+        return pb.Response(proof=b"" if guard is None else guard.proof(change))
 
     def _is_unused(self, stream: Stream, number: int) -> bool:
         """Whether a slice is the session's and unused. A used one is no error: a read may overtake the commit's answer."""
@@ -203,7 +208,7 @@ class ObjectRequests:
     def _block_bytes(self, stream: Stream) -> int:
         return block_bytes_of(reads.volume(self._txn, stream.volume).settings_json)
 
-    def _extent(self, stream: Stream, m: pb.FileUrls | pb.ReadBlock) -> tuple[bytes, Extent]:
+    def _extent(self, stream: Stream, m: pb.FileUrls | pb.CheckBlocks | pb.ReadBlock) -> tuple[bytes, Extent]:
         """The chunk and the extent at the request's offset. Raises FsError unless the extent is of the request's slice."""
         inode = reads.getattr(self._txn, m.ino)
         if inode.volume != stream.volume or (stream.guard is not None and not stream.guard.may_read(inode)):
@@ -219,7 +224,7 @@ class ObjectRequests:
         return chunk, extent
 
 
-def _stale(m: pb.FileUrls | pb.ReadBlock) -> FsError:
+def _stale(m: pb.FileUrls | pb.CheckBlocks | pb.ReadBlock) -> FsError:
     return FsError(errno.ESTALE, f"inode {m.ino} has other data at byte {m.offset}")
 
 
@@ -227,6 +232,7 @@ ANSWERS: Final[dict[str, Callable[[ObjectRequests, Stream, Any], Awaitable[pb.Re
     "probe_store": ObjectRequests.probe_store,
     "slice_urls": ObjectRequests.slice_urls,
     "file_urls": ObjectRequests.file_urls,
+    "check_blocks": ObjectRequests.check_blocks,
     "read_block": ObjectRequests.read_block,
     "check_copy": ObjectRequests.check_copy,
 }

@@ -93,7 +93,7 @@ class Catalog(abc.ABC):
         except FsError as error:
             if error.errno != errno.EEXIST:
                 _log.warning("the place of a volume could not be corrected", volume=name, why=error.detail)
-            elif op.how == How.REGISTER:
+            elif op.action == How.REGISTER:
                 _log.error("the catalog has another volume of this name, which clients get", volume=name, why=error.detail)
         except (CallFailed, ReplicationError) as error:
             _log.debug("the place of a volume could not be corrected", volume=name, why=str(error))

@@ -57,16 +57,16 @@ class CatalogCopy(Catalog):
             await run_together([self._follow(), self._survey(self._survey_now)])
 
     async def _request(self, op: ops.SetPlace) -> None:
-        if op.how == How.RELEASE:  # here first: from now on, this group creates no volume of that name
+        if op.action == How.RELEASE:  # here first: from now on, this group creates no volume of that name
             require_success(await self._writes.call(op))
         asked = admin_pb2.SetPlaceRequest(
-            name=op.name, group=op.group, moves=op.moves, created_ns=op.created_ns, release=op.how == How.RELEASE
+            name=op.name, group=op.group, moves=op.moves, created_ns=op.created_ns, release=op.action == How.RELEASE
         )
         try:
             await self.calls.call(FIRST, "SetPlace", asked, _CALL_S)
         except CallFailed as error:
             # Only the first group knows whether it still has the place. If so, its copy comes back, and a survey tries again.
-            self._wants_whole |= op.how == How.RELEASE and error.errno != errno.EEXIST
+            self._wants_whole |= op.action == How.RELEASE and error.errno != errno.EEXIST
             if error.reason == "refused":
                 raise FsError(error.errno, str(error)) from error
             raise

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import MutableSequence
+from collections.abc import MutableSequence, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -29,7 +29,7 @@ from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.settings import is_presigned
 from keelfs.protocol import wire
-from keelfs.protos import meta_pb2
+from keelfs.protos import meta_pb2, recalls
 
 
 class LeaderRole:
@@ -95,9 +95,10 @@ class LeaderRole:
         if stream.leases and frame.opened and not self._note_open(stream, frame.opened):
             stream.lane.interrupt(partial(self._route_later, session, stream, frame.SerializeToString()))
             return
-        if frame.returned:
-            stream.recalls = max(stream.recalls - len(frame.returned), 0)
-            self._tables.leases.returned(session.id, frame.returned)
+        if recalls.has_reply(frame):
+            targets = recalls.replied(frame)
+            stream.recalls = max(stream.recalls - len(targets), 0)
+            self._tables.leases.returned(session.id, targets)
         if requests:
             # No later leader has changed the volume while the lease was valid, because its grace period waits for this session.
             has_lease = frame.has_lease and stream.reads_under_lease
@@ -135,7 +136,7 @@ class LeaderAuthority(Authority):
         return self.background.deletes.assign(session.id, session.volume, limit, name_of(session.identity))
 
     def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
-        least, seq = asked.least, asked.commit
+        least, seq = asked.needed, asked.commit
         if seq and (seq <= session.acked_seq or machine.find_result(self.tables.shown, session.id, seq) is not None):
             least = 0  # the state has charged that commit
         return self.tables.reservations.reserve(session.id, inode, least, asked.wanted, renews=asked.renews)
@@ -143,8 +144,11 @@ class LeaderAuthority(Authority):
     def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         self.tables.reservations.give_back(session.id, returned.pool, returned.bytes, returned.grants)
 
-    def acquire_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
-        self.lessor.acquire(stream, request, directory)
+    def answer_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
+        self.lessor.answer(stream, request, directory)
+
+    def reserve_headroom(self, stream: Stream, owners: Sequence[int]) -> None:
+        self.lessor.reserve(stream, owners)
 
     def recall_leases(self, session: LiveSession) -> None:
         if self.tables.leases.count(session.id):

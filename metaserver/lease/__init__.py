@@ -5,7 +5,7 @@ Its steps are methods of LeaseTable (table.py):
 
 1. `wait`, or `answered` in a coroutine, begins it. `_ask` records it, unless the same recall is in progress.
 2. `_tell` sends a `Recall` (protos/meta.proto), and sends it again on a new stream.
-3. The mount answers with `ClientFrame.returned` (`HeldDirectories.recall` in keelfs/client/lease/held_directories.py).
+3. The mount answers in a `ClientFrame` (`HeldDirectories.recall` in keelfs/client/lease/held_directories.py).
 4. leader/leader_role.py passes the answer to `returned`. If none comes within a lease period, `revoke_overdue` ends it.
 
 Only the callers of `wait` and `answered` know the cause:

@@ -223,7 +223,7 @@ class Admission:
         if not self._table.others_hold(session):
             return []
         if kind == "resolve":
-            return self._on_path(session, getattr(message, "from"), message.path)
+            return self._on_path(session, message.start, message.path)
         if kind == "lookup":  # the name may be ".."
             return self._on_path(session, message.parent, message.name.partition(b"/")[0])
         if kind not in footprint.FIELDS:

@@ -3,8 +3,8 @@
 A change conflicts only if it replaces what another mount has changed:
 
     contents, size, times of a file     another mount has written the file, or it was removed. Appends merge
-    mode, owner, flags, an attribute    the value is no longer `Request.before`
-    a name that is moved or removed     it leads to an inode that is not in `Request.found`, or a rename's names were swapped
+    mode, owner, flags, an attribute    the value is no longer `Request.expected_values`
+    a name that is moved or removed     it leads to none of `Request.expected_inodes`, or a rename's names were swapped
     a file that loses its name          as for its contents; in the trash, it has changed in any way
     a file or a tree that moves         the same for each file, unless a claim has kept others out
 
@@ -32,7 +32,7 @@ def _is_swapped(request: meta_pb2.Request, named: list[int]) -> bool:
     """Whether a rename would replace the file that it means to move. `named`: the inodes that its names lead to now.
 
     Otherwise the order of `found` does not count, because the state may still lack the session's own earlier renames."""
-    found = request.found[:2]
+    found = request.expected_inodes[:2]
     return named != found and named[::-1] == found and not request.rename.flags & RENAME_EXCHANGE
 
 
@@ -81,7 +81,7 @@ def victims(txn: ReadTxn, request: meta_pb2.Request, kind: str) -> list[tuple[me
 
 
 def _of_name(txn: ReadTxn, session: int, request: meta_pb2.Request, kind: str, inode: Inode) -> str:
-    found = request.found[:2]
+    found = request.expected_inodes[:2]
     if inode.ino not in found:
         return "another mount has given the name to another file"
     if request.unlink.in_trash and inode.version > request.seen:
@@ -96,6 +96,6 @@ def _of_inode(txn: ReadTxn, session: int, request: meta_pb2.Request, kind: str, 
         return "another mount has removed or replaced the file"
     if request.at_ns and footprint.overwrites(kind, message) and is_rewritten(txn, session, inode.ino, request.seen):
         return REWRITTEN
-    if footprint.replaced(txn, kind, message) != request.before:
+    if footprint.replaced(txn, kind, message) != request.expected_values:
         return "another mount has changed the same attribute"
     return ""

@@ -82,24 +82,24 @@ class Lessor:
 
     # --- existing directories ---
 
-    def acquire(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
-        """Answer AcquireLease, now or when the other mounts have acknowledged. It asks for one of four things: a place in a
-        rotation, headroom for `owners`, more entries of a leased directory (a load), or a lease. Raises FsError(EAGAIN)."""
-        asked = request.acquire_lease
-        if asked.rotation:
-            self._rotate(stream, request.id, directory, asked.rotation)
-            return
-        if asked.owners:
-            self._reserve(stream, asked.owners)
-            stream.frame.responses.add(id=request.id)
-            return
-        is_load = asked.HasField("name")
+    def answer(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
+        """Answer AcquireLease, LoadEntries or RotateLease, now or later. Raises FsError(EAGAIN)."""
+        if request.HasField("rotate_lease"):
+            self._rotate(stream, request.id, directory, request.rotate_lease.action)
+        else:
+            self._grant(stream, request, directory)
+
+    def _grant(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
+        """Grant a lease, or more entries of one (a load), when the other mounts have acknowledged."""
+        is_load = request.HasField("load_entries")
         lease = self.table.get(directory.ino) if is_load else self._offer(stream, directory)
         if lease is None or lease.session != stream.session or lease.is_sent != is_load:
             raise FsError(errno.EAGAIN, "the directory cannot be leased now")
-        entries_max = min(asked.entries_max, ENTRIES_MAX)
-        message, files = (self._load if is_load else self._collect)(stream, directory, asked, entries_max)
-        if not is_load:
+        entries_max = min((request.load_entries if is_load else request.acquire_lease).entries_max, ENTRIES_MAX)
+        if is_load:
+            message, files = self._load(stream, directory, request.load_entries, entries_max)
+        else:
+            message, files = self._collect(stream, directory, request.acquire_lease, entries_max)
             self.table.add(directory.ino, lease)
 
         request_id = request.id  # the request itself may be large
@@ -135,12 +135,12 @@ class Lessor:
 
         def answer() -> None:
             stream.lane.release()
-            stream.frame.responses.add(id=request_id, count=rotations.size(session))
+            stream.frame.responses.add(id=request_id, rotation_size=rotations.size(session))
             stream.wake()
 
-        if action == meta_pb2.AcquireLease.ENQUEUE and directory.nlink == 2 and self._is_eligible(stream, directory):
+        if action == meta_pb2.RotateLease.ENQUEUE and directory.nlink == 2 and self._is_eligible(stream, directory):
             rotations.enqueue(session, directory.ino, self.clock())
-        elif action == meta_pb2.AcquireLease.GIVE_UP and session in rotations.directories:
+        elif action == meta_pb2.RotateLease.GIVE_UP and session in rotations.directories:
             rotations.pause(rotations.directories[session], self.clock())
         else:
             rotations.leave(session, self.clock())
@@ -154,18 +154,18 @@ class Lessor:
             return False
         return self.table.count(stream.session) < HELD_MAX and self.may_grant(stream.volume, stream.session)
 
-    def _reserve(self, stream: Stream, owners: Sequence[int]) -> None:
+    def reserve(self, stream: Stream, owners: Sequence[int]) -> None:
         """Let a leaseholder charge these users and groups. Raises FsError."""
         session, table = stream.session, self.table
-        if len(owners) > _OWNERS_PER_REQUEST or max(owners) >= 2 * footprint.GROUP:
-            raise FsError(errno.EINVAL, f"a request reserves up to {_OWNERS_PER_REQUEST} users and groups, with ids of 32 bits")
+        if not 0 < len(owners) <= _OWNERS_PER_REQUEST or max(owners) >= 2 * footprint.GROUP:
+            raise FsError(errno.EINVAL, f"a request reserves 1 to {_OWNERS_PER_REQUEST} users and groups, with ids of 32 bits")
         if len(table.headroom.reserved(session)) > OWNERS_MAX:
             table.wait([(session, EVERYTHING)])  # it begins again with those that it still needs
         may_reserve = table.may_go_on(session) and table.is_available(session, stream.volume, 0)  # 0: any directory
         if not (may_reserve and table.headroom.reserve(session, stream.volume, owners)):
             raise FsError(errno.EAGAIN, "no headroom can be kept for the user or group now")
 
-    def _load(self, stream: Stream, directory: Inode, asked: meta_pb2.AcquireLease, entries_max: int) -> _Collected:
+    def _load(self, stream: Stream, directory: Inode, asked: meta_pb2.LoadEntries, entries_max: int) -> _Collected:
         """Load more entries for a lease that the session has."""
         found, files = records.load(self.txn, directory.ino, asked.name, entries_max, partial(self._is_free, stream))
         message = _with_records(found)

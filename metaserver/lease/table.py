@@ -36,12 +36,12 @@ from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.lease.rotations import Rotations
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import Sessions
-from keelfs.protos import meta_pb2
+from keelfs.protos import meta_pb2, recalls
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.raft.answers import settle
 
-REPORT: Final[int] = meta_pb2.Recall.REPORT
-EVERYTHING: Final[int] = meta_pb2.Recall.EVERYTHING
+REPORT: Final[int] = recalls.REPORT
+EVERYTHING: Final[int] = recalls.EVERYTHING
 
 SLOW_RECALL_S: Final = 1.0
 
@@ -343,7 +343,7 @@ class LeaseTable:
         session = self._sessions.get(key[0])
         if session is not None and session.stream is not None:
             session.stream.recalls += 1
-            session.stream.notify(meta_pb2.Notification(recall=meta_pb2.Recall(ino=key[1])))
+            session.stream.notify(meta_pb2.Notification(recall=recalls.encode(key[1])))
 
     def connected(self, session: int, *, leases: bool) -> None:
         """Recall everything from a session that has a new stream. The mount gave up its leases with the old one; they are free

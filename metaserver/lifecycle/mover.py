@@ -177,7 +177,9 @@ class VolumeMover:
     async def _record(self, name: str, outcome: _Outcome) -> None:
         if outcome.ended or outcome.dropped:
             ended, found = tuple(outcome.ended), tuple(outcome.ended.values())
-            await self.propose(ChangeClasses(self.volume, name, ended=ended, found=found, dropped=tuple(outcome.dropped)))
+            await self.propose(
+                ChangeClasses(self.volume, name, ended=ended, ended_classes=found, dropped=tuple(outcome.dropped))
+            )
 
     # --- the changes in the state ---
 

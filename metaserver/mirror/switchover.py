@@ -61,7 +61,7 @@ async def checked_fence(resources: ServerResources, mirrors: Mirrors, request: c
             advice = f"start it, or run `keelfs mirror forget {known.cluster[:8]}`"
             raise FsError(errno.EAGAIN, f"the mirror at {known.source} has not reported to the source's leader; {advice}")
     epoch, store = succession.epoch(txn) + 1, check_store(request.store)
-    return Fence(epoch, heir.cluster, heir.source, 0, b"", own=own, store=store, site=request.site)
+    return Fence(epoch, heir.cluster, heir.source, 0, b"", own_cluster=own, store=store, site=request.site)
 
 
 def _require_complete(status: changelog_pb2.MirrorStatusReply, source: str) -> None:

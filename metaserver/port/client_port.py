@@ -41,7 +41,7 @@ from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX, MAGIC, PING, Deframer, FrameTooLong, NotOurs, framed
-from keelfs.protos.meta_pb2 import Attach, End
+from keelfs.protos.meta_pb2 import Attach, ClientFrame, End, Standby
 from keelfs.raft.consensus.notices import Notices
 
 _log = get_logger(__name__)
@@ -59,8 +59,8 @@ REDIRECTS_PER_S: Final = 64
 #: have begun before their clients try another node (dialer.py).
 ATTACH_BATCH: Final = 32
 _ATTACH_BATCH_S: Final = 0.05
-_ATTACH_TAG: Final = b"\x0a"  # with which only a frame with `attach` begins
-_STANDBY_TAG: Final = b"\x42"
+_ATTACH_TAG: Final = ClientFrame(attach=Attach()).SerializeToString()[:-1]  # with which only a frame with `attach` begins
+_STANDBY_TAG: Final = ClientFrame(standby=Standby()).SerializeToString()[:-1]
 _STANDS_BY: Final = Ending(End.OK, "standby", "", stays=True)
 _NO_STANDBY: Final = Ending(End.UNAVAILABLE, "failed", "this node cannot stand by for the session; try another one")
 _NO_TUNNEL: Final = Ending(End.UNAVAILABLE, "failed", "this connection cannot be passed on to the leader; try another node")

@@ -100,7 +100,9 @@ class _Watcher(Stream):
 
     def awaited(self, session: int, seq: int, exclusive: Exclusive | None) -> None:
         inodes, worth = exclusive or ((), 0)
-        self._link.send(awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, exclusive=inodes, worth=worth))
+        self._link.send(
+            awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, exclusive=inodes, refill_max=worth)
+        )
 
     def end(self, ending: Ending) -> None:
         """Do nothing: one slow mount must not cost all others their link. The proxy ends that mount's stream."""

@@ -33,13 +33,13 @@ from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
-from keelfs.protos import link_pb2, meta_pb2
+from keelfs.protos import link_pb2, meta_pb2, recalls
 
 #: Answered here too, for the inodes of a mounted snapshot.
-_OF_SNAPSHOTS: Final = READS | {"open", "statfs", "resolve", "file_urls", "read_block"}
+_OF_SNAPSHOTS: Final = READS | {"open", "statfs", "resolve", "file_urls", "check_blocks", "read_block"}
 #: Their answers may be cached.
 _SHOWING: Final = READS | {"open", "resolve"}
-_LEASING: Final = frozenset(("mkdir", "acquire_lease"))
+_LEASING: Final = frozenset(("mkdir", "acquire_lease", "load_entries", "reserve_headroom", "rotate_lease"))
 _LOCKING: Final = frozenset(("set_lock", "lock_wait"))
 #: A proxy passes on about this many reports a second. The next one of a mount has what a skipped one had.
 _REPORTS_PER_S: Final = 100
@@ -219,10 +219,10 @@ class ProxiedSession:
                 self._expect(stream, request, kind, len(raw))
                 there.append(raw)
         released = () if stream.snapshot else frame.released
-        if there or released or frame.opened or frame.returned or frame.detach:
+        if there or released or frame.opened or recalls.has_reply(frame) or frame.detach:
             passed = meta_pb2.ClientFrame(requests=there, released=released, opened=frame.opened, returned=frame.returned)
             passed.detach, passed.report = frame.detach, self._report if frame.detach else b""
-            passed.has_lease = frame.has_lease
+            passed.has_lease, passed.returned_all, passed.reported = frame.has_lease, frame.returned_all, frame.reported
             self._send(passed)
         if self.is_cut_off and frame.detach:
             stream.end(DETACHED)  # the session expires

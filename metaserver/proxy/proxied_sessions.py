@@ -303,7 +303,9 @@ class ProxiedSessions:
         """Answer when no mount here shows the state before the change."""
 
         def acknowledge(holds_follow: bool) -> None:
-            answer = link_pb2.Change(volume=change.volume, session=change.session, seq=change.seq, holds_follow=holds_follow)
+            answer = link_pb2.Acknowledgement(
+                volume=change.volume, session=change.session, seq=change.seq, holds_follow=holds_follow
+            )
             uplink.link.send(acknowledged=answer)
 
         if not change.exclusive and change.seq < 0:
@@ -321,4 +323,4 @@ class ProxiedSessions:
         if directory is None:
             acknowledge(True)  # the leader refuses the lease then
         else:
-            self._proxy.interest.make_exclusive(change.session, directory, files, change.worth, acknowledge)
+            self._proxy.interest.make_exclusive(change.session, directory, files, change.refill_max, acknowledge)

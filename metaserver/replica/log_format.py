@@ -101,7 +101,7 @@ def _loaded_node(m: dump_pb2.Node) -> LoadedNode:
 
 def _grow_clone(m: raft_pb2.GrowClone) -> ops.Op:
     pieces = tuple([_clone_piece(piece) for piece in m.pieces])
-    return ops.GrowClone(m.session, m.seq, m.volume_id, m.numbers, m.at, pieces)
+    return ops.GrowClone(m.session, m.seq, m.volume_id, m.inodes_max, m.inodes_done, pieces)
 
 
 def _clone_piece(m: raft_pb2.ClonePiece) -> ClonePiece:
@@ -127,7 +127,7 @@ def decode_repair(m: raft_pb2.Repair) -> ops.Repair:
 
 
 def _write_set_quota(m: raft_pb2.SetQuota, op: ops.SetQuota) -> None:
-    m.volume_id, m.kind, m.number, m.unset = op.volume, op.kind, op.number, op.limits is None
+    m.volume_id, m.kind, m.number, m.unset = op.volume, raft_pb2.SetQuota.Kind.ValueType(op.kind), op.number, op.limits is None
     if op.limits is not None:
         m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes = op.limits
 
@@ -144,7 +144,7 @@ def fill_repair(message: raft_pb2.Repair, op: ops.Repair) -> None:
 
 
 def _write_grow_clone(m: raft_pb2.GrowClone, op: ops.GrowClone) -> None:
-    m.session, m.seq, m.volume_id, m.numbers, m.at = op.session, op.seq, op.volume, op.numbers, op.at
+    m.session, m.seq, m.volume_id, m.inodes_max, m.inodes_done = op.session, op.seq, op.volume, op.inodes_max, op.inodes_done
     for number, parent, name, inode, target, acl, default_acl, xattrs, chunks in op.pieces:
         piece = m.pieces.add(number=number, parent=parent, name=name, target=target, acl=acl, default_acl=default_acl)
         if inode is not None:

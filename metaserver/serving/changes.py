@@ -86,7 +86,7 @@ def _encode(stream: Stream, request: meta_pb2.Request, answer: Result | FsError)
     if isinstance(answer, FsError):
         wire.encode_error(stream.frame, request.id, answer)
     else:
-        wire.encode_result(stream.frame, request.id, answer)
+        wire.encode_result(stream.frame, request.id, request.WhichOneof("op") or "", answer)
         stream.frame.responses[-1].unlogged = not answer.errno
 
 
@@ -198,7 +198,7 @@ class LoggedChanges:
 
     def refuse(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, error: FsError) -> bool:
         """Answer a change that must not be logged. False if it was sent before: then it gets the result of its first copy."""
-        seq, done = request.seq, partial(self._answer_copy, stream, request.id, request.seq)
+        seq, done = request.seq, partial(self._answer_copy, stream, request.id, request.WhichOneof("op") or "", request.seq)
         if (first := machine.find_result(self.queries.txn, session.id, seq)) is not None:
             self.admission.end(session.id, seq)
             _encode(stream, request, first)
@@ -209,7 +209,7 @@ class LoggedChanges:
             return True
         return False
 
-    def _answer_copy(self, stream: Stream, request_id: int, seq: int, outcome: Result | ReplicationError) -> None:
+    def _answer_copy(self, stream: Stream, request_id: int, kind: str, seq: int, outcome: Result | ReplicationError) -> None:
         """Answer a refused change with the outcome of its first copy, as soon as no other mount shows the old state."""
         stream.lane.end_write(1)
         if not isinstance(outcome, Result):
@@ -218,7 +218,7 @@ class LoggedChanges:
 
         def acknowledged() -> None:
             stream.lane.release()
-            wire.encode_result(stream.frame, request_id, outcome)
+            wire.encode_result(stream.frame, request_id, kind, outcome)
             stream.wake()
 
         self.admission.end(stream.session, seq)
@@ -318,7 +318,7 @@ class LoggedChanges:
         if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
             stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))
         else:
-            wire.encode_result(stream.frame, request_id, result)
+            wire.encode_result(stream.frame, request_id, item.op.declared.kind, result)
         if type(item.op) is MkDir and result.inode is not None and not result.again:
             self.lessor.add_to_answer(stream, result.inode)
         stream.wake()

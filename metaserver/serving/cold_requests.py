@@ -64,11 +64,11 @@ def _open(txn: ReadTxn, _: Stream, m: pb.Open) -> None:
 
 
 def _acquire_lease(txn: ReadTxn, _: Stream, m: pb.AcquireLease) -> None:
-    entries_max = min(m.entries_max, footprint.WHOLE_ENTRIES_MAX)
-    if m.HasField("name"):
-        records.load(txn, m.ino, m.name, entries_max, lambda _: True)
-    elif not m.owners:
-        records.collect(txn, reads.getattr(txn, m.ino), entries_max, lambda _: True)
+    records.collect(txn, reads.getattr(txn, m.ino), min(m.entries_max, footprint.WHOLE_ENTRIES_MAX), lambda _: True)
+
+
+def _load_entries(txn: ReadTxn, _: Stream, m: pb.LoadEntries) -> None:
+    records.load(txn, m.ino, m.name, min(m.entries_max, footprint.WHOLE_ENTRIES_MAX), lambda _: True)
     if m.HasField("list_after"):
         records.names_after(txn, m.ino, m.list_after)
 
@@ -101,12 +101,14 @@ READS: Final[dict[str, _Row]] = {
     "read_digests": lambda txn, _, m: digests.around(txn, reads.getattr(txn, m.ino).ino, m.chunk, m.slice),
     "getxattr": lambda txn, _, m: reads.getxattr(txn, m.ino, m.name),
     "listxattr": lambda txn, _, m: reads.listxattr(txn, m.ino),
-    "resolve": lambda txn, _, m: reads.resolve(txn, getattr(m, "from"), m.path[: wire.PATH_BYTES_MAX]),
+    "resolve": lambda txn, _, m: reads.resolve(txn, m.start, m.path[: wire.PATH_BYTES_MAX]),
 }
 assert requests_with(Depends.INODE) <= READS.keys(), "without a row, a read would block the event loop on a cold page"
 _ROWS: Final[dict[str, _Row]] = {
     **{kind: partial(_change, kind) for kind in footprint.FIELDS},
     "acquire_lease": _acquire_lease,
+    "load_entries": _load_entries,
+    "rotate_lease": READS["getattr"],
     "note_reads": _note_reads,
     **READS,
 }

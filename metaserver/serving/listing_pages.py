@@ -88,7 +88,7 @@ def first_chunk(txn: ReadTxn, file: Inode) -> bytes:
         return b""
     if slices is None:
         return b""
-    response = meta_pb2.Response(count=1)
+    response = meta_pb2.Response(chunk_count=1)
     wire.encode_slices(response, slices)
     return response.SerializeToString()
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
@@ -89,9 +89,13 @@ class Authority:
     def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         """Take back reserved quota, as Reservations.give_back does. By default, do nothing."""
 
-    def acquire_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
-        """Grant a lease on a directory, as Lessor.acquire does. By default, refuse."""
+    def answer_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
+        """Answer a request about a directory's lease, as Lessor.answer does. By default, refuse."""
         raise FsError(errno.EAGAIN, "the directory cannot be leased now")
+
+    def reserve_headroom(self, stream: Stream, owners: Sequence[int]) -> None:
+        """Let a leaseholder charge users and groups, as Lessor.reserve does. By default, refuse."""
+        raise FsError(errno.EAGAIN, "this node grants no leases")
 
     def recall_leases(self, session: LiveSession) -> None:
         """Have the session return all its leases."""
@@ -281,7 +285,7 @@ def _read_slices(query: Queries, session: LiveSession, stream: Stream, r: meta_p
     slices = reads.read_slices(query.txn, m.ino, m.first_chunk, m.chunks)
     inode = _own(session, slices.inode)
     query.interest.saw(stream, inode)
-    response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), count=slices.covered)
+    response = stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode), chunk_count=slices.covered)
     if m.owners:
         response.owners.update(reads.shared_slices(query.txn, slices))
         response.classes.update(reads.classes_of_slices(query.txn, slices))
@@ -352,11 +356,15 @@ def _list_removed(query: Queries, session: LiveSession, stream: Stream, r: meta_
 
 
 def _list_snapshots(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
-    _own(session, reads.getattr(query.txn, r.list_snapshots.ino))
+    m = getattr(r, kind := r.WhichOneof("op") or "")
+    _own(session, reads.getattr(query.txn, m.ino))
     response = meta_pb2.Response(id=r.id)
-    snapshot_list.page(query.txn, stream.guard, r.list_snapshots, response)
+    snapshot_list.ANSWERS[kind](query.txn, stream.guard, m, response)
     stream.frame.responses.append(response)
     return response.ByteSize()
+
+
+_measure_snapshot = _get_schedule = _list_snapshots
 
 
 def _list_changed(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> int:
@@ -388,8 +396,8 @@ def _resolve(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
     m = r.resolve
     if len(m.path) > wire.PATH_BYTES_MAX:
         raise FsError(errno.ENAMETOOLONG)
-    _own(session, reads.getattr(query.txn, getattr(m, "from")))
-    inode = _own(session, reads.resolve(query.txn, getattr(m, "from"), m.path))
+    _own(session, reads.getattr(query.txn, m.start))
+    inode = _own(session, reads.resolve(query.txn, m.start, m.path))
     query.interest.saw(stream, inode)
     stream.frame.responses.add(id=r.id, attr=wire.encode_attr(inode))
 
@@ -408,7 +416,7 @@ def _get_lock(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.
 
 def _lock_wait(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     waits = reads.waits_for_lock(query.txn, session.id, r.lock_wait.seq)
-    stream.frame.responses.add(id=r.id, count=int(waits))
+    stream.frame.responses.add(id=r.id, queued=waits)
 
 
 def _reserve_quota(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
@@ -416,7 +424,7 @@ def _reserve_quota(query: Queries, session: LiveSession, stream: Stream, r: meta
     _require_writable(query, m.ino)
     inode = _own(session, reads.getattr(query.txn, m.ino))
     pool, granted = query.authority.reserve(session, inode, m)
-    stream.frame.responses.add(id=r.id, first=pool, count=granted)
+    stream.frame.responses.add(id=r.id, pool=pool, granted_bytes=granted)
 
 
 def _return_quota(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
@@ -430,13 +438,22 @@ def _confirm(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
 
 
 def _acquire_lease(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    _require_writable(query, r.acquire_lease.ino)
-    query.authority.acquire_lease(stream, r, _own(session, reads.getattr(query.txn, r.acquire_lease.ino)))
+    ino = getattr(r, r.WhichOneof("op") or "").ino
+    _require_writable(query, ino)
+    query.authority.answer_lease(stream, r, _own(session, reads.getattr(query.txn, ino)))
+
+
+_load_entries = _rotate_lease = _acquire_lease
+
+
+def _reserve_headroom(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    query.authority.reserve_headroom(stream, r.reserve_headroom.owners)
+    stream.frame.responses.add(id=r.id)
 
 
 def _clone_progress(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     done, total = query.authority.clone_progress(session, r.clone_progress.seq)
-    stream.frame.responses.add(id=r.id, count=done, first=total)
+    stream.frame.responses.add(id=r.id, names_copied=done, names_total=total)
 
 
 def _join_group(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:

@@ -34,7 +34,7 @@ from keelfs.metaserver.session.sessions import AttachRefused, LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.protocol import wire
-from keelfs.protos import meta_pb2
+from keelfs.protos import meta_pb2, recalls
 from keelfs.protos.lease_times import CACHED_S, LEASE_S
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
@@ -142,7 +142,7 @@ class SessionStreams:
             # and otherwise waits in the lane. `_hear` came first, so a busy identity loses no lease by waiting.
             detach = frame.detach
             is_passed_on = detach and self._role.forwards(stream)
-            has_work = frame.requests or frame.released or frame.opened or frame.returned or is_passed_on
+            has_work = frame.requests or frame.released or frame.opened or recalls.has_reply(frame) or is_passed_on
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
             elif lane.begin(began_s, size := 2 * len(raw) + WAITING_BYTES + _ENCODED_BYTES * len(frame.requests)):
@@ -252,9 +252,9 @@ class SessionStreams:
             session.is_searching = False
             self._tables.open_files.confirm(session.id)
             self._sessions.listed(session)
-        stream.lease_ends_s = session.last_contact_s + (CACHED_S if frame.leaves else LEASE_S)
+        stream.lease_ends_s = session.last_contact_s + (CACHED_S if frame.leaving else LEASE_S)
         self._role.hear(stream, frame)
-        if frame.leaves:
+        if frame.leaving:
             stream.end(GONE)
         if frame.renew:
             stream.rests = frame.rests

@@ -53,7 +53,7 @@ def page(txn: namespace.WithSnapshots, guard: Guard | None, m: pb.ListChanged, r
             told.update(way)
         work += 1 + visited
         if work >= WORK and position is not None:
-            response.data = _POSITION.pack(*position)
+            response.next_position = _POSITION.pack(*position)
             break
     else:
         response.eof = True

@@ -6,7 +6,9 @@ from __future__ import annotations
 
 import errno
 import heapq
-from typing import Final
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any, Final
 
 from keelfs.core import codec, keys, reads
 from keelfs.core.data import slices
@@ -26,14 +28,54 @@ WORK: Final = 1500
 _SNAPSHOT_WORK: Final = 10
 _KEY_MAX: Final = 64
 
+_Selection = pb.ListSnapshots | pb.MeasureSnapshot
+
 
 def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Response) -> None:
-    """Answer ListSnapshots with one page. The caller has checked access to `m.ino`. An FsError leaves `response` as it is."""
+    """Answer ListSnapshots with one page."""
+    work = 0
+    for snapshot, is_selected in _candidates(txn, guard, m, (m.after or keys.U64_MAX) - 1, m.name):
+        work += _SNAPSHOT_WORK + snapshot.path.count(b"/")
+        if is_selected:
+            work += _describe(txn, snapshot, _add_info(response, snapshot, m), b"", 0 if m.name else WORK)
+        if work >= WORK:
+            response.next_after = snapshot.number
+            return
+    response.eof = True
+
+
+def _measure(txn: ReadTxn, guard: Guard | None, m: pb.MeasureSnapshot, response: pb.Response) -> None:
+    for snapshot, is_selected in islice(_candidates(txn, guard, m, min(m.number, keys.U64_MAX - 1), b""), 1):
+        if is_selected and snapshot.number == m.number:
+            _describe(txn, snapshot, _add_info(response, snapshot, m), m.after, WORK)
+
+
+def _schedule(txn: ReadTxn, _: Guard | None, m: pb.GetSchedule, response: pb.Response) -> None:
+    directory = reads.getattr(txn, m.ino)
+    require(txn, directory, EXEC, wire.decode_cred(m.cred))
+    response.schedule.update(schedule.of_directory(txn, directory.volume, m.ino)._asdict())
+
+
+#: By kind. The caller has checked access to the message's `ino`. An FsError leaves the response as it is.
+ANSWERS: Final[dict[str, Callable[[ReadTxn, Guard | None, Any, pb.Response], None]]] = {
+    "list_snapshots": page,
+    "measure_snapshot": _measure,
+    "get_schedule": _schedule,
+}
+
+
+def _add_info(response: pb.Response, snapshot: Snapshot, m: _Selection) -> pb.SnapshotInfo:
+    """Add a description. Only a displaced snapshot shows its path: that of another may be outside the grant."""
+    return response.snapshots.add(path=snapshot.path if m.displaced else b"")
+
+
+def _candidates(txn: ReadTxn, guard: Guard | None, m: _Selection, last: int, name: bytes) -> Iterator[tuple[Snapshot, bool]]:
+    """Yield the snapshots from the number `last` down, each with whether the request selects it."""
     directory, cred = reads.getattr(txn, m.ino), wire.decode_cred(m.cred)
     require(txn, directory, EXEC, cred)
     if m.recursive and cred.uid:  # the directories on the way to a snapshot may be closed to the user
         raise FsError(errno.EPERM, "only root can list the snapshots of a whole tree; name each directory instead")
-    volume, last, work = directory.volume, (m.after or keys.U64_MAX) - 1, 0
+    volume = directory.volume
     root = reads.volume(txn, volume).root
 
     def is_displaced(one: Snapshot) -> bool:
@@ -51,18 +93,9 @@ def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Re
         numbers = [catalog.numbers(txn, volume, last=last)]
     else:
         numbers = [catalog.numbers(txn, volume, m.ino, scope, last) for scope in (Scope.USER, Scope.BACKUP)]
-        response.schedule.update(schedule.of_directory(txn, volume, m.ino)._asdict())
     for number in heapq.merge(*numbers, reverse=True):
         one = catalog.known(txn, volume, number)
-        work += _SNAPSHOT_WORK + one.path.count(b"/")
-        if m.name in (b"", one.name) and (not m.displaced or is_displaced(one)):
-            work += _describe(txn, one, response.snapshots.add(), m.frees_after, WORK if m.frees_after or not m.name else 0)
-            if not m.displaced:  # where it was then may be outside the grant
-                response.snapshots[-1].path = b""
-        if work >= WORK or m.frees_after:
-            response.first = number
-            return
-    response.eof = True
+        yield one, name in (b"", one.name) and (not m.displaced or is_displaced(one))
 
 
 def _is_within(path: bytes, top: bytes) -> bool:
@@ -72,7 +105,7 @@ def _is_within(path: bytes, top: bytes) -> bool:
 
 def _describe(txn: ReadTxn, one: Snapshot, info: pb.SnapshotInfo, after: bytes, limit: int) -> int:
     """Fill in a snapshot's description, and return the work done."""
-    info.number, info.name, info.path, info.created_ns = one.number, one.name, one.path, one.created_ns
+    info.number, info.name, info.created_ns = one.number, one.name, one.created_ns
     info.period, info.backup, info.root = one.period, one.scope is Scope.BACKUP, namespace.root_of(one)
     info.holds.extend(one.holds)
     if (value := SnapshotView(txn, one).get(keys.tree(one.directory))) is not None:

@@ -28,7 +28,7 @@ from keelfs.raft.log.record import ALIGNMENT, LogEntry, RecordHeader, header_at,
 
 FIRST_RECORD = 4096
 OWNER_SIZE = 16
-VERSION = 1
+VERSION = 2
 
 _MAGIC = b"KEELWAL\n"
 _FLAG_START = 1

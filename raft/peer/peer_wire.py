@@ -27,7 +27,7 @@ from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, LogEntry
 from keelfs.raft.membership import ADDRESS_MAX
 
-PROTOCOL: Final = 2
+PROTOCOL: Final = 3
 FRAME_BYTES_MAX: Final = PAYLOAD_MAX + (2 << 20)
 STRANGER_BYTES_MAX: Final = 4096  # size limit of a frame during the handshake
 ENTRIES_MAX: Final = 1 << 18  # in one Append

@@ -115,10 +115,10 @@ async def clone(source: ClonePath, target: ClonePath, on_progress: Callable[[int
             answer: asyncio.Task[pb.Response] = tasks.start(result_of(client.change(request)))
             while not (await asyncio.wait([answer], timeout=POLL_S))[0]:
                 progress = await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))
-                on_progress(progress.count, progress.first)
+                on_progress(progress.names_copied, progress.names_total)
             made = await answer
-        losses = Losses().add_encoded(made.detail, os.fsencode(target.text))
-        return Cloned(Attr(made.attr).fields.ino, made.count, tuple(losses.lines()))
+        losses = Losses().add_encoded(made.losses, os.fsencode(target.text))
+        return Cloned(Attr(made.attr).fields.ino, made.affected, tuple(losses.lines()))
     except FsError as error:
         what = f"{target.text} exists" if error.errno == errno.EEXIST else error.detail or os.strerror(error.errno)
         more = f"; {_NEXT[error.errno]}" if error.errno in _NEXT else ""

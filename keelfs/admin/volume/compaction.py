@@ -332,7 +332,7 @@ async def _first(meta: MetaClient, start: Start) -> Attr:
     if start.ino:
         return Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=start.ino)))).attr)
     request = pb.ResolvePath(path=start.url.subdir)
-    setattr(request, "from", meta.root)
+    request.start = meta.root
     return Attr((await meta.read(pb.Request(resolve=request))).attr)
 
 

@@ -72,7 +72,7 @@ class SessionTrash:
     def removed(self) -> Iterator[Removed]:
         page = pb.Response()
         while not page.eof:
-            page = self._read(pb.Request(list_removed=pb.ListRemoved(after=page.first, cred=self._cred)))
+            page = self._read(pb.Request(list_removed=pb.ListRemoved(after=page.next_after, cred=self._cred)))
             for one in page.removed_entries:
                 f = Attr(one.attr).fields
                 hour, is_dir = trash_names.hour_name(f.ctime_s * NS).decode(), f.mode >> 12 == _DIR
@@ -134,4 +134,4 @@ class SessionTrash:
             with contextlib.suppress(FsError):  # the name fitted exactly, or the grant cannot see the attribute
                 unneeded = pb.RemoveXattr(ino=Attr(moved.attr).ino, name=trash_names.FULL_NAME)
                 await self._client.change(pb.Request(removexattr=unneeded))
-        return admin_pb2.Moved(detail=moved.detail)
+        return admin_pb2.Moved(detail=moved.losses)

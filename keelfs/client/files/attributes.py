@@ -245,7 +245,7 @@ class Attributes:
             tick = self._attrs.tick
             response = await self._meta.change(request)
             attr = self._cache.learn(response.attr, tick)
-            if not response.count:  # a long file is truncated in several steps
+            if not response.has_more:  # a long file is truncated in several steps
                 return attr
 
     async def _after_commit(self, file: OpenFile, request: pb.Request) -> Attr:

@@ -396,7 +396,7 @@ class FileIo:
                     self._reservation.clean(file.ino)
             while True:
                 attr, response = await self._change(file, pb.Request(setattr=change))
-                if not response.count:  # a long file is truncated in several steps
+                if not response.has_more:  # a long file is truncated in several steps
                     break
         await self._cache.visible(file.ino)
         return attr
@@ -415,10 +415,10 @@ class FileIo:
             self._handles.require_unfenced(fh)
             while True:
                 _, response = await self._change_range(file, change.offset, pb.Request(fallocate=change))
-                if not 0 < response.count < change.length:
+                if not 0 < response.bytes_done < change.length:
                     break
-                change.offset += response.count
-                change.length -= response.count
+                change.offset += response.bytes_done
+                change.length -= response.bytes_done
         await self._cache.visible(ino)
 
     async def copy_range(
@@ -443,7 +443,7 @@ class FileIo:
             change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
             async with target.exclusive:
                 self._handles.require_unfenced(fh2)
-                count = (await self._change_range(target, offset2, pb.Request(copy_range=change)))[1].count
+                count = (await self._change_range(target, offset2, pb.Request(copy_range=change)))[1].bytes_done
         if count:
             self._times.note_unasked_if_due(ino)
         await self._cache.visible(ino2)

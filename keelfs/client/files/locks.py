@@ -98,7 +98,9 @@ class Locks:
 
     async def getlk(self, ino: int, fh: int, lock: LockRange) -> LockRange:
         await self._closed(ino)
-        asked = pb.GetLock(ino=ino, owner=lock.owner, kind=lock.kind, type=lock.type, first=lock.first, last=lock.last)
+        asked = pb.GetLock(
+            ino=ino, owner=lock.owner, kind=pb.LockKind.ValueType(lock.kind), type=lock.type, first=lock.first, last=lock.last
+        )
         found = (await self._meta.read(pb.Request(get_lock=asked))).lock
         if found.type == F_UNLCK:
             return lock._replace(type=F_UNLCK)
@@ -187,7 +189,7 @@ class Locks:
             self.log.waiting(seq)
         try:
             response = await asyncio.shield(asked)
-            if response.count:
+            if response.queued:
                 self._queued.add(seq)
                 if resets != self._resets:
                     self._ask(seq)
@@ -206,7 +208,7 @@ class Locks:
         """Cancel the wait, unless the lock was granted before. The request must have its answer first: it may be waiting for
         a lease, and the cancellation would overtake it."""
         response = await asked
-        if response.count and not (await self._meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))).count:
+        if response.queued and not (await self._meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))).already_granted:
             raise FsError(errno.EINTR)
         return response
 
@@ -302,7 +304,7 @@ class Locks:
 
     async def _look(self, seq: int) -> None:
         response = await self._meta.read(pb.Request(lock_wait=pb.LockWait(seq=seq)))
-        if not response.count:
+        if not response.queued:
             self._granted(seq)
 
     def session_ended(self) -> None:
@@ -320,7 +322,9 @@ class Locks:
 def _set(ino: int, lock: LockRange, *, wait: bool) -> pb.Request:
     owner, kind, type_, first, last, pid = lock
     return pb.Request(
-        set_lock=pb.SetLock(ino=ino, owner=owner, kind=kind, type=type_, first=first, last=last, pid=pid, wait=wait)
+        set_lock=pb.SetLock(
+            ino=ino, owner=owner, kind=pb.LockKind.ValueType(kind), type=type_, first=first, last=last, pid=pid, wait=wait
+        )
     )
 
 

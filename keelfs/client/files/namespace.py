@@ -151,7 +151,7 @@ class Namespace:
         if overtaken:
             self._dirs.doubt(parent, name)
         else:
-            self._dirs.set(parent, DirItem(name, attr.ino, type_of(attr), response.first, attr))
+            self._dirs.set(parent, DirItem(name, attr.ino, type_of(attr), response.cookie, attr))
         return attr, response
 
     def create(
@@ -197,7 +197,7 @@ class Namespace:
         request = pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=name, cred=cred_of(caller)))
         _, response = await self.make(request, parent, name)
         self._times.note_use(ino)
-        return response.detail
+        return response.losses
 
     async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
         await self._remove(pb.Request(unlink=pb.Unlink(parent=parent, name=name, cred=cred_of(caller))), parent, name)
@@ -297,7 +297,7 @@ class Namespace:
         self._dirs.remove(parent2, name2)
         item = self._dirs.remove(parent, name)
         # Within a directory an entry keeps its cookie.
-        cookie = response.first or (item.cookie if item is not None and parent == parent2 else 0)
+        cookie = response.cookie or (item.cookie if item is not None and parent == parent2 else 0)
         self._dirs.set(parent2, DirItem(name2, moved.ino, type_of(moved), cookie, moved))
         if response.other_attr:
             self._dirs.drop(self._cache.unlinked(response.other_attr, tick))

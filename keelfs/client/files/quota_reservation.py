@@ -179,11 +179,11 @@ class QuotaReservation:
         cover = self._covers.get(file.ino)
         least = units(growth) if cover is None else cover.lacks(growth) - cover.pool.idle
         wanted = least + (cover.pool.step if cover is not None else STEP_MIN)
-        response = await self._meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=file.ino, least=least, wanted=wanted)))
+        response = await self._meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=file.ino, needed=least, wanted=wanted)))
         pool = self._add_grant(response)
         if self._renewal:
             return pool, False
-        pool.step = min(2 * pool.step, STEP_MAX) if response.count >= wanted else STEP_MIN
+        pool.step = min(2 * pool.step, STEP_MAX) if response.granted_bytes >= wanted else STEP_MIN
         attr = self.attr_of(file.ino)
         if attr is not None:
             self._places.put(self._place(attr), (pool, self._now() + PLACE_S))
@@ -197,11 +197,11 @@ class QuotaReservation:
                 self._cover(file, pool)
             return pool, False
         self._alarm.set(IDLE_S)
-        return pool, response.count < least
+        return pool, response.granted_bytes < least
 
     def _add_grant(self, response: pb.Response) -> Pool:
-        pool = self._pools.setdefault(response.first, Pool(response.first))
-        pool.idle += response.count
+        pool = self._pools.setdefault(response.pool, Pool(response.pool))
+        pool.idle += response.granted_bytes
         pool.grants += 1
         return pool
 
@@ -312,7 +312,7 @@ class QuotaReservation:
         needs = [(ino, cover.held, 0) for ino, cover in self._covers.items() if cover.held]
         needs += [(one.commit_slices.ino, one.commit_slices.reserved_bytes, one.seq) for one in self._commits.values()]
         for ino, size, seq in needs:
-            request = pb.Request(reserve_quota=pb.ReserveQuota(ino=ino, least=size, renews=True, commit=seq))
+            request = pb.Request(reserve_quota=pb.ReserveQuota(ino=ino, needed=size, renews=True, commit=seq))
             self._renewal[self._meta.read(request)] = ino
         if needs:
             self.run_in_background(self._finish_renewal(self._renewal), "reserving quota for written data again")

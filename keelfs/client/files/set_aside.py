@@ -182,7 +182,7 @@ class SetAsideFiles:
                         piece = self._piece(index, one, known, attr.ino)._replace(is_own=False)
                         if one.slice != ZEROS and piece.start < size:
                             draft.pieces.append(piece.within(0, size))
-                chunk += max(response.count, 1)
+                chunk += max(response.chunk_count, 1)
         except FsError:
             draft.lacks_base = True
         return draft

@@ -39,12 +39,12 @@ class Rights:
         """Ask the leader. False also if it does not answer in time."""
         if place is None or not self._meta.connected:
             return False
-        wanted = pb.FileUrls(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number, check=True)
+        wanted = pb.CheckBlocks(ino=place.ino, offset=place.offset, slice=ref.slice, block=ref.number)
         try:
             async with asyncio.timeout(self._wait_s), self._requests:  # noqa: TID251  # no operation runs this
                 if self.is_known(ref):
                     return True
-                count = (await self._meta.read(pb.Request(file_urls=wanted))).count
+                count = (await self._meta.read(pb.Request(check_blocks=wanted))).readable_blocks
         except (FsError, TimeoutError):
             return False
         for number in range(ref.number, ref.number + count):

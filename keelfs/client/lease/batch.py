@@ -89,7 +89,7 @@ class Batch:
             self.open_files.add(message.ino)
         else:
             self._steps.append(request)
-            for ino in self.files.keys() & request.found if self.files else ():
+            for ino in self.files.keys() & request.expected_inodes if self.files else ():
                 self.files[ino].is_final = True
         self._step_bytes = step_bytes
         self._work += acl_bytes // 8

@@ -32,6 +32,7 @@ from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.operations import changes_that
 from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import recalls
 
 _Answer = asyncio.Future[pb.Response]
 #: A lease is returned after one to two such periods without a change. If the mount died with it, others would have to wait.
@@ -119,10 +120,10 @@ class HeldDirectories:
         known = self.state.partial
         rest, resolved, key = known.rests[ino], known.resolved, object()
         following = max(2 * rest.used - 1, _ROTATION_LOAD_MIN if ino == self.rotation.directory else 0)
-        asked = pb.AcquireLease(ino=ino, name=name, entries_max=following, list_after=rest.list_after)
+        asked = pb.LoadEntries(ino=ino, name=name, entries_max=following, list_after=rest.list_after)
         rest.used, touched = 0, self._touched.setdefault(key, set())
         try:
-            send = partial(self._link.sender.send, pb.Request(acquire_lease=asked), change=False)
+            send = partial(self._link.sender.send, pb.Request(load_entries=asked), change=False)
             lease = (await self.journal.after(self.live_gate, send)).lease  # removed names are resolved
         finally:
             del self._touched[key]
@@ -140,7 +141,7 @@ class HeldDirectories:
     async def _reserve(self, owners: set[int]) -> None:
         reserved = self.state.owners  # if the last lease ends meanwhile, the answer goes to a set that nobody uses
         assert reserved is not None
-        request = pb.Request(acquire_lease=pb.AcquireLease(ino=self._link.attachment.root, owners=owners))
+        request = pb.Request(reserve_headroom=pb.ReserveHeadroom(owners=owners))
         await self._link.sender.send(request, change=False)
         reserved.update(owners)
 
@@ -196,7 +197,7 @@ class HeldDirectories:
                 self.demand.changed_elsewhere(changed)
             self.rotation.changed_elsewhere(changed, overlaps=bool(self._remote))
         elif notification.HasField("recall"):  # after the answers' callbacks, which may take the lease
-            asyncio.get_running_loop().call_soon(self.recall, notification.recall.ino)
+            asyncio.get_running_loop().call_soon(self.recall, recalls.target_of(notification.recall))
 
     def _return_unwatched(self, notification: pb.Notification) -> None:
         """Return an inode whose watch has ended. The local state would fill the caches again, and these outlast the lease.
@@ -211,9 +212,9 @@ class HeldDirectories:
 
     def recall(self, what: int) -> None:
         """Answer the recall of a directory, a report, or everything. A directory that is not here is on its way back."""
-        if what == pb.Recall.EVERYTHING:
+        if what == recalls.EVERYTHING:
             self._forget_all()
-        if what in (pb.Recall.REPORT, pb.Recall.EVERYTHING):
+        if what in (recalls.REPORT, recalls.EVERYTHING):
             self._give_back(what)
         else:
             if what != self.rotation.directory:
@@ -331,10 +332,10 @@ class HeldDirectories:
         stream = self._stream
 
         def send_return() -> None:
-            if pb.Recall.EVERYTHING in what and self._renewals:
+            if recalls.EVERYTHING in what and self._renewals:
                 next(iter(self._renewals)).add_done_callback(lambda _: send_return())
             elif stream is self._stream:
-                self._link.sender.send_frame(pb.ClientFrame(returned=what))
+                self._link.sender.send_frame(recalls.reply(what))
 
         self.journal.when_answered(self.journal.last, send_return)
 

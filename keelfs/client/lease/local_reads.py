@@ -72,7 +72,7 @@ def _open(txn: ReadTxn, m: pb.Open) -> pb.Response:
 
 def _read_slices(txn: ReadTxn, m: pb.ReadSlices) -> pb.Response:
     slices = reads.read_slices(txn, m.ino, m.first_chunk, m.chunks)
-    response = pb.Response(attr=attr_of(slices.inode), count=slices.covered)
+    response = pb.Response(attr=attr_of(slices.inode), chunk_count=slices.covered)
     encode_slices(response, slices)
     return response
 

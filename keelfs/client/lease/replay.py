@@ -130,7 +130,7 @@ class JournalReplay:
     async def _hits_unmoved(self, request: pb.Request, kind: str) -> bool:
         """Whether a change would remove a file that a refused rename left in place. The service cannot detect that."""
         names = footprint.names(kind, getattr(request, kind))
-        for name, meant in zip_longest(names, request.found[: len(names)]):
+        for name, meant in zip_longest(names, request.expected_inodes[: len(names)]):
             ino = self._occupied.get(name, meant)
             if ino is not None and ino != meant and await self._leads_to(name, ino):
                 return True
@@ -146,7 +146,7 @@ class JournalReplay:
 
     async def _note_unmoved(self, request: pb.Request) -> dict[Name, int]:
         """Record and return the names that a refused rename should have taken from their inodes."""
-        moved = request.found[: 2 if request.rename.flags & RENAME_EXCHANGE else 1]
+        moved = request.expected_inodes[: 2 if request.rename.flags & RENAME_EXCHANGE else 1]
         kept = dict(zip(footprint.names("rename", request.rename), moved, strict=False))
         self._occupied |= kept
         self._exposed.update(kept.values())
@@ -190,7 +190,7 @@ class JournalReplay:
         elif kind == "rename" and request.rename.parent != request.rename.parent2:
             moves = [(ino, request.rename.parent2)]
             if request.rename.flags & RENAME_EXCHANGE:
-                moves += [(other, request.rename.parent) for other in request.found[1:2]]
+                moves += [(other, request.rename.parent) for other in request.expected_inodes[1:2]]
         else:
             return False
         for _, directory in moves:
@@ -276,7 +276,7 @@ class JournalReplay:
         parent, name = self._wanted[attr.ino][0], name_aside(self._wanted[attr.ino][1])
         if kind == "rename":
             message.name2, message.flags = name, RENAME_NOREPLACE
-            del request.found[1:]
+            del request.expected_inodes[1:]
         else:
             message.name = name
         error = await self._try(request, kind)

@@ -116,8 +116,8 @@ class Rotation:
             was_ever_faster, goes_on = False, True
             while goes_on:
                 began_s, self.changes = self._clock(), 0
-                self._queued = self._ask(pb.AcquireLease.ENQUEUE)
-                members = (await self._queued).count
+                self._queued = self._ask(pb.RotateLease.ENQUEUE)
+                members = (await self._queued).rotation_size
                 if members < (2 if was_ever_faster else 1):  # in the first round, the others may not have joined yet
                     break
                 is_busy = await self._use_quantum()
@@ -125,7 +125,7 @@ class Rotation:
                 was_ever_faster |= is_faster
                 goes_on = is_faster and is_busy and self._may_wait(self.directory)
             if members:  # one slow round may be chance: the mount joins again, and gives up if that round is slow too
-                await self._ask(pb.AcquireLease.LEAVE if was_ever_faster else pb.AcquireLease.GIVE_UP)
+                await self._ask(pb.RotateLease.LEAVE if was_ever_faster else pb.RotateLease.GIVE_UP)
         self.directory = 0
 
     async def _use_quantum(self) -> bool:
@@ -141,6 +141,6 @@ class Rotation:
     def _activity(self) -> tuple[int, int]:
         return self.changes, self._link.session.last_id
 
-    def _ask(self, action: pb.AcquireLease.Rotation.ValueType) -> asyncio.Future[pb.Response]:
-        asked = pb.AcquireLease(ino=self.directory, rotation=action)
-        return self._link.sender.send(pb.Request(acquire_lease=asked), change=False)
+    def _ask(self, action: pb.RotateLease.Action.ValueType) -> asyncio.Future[pb.Response]:
+        asked = pb.RotateLease(ino=self.directory, action=action)
+        return self._link.sender.send(pb.Request(rotate_lease=asked), change=False)

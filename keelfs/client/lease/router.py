@@ -327,16 +327,16 @@ class Router:
         result = state.apply(accept(request, kind), now_ns)
 
         # The leader must use the time that programs have seen here. If the change arrives after the lease has ended,
-        # `seen`, `before` and `found` let the leader detect a conflict with another mount.
+        # `seen`, `expected_values` and `expected_inodes` let the leader detect a conflict with another mount.
         request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT
         if before:
-            request.before = before
+            request.expected_values = before
         if kind == "create" and result.inode is not None:
             request.create.exclusive = True  # a late one must not open another mount's file
             self._link.session.hold(result.inode.ino)
         elif kind in footprint.REMOVING:
             self._note_removal(request, kind, named, result)
-        encode_success(response := pb.Response(), result, 0)
+        encode_success(response := pb.Response(), kind, result, 0)
         if result.existed:  # nothing has changed
             return response
 
@@ -365,7 +365,7 @@ class Router:
     def _note_removal(self, request: pb.Request, kind: str, named: list[int], result: Result) -> None:
         """Record in the request which inodes its names led to, and forget those that have no name any more."""
         fields = footprint.FIELDS[kind]
-        request.found.extend(named[len(fields.parents) + len(fields.inodes) :])
+        request.expected_inodes.extend(named[len(fields.parents) + len(fields.inodes) :])
         if named[0] in self.state.in_trash:
             getattr(request, kind).in_trash = True
         for inode in (result.inode, result.other):

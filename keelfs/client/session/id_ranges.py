@@ -102,7 +102,7 @@ class IdRanges:
 
     def _request_range(self) -> None:
         returned, self._returned = self._returned[:_RETURNED_MAX], self._returned[_RETURNED_MAX:]
-        wanted = pb.AllocateIds(kind=self._kind, count=self._count, returned=returned)
+        wanted = pb.AllocateIds(kind=pb.IdKind.ValueType(self._kind), count=self._count, returned=returned)
         allocation = self._client.change(pb.Request(allocate_ids=wanted))
         self._allocation = allocation
         allocation.add_done_callback(self._on_allocated)
@@ -114,17 +114,17 @@ class IdRanges:
         if allocation.cancelled() or allocation.exception() is not None or not current:
             return
         response = allocation.result()
-        if response.count:
-            self._ranges.append(range(response.first, response.first + response.count))
-            self._left += response.count
+        if response.id_count:
+            self._ranges.append(range(response.first_id, response.first_id + response.id_count))
+            self._left += response.id_count
             if self._kind == SLICES:
-                self._firsts.append(response.first)
-                self._unsettled[response.first] = response.count
+                self._firsts.append(response.first_id)
+                self._unsettled[response.first_id] = response.id_count
                 self.skip_to(self.floor)  # a repeated request gets its first answer
 
 
 async def _answered(allocation: asyncio.Future[pb.Response]) -> None:
     """Wait for an allocation that others await too. Cancelling one waiter does not cancel it for the others."""
     await asyncio.wait([allocation])
-    if not allocation.result().count:
+    if not allocation.result().id_count:
         raise FsError(errno.EIO, "the metadata service allocated no numbers")

@@ -30,16 +30,16 @@ from keelfs.protos.latency import Durations
 from keelfs.protos.session_limits import EVIDENCE_MAX
 
 SECRET_BYTES: Final = 32
-_REQUESTS: Final = 0x12  # field 2, length-delimited
-_ACKED_SEQ: Final = b"\x18"  # field 3, varint
-_RELEASED: Final = b"\x22"  # field 4, packed fixed64
+_REQUESTS: Final = pb.ClientFrame.REQUESTS_FIELD_NUMBER << 3 | 2  # length-delimited
+_ACKED_SEQ: Final = pb.ClientFrame(acked_seq=1).SerializeToString()[:-1]  # the tag of a varint
+_RELEASED: Final = pb.ClientFrame(released=[0]).SerializeToString()[:-9]  # the tag of packed fixed64s
 #: Requests that end when the session expires, even if it is woken later: their results would name locks that are lost.
 OF_LOCKS: Final = requests_that(Does.LOCK)
 #: Requests that open a file in the session.
 _OPENING: Final = requests_that(Does.OPEN)
 #: Requests whose duration says nothing about the service's speed, or for which no program waits.
 _UNTIMED: Final = frozenset(kind for kind, facts in REQUESTS.items() if not facts.timed)
-_DETACH: Final = b"\x28\x01"  # field 5 = true
+_DETACH: Final = pb.ClientFrame(detach=True).SerializeToString()
 
 NEVER: Final = float("inf")
 
@@ -427,4 +427,4 @@ def _delimited(body: bytes) -> bytes:
     size = len(body)
     if size < 0x80:
         return bytes((_REQUESTS, size)) + body
-    return b"\x12" + _varint(size) + body
+    return bytes((_REQUESTS,)) + _varint(size) + body

@@ -146,7 +146,7 @@ class MetaSliceService:
                 found, at = {}, first_chunk  # the file changed between two parts of the answer
             else:
                 found |= chunk_maps(response)
-                at += max(response.count, 1)
+                at += max(response.chunk_count, 1)
             attr = fresh
         assert attr is not None
         return attr, found
@@ -173,7 +173,7 @@ class MetaSliceService:
         for one in sources:
             op.copies.add(slice=one.slice, off=one.off, len=one.length, to=op.size)
             op.size += one.length
-        return (await self._client.change(pb.Request(repack=op))).count
+        return (await self._client.change(pb.Request(repack=op))).affected
 
     async def compact(
         self,
@@ -193,15 +193,15 @@ class MetaSliceService:
         op.len.extend([length for _, length in ranges])
         if is_checkable(slice_id):
             check = pb.CheckCopy(ino=ino, chunk=chunk, slice=slice_id, pos=op.pos, len=op.len, digest=digest)
-            op.proof = (await self._client.read(pb.Request(check_copy=check))).data
-        return (await self._client.change(pb.Request(compact_chunk=op))).count
+            op.proof = (await self._client.read(pb.Request(check_copy=check))).proof
+        return (await self._client.change(pb.Request(compact_chunk=op))).affected
 
     async def next_chunk(self, ino: int, chunk: int) -> int:
         """The first chunk from `chunk` on that may hold written data, or one beyond the end of the file."""
         request = pb.Request(read_slices=pb.ReadSlices(ino=ino, first_chunk=chunk, chunks=1))
         response = await self._client.read(request)
         has_bytes = any(one.slice != ZEROS for one in response.extents)
-        return chunk if has_bytes else chunk + max(response.count, 1)
+        return chunk if has_bytes else chunk + max(response.chunk_count, 1)
 
 
 def _commit(

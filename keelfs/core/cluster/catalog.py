@@ -246,22 +246,22 @@ def set_place(txn: WriteTxn, ctx: Context, op: SetPlace) -> Result:
     """Reserve, register, release or copy the place of a volume's name. EEXIST if that is refused. Damage gives EIO, because it
     would otherwise stop the group: the entry has no volume."""
     require_volume_name(op.name)
-    new, key = Place(op.group, op.moves, ctx.wall_ns if op.how == How.RESERVE else op.created_ns), keys.place(op.name)
-    if op.group or op.how != How.COPY:
+    new, key = Place(op.group, op.moves, ctx.wall_ns if op.action == How.RESERVE else op.created_ns), keys.place(op.name)
+    if op.group or op.action != How.COPY:
         _require_number(op.group)
-    if op.how != How.COPY:
+    if op.action != How.COPY:
         try:
             here, listed = local_place(txn, op.name), place(txn, op.name)
         except CorruptState as damage:
             raise FsError(errno.EIO, f"the metadata is damaged: {damage}; run `keelfs fsck --repair`") from damage
         for holder in filter(None, (listed, here)):
-            if op.how == How.RESERVE and (holder.group, holder.moves) == (new.group, 0):
+            if op.action == How.RESERVE and (holder.group, holder.moves) == (new.group, 0):
                 return Result()
-            if op.how == How.RESERVE or (op.how == How.REGISTER and not _replaces(new, holder)):
+            if op.action == How.RESERVE or (op.action == How.REGISTER and not _replaces(new, holder)):
                 raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {holder.group}; choose another name")
-        if op.how == How.RELEASE and (listed != new or (here is not None and here.group == new.group)):
+        if op.action == How.RELEASE and (listed != new or (here is not None and here.group == new.group)):
             raise FsError(errno.EEXIST, "the name is in use again")
-    if op.group and op.how != How.RELEASE:
+    if op.group and op.action != How.RELEASE:
         txn.put(key, _PLACE.pack(_VERSION, *new))
     elif txn.get(key) is not None:
         txn.delete(key)

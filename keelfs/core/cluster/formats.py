@@ -18,7 +18,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 #: Also the format of a state that was never raised.
 OLDEST: Final = codec.FORMAT_VERSION
-NEWEST: Final = 8
+NEWEST: Final = 9
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"
 

@@ -303,7 +303,7 @@ def fence_source(txn: WriteTxn, ctx: Context, op: Fence) -> Result:
     """Fence this cluster, as succession.replace does. In a switchover, also make it a mirror that waits for its successor."""
     result = succession.replace(txn, ctx, op)
     if op.store and result.count:
-        txn.put(keys.MIRROR, encode(Mirror(0, bytes(DIGEST_BYTES), ctx.entry_ns, op.own, op.source, site=op.site)))
+        txn.put(keys.MIRROR, encode(Mirror(0, bytes(DIGEST_BYTES), ctx.entry_ns, op.own_cluster, op.source, site=op.site)))
     return result
 
 

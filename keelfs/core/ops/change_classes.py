@@ -22,10 +22,10 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 def apply(txn: WriteTxn, ctx: Context, op: ChangeClasses) -> Result:
     load_volume(txn, op.volume)
-    lengths_match = len(op.begun) == len(op.sizes) == len(op.chunks) and len(op.ended) == len(op.found)
-    if not lengths_match or not all(map(is_valid_name, (op.storage_class, *op.found))):
+    lengths_match = len(op.begun) == len(op.sizes) == len(op.chunks) and len(op.ended) == len(op.ended_classes)
+    if not lengths_match or not all(map(is_valid_name, (op.storage_class, *op.ended_classes))):
         raise FsError(errno.EINVAL, "the lists of slices differ in length, or the name of a storage class is invalid")
-    for slice_id, name in zip(op.ended, op.found, strict=True):
+    for slice_id, name in zip(op.ended, op.ended_classes, strict=True):
         if _end(txn, op, slice_id):
             slice_classes.record(txn, op.volume, slice_id, name, ctx.wall_ns)
     for slice_id in op.dropped:

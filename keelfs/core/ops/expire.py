@@ -110,15 +110,15 @@ def require_due(txn: ReadTxn, op: Expire, volume: int, cutoffs: clock.Cutoffs) -
     """Follow the leader's way again. Return the entry at its end and the newer ones, if the rule is still due. The caller
     checks the contents of a unit."""
     top = policy_index.nearest(txn, volume, op.parent)
-    if not top or not op.way or (policy := rules.of(txn, start := load_known(txn, top))) is None:
+    if not top or not op.path_cookies or (policy := rules.of(txn, start := load_known(txn, top))) is None:
         raise _changed()
-    way = [_entry(txn, walk.top(txn, start), op.way[0])]
-    for cookie in op.way[1:]:
+    way = [_entry(txn, walk.top(txn, start), op.path_cookies[0])]
+    for cookie in op.path_cookies[1:]:
         way.append(_entry(txn, walk.enter(txn, way[-1]), cookie))
     places = zip(op.newer[::2], op.newer[1::2], strict=False)
     entry, newer = way[-1], [_entry(txn, way[level].directory, cookie) for level, cookie in places if level < len(way)]
     rule = next((one for one in policy.rules if one.text == op.rule), None)
-    without_unit = Expire(op.parent, op.name, op.rule, op.way, op.newer, op.digest)
+    without_unit = Expire(op.parent, op.name, op.rule, op.path_cookies, op.newer, op.digest)
     if rule is None or proposal(policy, DueEntry(entry, rule, (tuple(newer),))) != without_unit:
         raise _changed()
     if any(rules.of(txn, step.inode) is not None for step in way) or not all(units.holds_data(txn, one.inode) for one in newer):

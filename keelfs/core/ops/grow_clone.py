@@ -34,8 +34,8 @@ NUMBERS_MAX: Final = 1 << 48
 def apply(txn: WriteTxn, ctx: Context, op: GrowClone) -> Result:
     value = txn.get(keys.clone(op.session, op.seq))
     clone = _begun(txn, op) if value is None else codec.decode_clone(value)
-    if op.at != clone.used:
-        raise FsError(errno.EINVAL, f"the copy has {clone.used} inodes, the step follows {op.at}")
+    if op.inodes_done != clone.used:
+        raise FsError(errno.EINVAL, f"the copy has {clone.used} inodes, the step follows {op.inodes_done}")
     buffer = WriteBuffer(txn)
     step = _Step(buffer, ctx, clone)
     for piece in op.pieces:
@@ -51,9 +51,9 @@ def apply(txn: WriteTxn, ctx: Context, op: GrowClone) -> Result:
 
 def _begun(txn: ReadTxn, op: GrowClone) -> KeptClone:
     load_volume(txn, op.volume, loading=True)
-    if not 0 < op.numbers <= NUMBERS_MAX or not op.pieces:
+    if not 0 < op.inodes_max <= NUMBERS_MAX or not op.pieces:
         raise FsError(errno.EINVAL, f"a copy has 1 to {NUMBERS_MAX} inodes")
-    return KeptClone(op.volume, numbers.next_free(txn, keys.NEXT_INO, op.numbers), op.numbers, 0)
+    return KeptClone(op.volume, numbers.next_free(txn, keys.NEXT_INO, op.inodes_max), op.inodes_max, 0)
 
 
 class _Step:

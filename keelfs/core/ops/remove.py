@@ -80,7 +80,7 @@ def remove_tree(run: OpenRun, op: RemoveTree) -> Result:
     if inode.is_dir:
         _require_right(run, op, place, inode)
     has_others = inode.nlink > 1 and not inode.is_dir
-    taken = None if op.for_good or has_others or not trash.takes(run, place) else trash.keep(run, inode, place, op.name)
+    taken = None if op.skip_trash or has_others or not trash.takes(run, place) else trash.keep(run, inode, place, op.name)
     if taken is None and inode.is_dir:
         return _removed(run, place, op.name, entry, trash.Lost(tree_removal.detach(run.txn, run.ctx, inode)))._replace(count=1)
     return _removed(run, place, op.name, entry, taken or trash.Lost(directory.lose_name(run.txn, run.ctx, inode, op.parent)))
@@ -106,5 +106,5 @@ def _require_right(run: OpenRun, op: RemoveTree, place: OpenDirectory, inode: In
         return
     if inode.uid != cred.uid:
         raise FsError(errno.EPERM, f"directory {inode.ino} belongs to uid {inode.uid}, not {cred.uid}")
-    if op.for_good or not trash.takes(run, place):
+    if op.skip_trash or not trash.takes(run, place):
         raise FsError(errno.EPERM, "only root may remove a tree for good this way; rm -r does it for its owner")

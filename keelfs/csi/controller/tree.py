@@ -139,8 +139,8 @@ class ControllerTree:
         """Clone an inode to a new name, unless the name exists or the source is gone."""
         request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred()))
         made = await self._answer(self._session.change(request), (errno.EEXIST, *GONE), None)
-        if made and made.detail != Losses().add([Loss.QUOTA]).encode():  # each claim gets its own quota
-            report(Losses().add_encoded(made.detail, b"the source claim"))
+        if made and made.losses != Losses().add([Loss.QUOTA]).encode():  # each claim gets its own quota
+            report(Losses().add_encoded(made.losses, b"the source claim"))
 
     async def move(self, parent: int, name: str, to: int, new_name: str) -> None:
         """Rename an entry, unless the new name exists or the old one is gone."""

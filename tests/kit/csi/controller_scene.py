@@ -76,7 +76,7 @@ class Scene:
         return made
 
     async def stat(self, path: str) -> AttrFields | None:
-        found = await self.root.read(resolve=pb.ResolvePath(**{"from": self.root.root}, path=path.encode()))
+        found = await self.root.read(resolve=pb.ResolvePath(start=self.root.root, path=path.encode()))
         return None if found.errno else Attr(found.attr).fields
 
     async def ino(self, path: str) -> int:

@@ -41,7 +41,7 @@ async def sample(peer: Peer, name: bytes, parent: int = 0) -> Sample:
     """It belongs to root, and every user may read and write it."""
     top = await mkdir(peer, name, parent)
     file = ino_of(await peer.change(mknod=pb.MkNod(parent=top, name=b"file", mode=0o100666)))
-    number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first
+    number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id
     ino_of(await peer.change(commit_slices=write(file, number, SECRET)))
     ino_of(await peer.change(setxattr=pb.SetXattr(ino=file, name=b"user.a", value=SECRET)))
     link = ino_of(await peer.change(symlink=pb.SymLink(parent=top, name=b"link", target=SECRET)))
@@ -59,7 +59,7 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "look up ..": pb.Lookup(parent=below, name=b".."),
         "look up in a file": pb.Lookup(parent=file, name=b"x"),
         "look up a long name": pb.Lookup(parent=top, name=b"x" * 300),
-        "resolve a path": pb.ResolvePath(**{"from": top}, path=b"file"),
+        "resolve a path": pb.ResolvePath(start=top, path=b"file"),
         "stat": pb.GetAttr(ino=file),
         "access": pb.Access(ino=file, mask=1),
         "read a link": pb.ReadLink(ino=link),
@@ -71,12 +71,15 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "read a directory": pb.ReadSlices(ino=top, chunks=1),
         "get URLs": pb.FileUrls(ino=file, slice=1),
         "read through the server": pb.ReadBlock(ino=file, slice=1, length=1),
+        "check blocks": pb.CheckBlocks(ino=file, slice=1),
         "get digests": pb.ReadDigests(ino=file, slice=1),
         "get an xattr": pb.GetXattr(ino=file, name=b"user.a"),
         "get a quota": pb.GetXattr(ino=top, name=b"keel.quota"),
         "get a tree's size": pb.GetXattr(ino=top, name=b"keel.rsize"),
         "list xattrs": pb.ListXattr(ino=file),
         "list snapshots": pb.ListSnapshots(ino=top),
+        "measure a snapshot": pb.MeasureSnapshot(ino=top, number=1),
+        "get a schedule": pb.GetSchedule(ino=top),
         "list changes": pb.ListChanged(ino=top),
         "statfs": pb.StatFs(ino=top),
         "test a lock": pb.GetLock(ino=file, type=1, last=9),
@@ -84,7 +87,9 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "wait for a flock": pb.SetLock(ino=file, kind=1, type=1, last=2**63 - 1, wait=True),
         "unlock": pb.SetLock(ino=file, type=2, last=9),
         "take a lease": pb.AcquireLease(ino=top, entries_max=9),
-        "reserve quota": pb.ReserveQuota(ino=file, least=1, wanted=1),
+        "load entries": pb.LoadEntries(ino=top, name=b"file"),
+        "leave a rotation": pb.RotateLease(ino=top),
+        "reserve quota": pb.ReserveQuota(ino=file, needed=1, wanted=1),
         "open to append": pb.Open(ino=file, flags=os.O_WRONLY | os.O_APPEND),
         "create": pb.Create(parent=top, name=b"new", mode=0o644),
         "create an existing name": pb.Create(parent=top, name=b"file"),
@@ -136,6 +141,7 @@ def other_requests(there: Sample) -> dict[str, Any]:
         "cancel a lock": pb.CancelLock(seq=1),
         "ask for a clone": pb.CloneProgress(seq=1),
         "list the trash": pb.ListRemoved(),
+        "reserve headroom": pb.ReserveHeadroom(owners=[1]),
         "return quota": pb.ReturnQuota(pool=1),
         "allocate numbers": pb.AllocateIds(kind=1, count=1),
         "join a cache group": pb.JoinGroup(name="g", member=pb.GroupMember(key=bytes(32), host="::1", port=1)),

@@ -48,10 +48,10 @@ async def clone_beside_creates(url: str) -> tuple[int, set[int]]:
     answer, progress = client.change(request), []
     while not answer.done():
         await make(other, "create", place, b"%d" % len(progress))
-        progress.append((await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))).count)
+        progress.append((await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))).names_copied)
     await client.close()
     await other.close()
-    return answer.result().count, set(progress)
+    return answer.result().affected, set(progress)
 
 
 def test_others_are_served_between_the_steps_of_a_clone(home: Path) -> None:
@@ -68,7 +68,7 @@ async def clone_through_a_crash(running: Cluster) -> tuple[int, int, int]:
     top = await fill(client, 3000)
     request = pb.Request(clone=pb.Clone(ino=top, parent=client.root, name=b"copy", cred=CRED))
     answer = client.change(request)
-    while not (await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))).count:
+    while not (await client.read(pb.Request(clone_progress=pb.CloneProgress(seq=request.seq)))).names_copied:
         assert not answer.done()
     running.server.kill()
     await asyncio.to_thread(running.server.start)
@@ -77,7 +77,7 @@ async def clone_through_a_crash(running: Cluster) -> tuple[int, int, int]:
     listed = await client.read(pb.Request(readdir=pb.ReadDir(ino=client.root, cred=CRED)))
     assert [entry.name for entry in listed.entries] == [b"many", b"copy"]
     await client.close()
-    return made.count, held.statfs.inodes_used, client.connector.reconnects
+    return made.affected, held.statfs.inodes_used, client.connector.reconnects
 
 
 def test_a_clone_goes_on_when_the_server_was_killed_and_leaves_nothing_double(home: Path) -> None:

@@ -99,7 +99,8 @@ async def test_a_list_counts_on_in_pages_also_slices_that_several_pages_share(mo
         root = world.root
 
         async def read(self, request: pb.Request) -> pb.Response:
-            snapshot_list.page(world.txn, None, request.list_snapshots, page := pb.Response())
+            kind = request.WhichOneof("op")
+            snapshot_list.ANSWERS[kind](world.txn, None, getattr(request, kind), page := pb.Response())
             return page
 
         change = read

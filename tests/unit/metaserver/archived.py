@@ -108,7 +108,7 @@ class Bucket:
     async def write(self, peer: Peer, number: int) -> int:
         """Create a closed file with one object, and return its slice."""
         ino = ino_of(await peer.create(b"file-%d" % number))
-        first = (await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=1))).first
+        first = (await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=1))).first_id
         self.store.put(object_key("vol", first, 0, _SIZE), [bytes(_STORED)])
         piece = pb.NewSlice(slice=first, size=_SIZE, len=_SIZE)
         assert not (await peer.change(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]))).errno

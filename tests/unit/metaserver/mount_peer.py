@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import recalls
 from tests.kit.servers.stream_peer import Peer
 
 
@@ -14,10 +15,9 @@ class MountPeer(Peer):
 
     def frame(self, frame: pb.ServerFrame) -> None:
         super().frame(frame)
-        recalled = [note.recall.ino for note in frame.notifications if note.HasField("recall")]
-        self.owed = pb.ClientFrame(
-            acknowledged=frame.notice, returned=recalled, holds_follow=self.holds_follow and frame.notice > 0
-        )
+        recalled = [recalls.target_of(note.recall) for note in frame.notifications if note.HasField("recall")]
+        self.owed = pb.ClientFrame(acknowledged=frame.notice, holds_follow=self.holds_follow and frame.notice > 0)
+        self.owed.MergeFrom(recalls.reply(recalled))
         if (frame.notice or recalled) and not self.frozen:
             self.thaw()
 
@@ -28,4 +28,4 @@ class MountPeer(Peer):
 
     @property
     def recalled(self) -> list[int]:
-        return [note.recall.ino for note in self.notes if note.HasField("recall")]
+        return [recalls.target_of(note.recall) for note in self.notes if note.HasField("recall")]

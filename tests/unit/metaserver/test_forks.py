@@ -93,7 +93,7 @@ async def numbers(site: Harness) -> tuple[int, int, int]:
     """The first of COUNT slice numbers, an inode number and a session number."""
     peer = await site.peer()
     allocated = await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=COUNT))
-    return allocated.first, ino_of(await peer.create(b"%d" % allocated.first)), peer.attached.session
+    return allocated.first_id, ino_of(await peer.create(b"%d" % allocated.first_id)), peer.attached.session
 
 
 def require_distinct(*used: tuple[int, int, int]) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from keelfs.metaserver.lease.table import Lease, LeaseTable
-from keelfs.protos import admin_pb2, meta_pb2
+from keelfs.protos import admin_pb2, meta_pb2, recalls
 from tests.kit.servers.stream_peer import Harness, Peer, ino_of, serving
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -21,12 +21,12 @@ class Holder(Peer):
 
     def frame(self, frame: meta_pb2.ServerFrame) -> None:
         super().frame(frame)
-        if any(note.HasField("recall") and not note.recall.ino for note in frame.notifications):
+        if any(note.HasField("recall") and note.recall.scope == meta_pb2.Recall.REPORT for note in frame.notifications):
             assert self._stream is not None
-            self._stream.write(meta_pb2.ClientFrame(returned=[0]).SerializeToString())
+            self._stream.write(meta_pb2.ClientFrame(reported=True).SerializeToString())
 
     def wanted(self) -> list[int]:
-        return [note.recall.ino for note in self.notes if note.recall.ino]
+        return [target for note in self.notes if (target := recalls.target_of(note.recall))]
 
 
 @asynccontextmanager

@@ -30,7 +30,7 @@ async def mkdir(peer, name, parent=0):
 
 async def write(peer, name, size, parent=0):
     ino = ino_of(await peer.create(name, parent=parent))
-    number = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=1))).first
+    number = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=1))).first_id
     piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=number, size=size, len=size)
     return await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))
 
@@ -228,8 +228,8 @@ async def test_a_session_hears_of_limits_and_keeps_its_reservation_until_it_come
         ino = ino_of(await peer.create(b"f"))
 
         async def reserve(who, least):
-            found = await who.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, least=least, wanted=least))
-            return found.errno or found.count
+            found = await who.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, needed=least, wanted=least))
+            return found.errno or found.granted_bytes
 
         assert await reserve(peer, 32768) == 32768
         assert await reserve(other, 32768) == errno.EAGAIN
@@ -245,7 +245,7 @@ async def test_a_commit_that_is_refused_before_the_log_keeps_its_reservation(tmp
         peer = await harness.peer()
         leader_state = harness.server.leader_state
         ino = ino_of(await peer.create(b"f"))
-        pool = (await peer.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, least=4096, wanted=4096))).first
+        pool = (await peer.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, needed=4096, wanted=4096))).pool
         piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=1, size=4096, len=4096)
         commit = meta_pb2.CommitSlices(ino=ino, slices=[piece], pool=pool, reserved_bytes=4096)
         leader_state.writes.set_space_short("the test says so")

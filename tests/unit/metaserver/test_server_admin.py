@@ -69,7 +69,7 @@ async def test_a_volume_in_use_is_destroyed_only_by_force(tmp_path):
         with pytest.raises(grpc.aio.AioRpcError, match="in use by 1 session;"):
             await stub.DestroyVolume(destroy)
         ino = ino_of(await peer.create(b"f"))
-        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=1))).first
+        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=1))).first_id
         piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=first, size=4096, len=4096)
         assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno
         for n in range(1200):
@@ -117,7 +117,7 @@ async def test_inode_info_names_paths_and_objects(tmp_path):
         peer = await harness.peer()
         sub = ino_of(await peer.change(mkdir=meta_pb2.MkDir(parent=peer.root, name=b"d", mode=0o755)))
         ino = ino_of(await peer.create(b"f", parent=sub))
-        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=2))).first
+        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=2))).first_id
         pieces = [
             meta_pb2.NewSlice(chunk=3, pos=0, slice=first, size=5 << 20, len=5 << 20),
             meta_pb2.NewSlice(chunk=0, pos=8, slice=first + 1, size=2, len=2, data=b"hi"),
@@ -163,7 +163,7 @@ async def test_the_slices_that_are_needed(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         ino = ino_of(await peer.create(b"f"))
-        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=10))).first
+        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=10))).first_id
 
         async def write(number, data=b""):
             piece = meta_pb2.NewSlice(chunk=0, pos=100 * len(data), slice=number, size=10, len=10, data=data)

@@ -19,8 +19,8 @@ from tests.unit.metaserver.leased_scene import scene
 
 async def batch(peer: Peer, *parents: int, **fields: Any) -> pb.Run:
     """A file `new` in each directory. They share a pack."""
-    ino = (await peer.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=len(parents)))).first
-    pack = (await peer.change(allocate_ids=pb.AllocateIds(kind=ops.SLICE_IDS, count=1))).first
+    ino = (await peer.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=len(parents)))).first_id
+    pack = (await peer.change(allocate_ids=pb.AllocateIds(kind=ops.SLICE_IDS, count=1))).first_id
     made = pb.Run()
     for at, parent in enumerate(parents):
         data = pb.NewSlice(slice=pack, size=9, off=3 * at, len=3, joins=at > 0)
@@ -107,7 +107,7 @@ def names(parent: int, ino: int) -> pb.Run:
 
 async def test_the_changelog_shows_each_step_and_leases_follow_new_directories(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
-        ino = (await one.mine.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first
+        ino = (await one.mine.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first_id
         assert not (await journaled(one.mine, names(one.leased, ino))).errno
         leases = one.harness.server.leader_state.leases
         assert [leases.get(ino + n) is not None for n in range(2)] == [True, False]
@@ -128,7 +128,7 @@ async def test_the_changelog_shows_each_step_and_leases_follow_new_directories(t
 async def test_other_mounts_hear_of_every_step_before_the_run_is_answered(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         assert (await one.theirs.lookup(b"kept", one.other)).errno == errno.ENOENT
-        ino = (await one.mine.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first
+        ino = (await one.mine.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first_id
         assert ino_of(await one.mine.change(run=names(one.other, ino))) == ino
         assert one.harness.server.leader_state.leases.get(ino) is None
         await one.theirs.until(lambda: any(b"kept" in note.SerializeToString() for note in one.theirs.notes))
@@ -154,7 +154,10 @@ async def test_a_late_rename_does_not_hide_a_conflict_from_the_removal_after_it(
     async with scene(tmp_path) as one:
         assert not (await one.theirs.change(fallocate=pb.Fallocate(ino=one.below, length=1))).errno
         one.table.make_late(one.mine.attached.session)
-        target, late = one.other if way == "through another directory" else one.leased, {"at_ns": 1, "found": [one.below]}
+        target, late = (
+            one.other if way == "through another directory" else one.leased,
+            {"at_ns": 1, "expected_inodes": [one.below]},
+        )
         requests = [
             pb.Request(seq=100, rename=pb.Rename(parent=one.leased, name=b"a file", parent2=target, name2=b"old"), **late),
             pb.Request(seq=101, after=100, unlink=pb.Unlink(parent=target, name=b"old"), **late),
@@ -168,7 +171,7 @@ async def test_a_late_removal_tells_nothing_about_a_file_elsewhere(tmp_path: Pat
     async with scene(tmp_path) as one:
         assert not (await one.theirs.change(fallocate=pb.Fallocate(ino=one.below, length=1))).errno
         one.table.make_late(one.mine.attached.session)
-        unlink = pb.Request(at_ns=1, found=[one.below], unlink=pb.Unlink(parent=one.other, name=b"missing"))
+        unlink = pb.Request(at_ns=1, expected_inodes=[one.below], unlink=pb.Unlink(parent=one.other, name=b"missing"))
         assert (await journaled(one.mine, pb.Run(steps=[unlink]))).errno == errno.ENOENT
 
 
@@ -178,7 +181,7 @@ async def test_a_late_removal_of_a_renamed_file_waits_for_a_write_in_progress(tm
         admission, sessions = one.harness.server.leader_state.leasing.admission, one.harness.server.leader_state.sessions
         mine, theirs = (sessions.get(peer.attached.session).stream for peer in (one.mine, one.theirs))
         one.table.make_late(mine.session)
-        late = {"at_ns": 1, "seen": 1 << 40, "found": [one.below]}
+        late = {"at_ns": 1, "seen": 1 << 40, "expected_inodes": [one.below]}
         rename = pb.Rename(parent=one.leased, name=b"a file", parent2=one.leased, name2=b"old")
         admission.begin(mine, pb.Request(seq=100, rename=rename, **late), "rename")
         unlink = pb.Request(seq=101, after=100, unlink=pb.Unlink(parent=one.leased, name=b"old"), **late)

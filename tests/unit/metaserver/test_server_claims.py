@@ -12,7 +12,6 @@ import pytest
 
 from keelfs.core import keys, session_closing
 from keelfs.core.lock import claims
-from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.serving import changes
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -56,7 +55,7 @@ async def test_a_change_waits_for_the_journal_and_a_read_does_not(held: Scene, m
     back = await resume(held.harness, held.mine, monkeypatch)
     lock, _ = await back.mkdir(b"lock", held.leased, at_ns=1)
     assert (await held.theirs.create(b"owner", lock)).errno == errno.EINPROGRESS
-    await back.send(pb.ClientFrame(returned=[EVERYTHING]))
+    await back.send(pb.ClientFrame(returned_all=True))
     assert (await taking).errno == errno.EEXIST
     await until(lambda: not list(held.harness.server.store.scan(keys.CLAIM)))
 
@@ -171,7 +170,7 @@ async def test_changes_from_a_mirror_wait_for_a_holder_at_the_source(tmp_path: P
         assert claims.exists(mirror.server.store, holder.attached.session, leased)  # for a promotion
         back = await resume(source, holder, monkeypatch)
         await back.mkdir(b"lock", leased, at_ns=1)
-        await back.send(pb.ClientFrame(returned=[EVERYTHING]))
+        await back.send(pb.ClientFrame(returned_all=True))
         assert (await taking).errno == errno.EEXIST
         assert ino_of(await rival.change(seq=rival.seq, create=create)) == ino_of(await rival.lookup(b"free", leased))
         await until(lambda: not list(mirror.server.store.scan(keys.CLAIM)))

@@ -143,7 +143,7 @@ MUST_RECALL: dict[str, Callable[[Scene], dict[str, Any]]] = {
     "listxattr": lambda s: {"listxattr": pb.ListXattr(ino=s.leased)},
     "getxattr": lambda s: {"getxattr": pb.GetXattr(ino=s.leased, name=b"user.x")},
     "open": lambda s: {"open": pb.Open(ino=s.leased)},
-    "resolve": lambda s: {"resolve": pb.ResolvePath(**{"from": s.theirs.root}, path=b"leased")},
+    "resolve": lambda s: {"resolve": pb.ResolvePath(start=s.theirs.root, path=b"leased")},
     "create": lambda s: {"create": pb.Create(parent=s.leased, name=b"x", mode=0o644)},
     "mkdir": lambda s: {"mkdir": pb.MkDir(parent=s.leased, name=b"x", mode=0o755)},
     "tmpfile": lambda s: {"tmpfile": pb.TmpFile(parent=s.leased, mode=0o644)},
@@ -226,7 +226,7 @@ async def test_a_planned_failover_waits_for_the_changes_of_leaseholders(held: Sc
         replacing = changelog_pb2_grpc.MirrorStub(opened).Replace(request)
         await held.mine.until(lambda: EVERYTHING in held.mine.recalled)
         assert not (await held.mine.change(at_ns=1, create=pb.Create(parent=held.leased, name=b"last", mode=0o644))).errno
-        await held.mine.send(pb.ClientFrame(returned=[EVERYTHING]))
+        await held.mine.send(pb.ClientFrame(returned_all=True))
         await replacing
     assert (await held.mine.create(b"later")).errno == errno.EROFS
 
@@ -435,11 +435,11 @@ async def test_each_report_is_waited_for(held: Scene) -> None:
     held.mine.frozen = True
     first, second = [asyncio.create_task(held.table.reported()) for _ in range(2)]
     await held.mine.until(lambda: held.mine.recalled == [REPORT])
-    await held.mine.send(pb.ClientFrame(returned=[REPORT]))
+    await held.mine.send(pb.ClientFrame(reported=True))
     await first
     await held.mine.until(lambda: held.mine.recalled == [REPORT, REPORT])
     assert not second.done()
-    await held.mine.send(pb.ClientFrame(returned=[REPORT]))
+    await held.mine.send(pb.ClientFrame(reported=True))
     await second
 
 
@@ -483,7 +483,7 @@ async def test_a_new_leader_waits_for_the_reports_of_the_others(tmp_path: Path) 
         holder.seq = one.mine.seq  # or the create would get the result of an earlier change
         assert not (await holder.create(b"late", one.leased)).errno
         assert not answer.done()
-        await holder.send(pb.ClientFrame(returned=[EVERYTHING]))
+        await holder.send(pb.ClientFrame(returned_all=True))
         assert ino_of(await answer) == one.leased
 
 
@@ -503,7 +503,7 @@ async def test_a_command_at_a_new_leader_waits_for_the_journals_of_earlier_lease
         await holder.until(lambda: EVERYTHING in holder.recalled)
         holder.seq = one.mine.seq  # or the create would get the result of an earlier change
         late = await holder.create(b"late", one.leased)
-        await holder.send(pb.ClientFrame(returned=[EVERYTHING]))
+        await holder.send(pb.ClientFrame(returned_all=True))
         assert (await answer).attr == late.attr
 
 
@@ -530,15 +530,15 @@ async def test_a_new_leader_renews_reservations_before_it_grants_new_ones(tmp_pa
         mine, theirs = one.mine.attached, one.theirs.attached
         await one.harness.server.leader_state.writes.call(ops.SetVolume(mine.volume_id, '{"capacity_bytes": 1048576}'))
     async with serving(tmp_path, volume=False) as harness:
-        everything = {"ino": one.below, "least": 1 << 20, "wanted": 1 << 20}
+        everything = {"ino": one.below, "needed": 1 << 20, "wanted": 1 << 20}
         first, second = harness.stranger(Mount), harness.stranger(Mount)
         for back, attached in ((first, theirs), (second, mine)):
             back.frozen = True
             await back.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
         new = asyncio.create_task(first.read(reserve_quota=pb.ReserveQuota(**everything)))
-        assert (await second.read(reserve_quota=pb.ReserveQuota(**everything, renews=True))).count > 1 << 19
-        await second.send(pb.ClientFrame(returned=[EVERYTHING]))
-        assert not (await new).count
+        assert (await second.read(reserve_quota=pb.ReserveQuota(**everything, renews=True))).granted_bytes > 1 << 19
+        await second.send(pb.ClientFrame(returned_all=True))
+        assert not (await new).granted_bytes
 
 
 async def test_mounts_that_report_to_a_new_leader_do_not_wait_for_each_other(tmp_path: Path) -> None:
@@ -575,7 +575,9 @@ def test_every_request_that_names_an_inode_has_a_footprint() -> None:
     numbers = {"ino", "ino2", "inodes", "parent", "parent2"}
     operations = pb.Request.DESCRIPTOR.oneofs_by_name["op"].fields
     naming = {one.name for one in operations if numbers & set(one.message_type.fields_by_name)}
-    immutable = {"file_urls", "read_block", "read_digests"}  # of a slice; the inode only proves the right to it
+    immutable = {"file_urls", "check_blocks", "read_block", "read_digests"}  # of a slice; the inode only proves the right to it
     snapshots = {"create_snapshot", "list_snapshots", "list_changed"}  # they wait for the reports of leaseholders instead
+    snapshots.update(("measure_snapshot", "get_schedule"))
+    leasing = {"acquire_lease", "load_entries", "rotate_lease"}
     snapshots |= {"schedule_snapshots"}  # the leader waits when it creates one
-    assert naming - footprint.FIELDS.keys() == {"statfs", "note_reads", "acquire_lease", "check_copy"} | immutable | snapshots
+    assert naming - footprint.FIELDS.keys() == {"statfs", "note_reads", "check_copy", *leasing} | immutable | snapshots

@@ -25,7 +25,7 @@ async def test_removals_stop_before_snapshots_fill_the_reserve(tmp_path: Path, m
         for one, name in ((peer, b"a"), (peer, b"b"), (plain, b"a")):
             ino_of(await one.change(mkdir=pb.MkDir(parent=one.root, name=name, mode=0o755)))
         numbers = [
-            (await peer.change(create_snapshot=pb.CreateSnapshot(ino=peer.root, name=name))).first for name in (b"1", b"2")
+            (await peer.change(create_snapshot=pb.CreateSnapshot(ino=peer.root, name=name))).snapshot for name in (b"1", b"2")
         ]
         monkeypatch.setattr(space, "free_bytes", lambda _: looks.append(1) or 4096)  # room for one inode
         leader.space_short("a test says so")
@@ -48,7 +48,7 @@ async def test_metrics_show_what_a_deleted_snapshot_still_keeps(tmp_path: Path, 
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         ino_of(await peer.change(setxattr=pb.SetXattr(ino=peer.root, name=b"user.a", value=bytes(1000))))
-        number = (await peer.change(create_snapshot=pb.CreateSnapshot(ino=peer.root, name=b"v1"))).first
+        number = (await peer.change(create_snapshot=pb.CreateSnapshot(ino=peer.root, name=b"v1"))).snapshot
         ino_of(await peer.change(removexattr=pb.RemoveXattr(ino=peer.root, name=b"user.a")))
         assert not (await peer.change(delete_snapshot=pb.DeleteSnapshot(number=number))).errno
         found = await scrape(harness.server)

@@ -134,13 +134,13 @@ async def test_inline_slices_come_back_with_open(tmp_path):
         peer = await harness.peer()
         ino = ino_of(await peer.create(b"f"))
         allocation = await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=10))
-        assert allocation.count == 10
-        piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=allocation.first, size=5, len=5, data=b"hello")
+        assert allocation.id_count == 10
+        piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=allocation.first_id, size=5, len=5, data=b"hello")
         done = await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))
         assert ATTR.unpack(done.attr)[1:3] == (5, 8)
         opened = await peer.read(open=meta_pb2.Open(ino=ino, want_slices=True))
-        assert [(e.pos, e.len, e.slice, e.inline) for e in opened.extents] == [(0, 5, allocation.first, True)]
-        assert [(d.slice, d.data) for d in opened.inline_data] == [(allocation.first, b"hello")]
+        assert [(e.pos, e.len, e.slice, e.inline) for e in opened.extents] == [(0, 5, allocation.first_id, True)]
+        assert [(d.slice, d.data) for d in opened.inline_data] == [(allocation.first_id, b"hello")]
         read = await peer.read(read_slices=meta_pb2.ReadSlices(ino=ino, first_chunk=0, chunks=64))
         assert list(read.extents) == list(opened.extents)
 
@@ -371,7 +371,7 @@ async def test_deleted_slices_are_assigned_once_and_finished(tmp_path):
     async with serving(tmp_path, delete_delay_s=0.0) as harness:
         peer, other = await harness.peer(), await harness.peer()
         ino = ino_of(await peer.create(b"f"))
-        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=1))).first
+        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=1))).first_id
         piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=first, size=1 << 20, len=1 << 20)
         assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno
         await peer.unlink(b"f")

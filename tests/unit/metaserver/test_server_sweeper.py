@@ -82,8 +82,8 @@ async def make_tree(parts, files):
     return top, [await parts.make(top, b"%d" % number) for number in range(files)]
 
 
-async def remove(parts, *, for_good=True):
-    result = await parts.bench.writes.call(ops.RemoveTree(parts.bench.volume.root, b"d", for_good, ops.ROOT))
+async def remove(parts, *, skip_trash=True):
+    result = await parts.bench.writes.call(ops.RemoveTree(parts.bench.volume.root, b"d", skip_trash, ops.ROOT))
     assert not result.errno
     return result
 
@@ -138,7 +138,7 @@ async def test_old_trash_goes_by_the_logs_time_and_the_next_leader_goes_on(monke
         bench = parts.bench
         await bench.writes.call(ops.SetVolume(bench.volume.id, '{"trash_days":1}'))
         _, files = await make_tree(parts, 9)
-        await remove(parts, for_good=False)
+        await remove(parts, skip_trash=False)
         bench.now_s += DAY_S
         await let_pass_async(0.01, "some sweeps, which must take nothing")
         assert all(parts.nlink(ino) == 1 for ino in files), "lost before its time"

@@ -92,7 +92,7 @@ async def test_a_read_only_grant_marks_only_what_it_may_read(
         for ino in (outside.file, foreign.file, secret, 1 << 40, 2**64 - 1):
             reports = [pb.NoteReads(inodes=[own.file], atime_ns=1 << 62, used=[ino] * count) for count in (1, 17, 18, 2000)]
             answers = [await reader.change(note_reads=one) for one in reports]
-            assert [(one.errno, one.count) for one in answers] == [(0, 0), (0, 0), (errno.E2BIG, 0), (errno.E2BIG, 0)]
+            assert [(one.errno, one.affected) for one in answers] == [(0, 0), (0, 0), (errno.E2BIG, 0), (errno.E2BIG, 0)]
         await read(root, [foreign.file, own.dir, 1 << 40])
         assert not logged
 

@@ -10,18 +10,23 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as ops
 from keelfs.core import machine
+from keelfs.core.cluster.catalog import How
 from keelfs.core.declaration import operation
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.loaded import LoadOrigin
 from keelfs.core.model import ClonePiece, CopiedRange, Ino, Inode
 from keelfs.core.operations import OPERATIONS
+from keelfs.core.ops.leave_volume import Leave
+from keelfs.core.ops.receive_volume import Receive
+from keelfs.core.snapshots.catalog import Scope
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.serving.queries import QUERIES
 from keelfs.metaserver.session import cache_interest
 from keelfs.protocol import wire
-from keelfs.protos import meta_pb2, raft_pb2
+from keelfs.protos import link_pb2, meta_pb2, raft_pb2
 from keelfs.protos.attr_layout import ATTR, NO_XATTRS
 
+ENUM = st.integers(-(2**31), 2**31 - 1)
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
 I64 = st.integers(-(2**63), 2**63 - 1)
@@ -51,11 +56,11 @@ OPS = {
     ),
     "setxattr": (ops.SetXattr, {"ino": U64, "name": NAME, "value": NAME, "flags": U32, "cred": CRED, "checked": CHECKED}),
     "removexattr": (ops.RemoveXattr, {"ino": U64, "name": NAME, "cred": CRED, "checked": CHECKED}),
-    "allocate_ids": (ops.AllocateIds, {"kind": U32, "count": U32, "returned": st.lists(U64, max_size=5).map(tuple)}),
+    "allocate_ids": (ops.AllocateIds, {"kind": ENUM, "count": U32, "returned": st.lists(U64, max_size=5).map(tuple)}),
     "finish_deletes": (ops.FinishDeletes, {"slices": st.lists(U64, max_size=5).map(tuple)}),
     "set_lock": (
         ops.SetLock,
-        {"ino": U64, "owner": U64, "kind": U32, "type": U32, "first": U64, "last": U64, "pid": U32, "wait": st.booleans()},
+        {"ino": U64, "owner": U64, "kind": ENUM, "type": U32, "first": U64, "last": U64, "pid": U32, "wait": st.booleans()},
     ),
     "cancel_lock": (ops.CancelLock, {"seq": U64}),
     "fallocate": (ops.Fallocate, {"ino": U64, "mode": U32, "offset": U64, "length": U64, "kill_priv": st.booleans()}),
@@ -70,7 +75,7 @@ OPS = {
     ),
     "set_flags": (ops.SetFlags, {"ino": U64, "flags": U32, "cred": CRED}),
     "clone": (ops.Clone, {"ino": U64, "parent": U64, "name": NAME, "cred": CRED}),
-    "create_snapshot": (ops.CreateSnapshot, {"ino": U64, "name": NAME, "cred": CRED, "path": NAME, "scope": U32}),
+    "create_snapshot": (ops.CreateSnapshot, {"ino": U64, "name": NAME, "cred": CRED, "path": NAME, "scope": ENUM}),
     "delete_snapshot": (ops.DeleteSnapshot, {"volume": U32, "number": U64, "cred": CRED}),
     "schedule_snapshots": (
         ops.ScheduleSnapshots,
@@ -287,14 +292,14 @@ def test_attributes_keep_their_values(atime, allocated, ino, xattr_list):
 def test_a_result_fills_what_it_has():
     frame = meta_pb2.ServerFrame()
     a, b = inode(ino=3), inode(ino=4)
-    wire.encode_result(frame, 1, ops.Result(inode=a, parent=b, existed=True))
-    wire.encode_result(frame, 2, ops.Result(inode=a, parent=b, parent2=b, other=a))
-    wire.encode_result(frame, 3, ops.Result(first=10, count=5))
-    wire.encode_result(frame, 4, ops.Result(errno=errno.EEXIST, detail="caf\udce9"))
+    wire.encode_result(frame, 1, "create", ops.Result(inode=a, parent=b, existed=True))
+    wire.encode_result(frame, 2, "rename", ops.Result(inode=a, parent=b, parent2=b, other=a))
+    wire.encode_result(frame, 3, "allocate_ids", ops.Result(first=10, count=5))
+    wire.encode_result(frame, 4, "mkdir", ops.Result(errno=errno.EEXIST, detail="caf\udce9"))
     one, two, three, four = frame.responses
     assert (one.attr, one.parent_attr, one.existed) == (wire.encode_attr(a), wire.encode_attr(b), True)
     assert (two.parent2_attr, two.other_attr, two.existed) == (wire.encode_attr(b), wire.encode_attr(a), False)
-    assert (three.first, three.count, three.attr) == (10, 5, b"")
+    assert (three.first_id, three.id_count, three.attr) == (10, 5, b"")
     assert (four.id, four.errno, four.detail) == (4, errno.EEXIST, "caf\\udce9")
 
 
@@ -326,3 +331,20 @@ def test_operations_that_are_too_large_do_not_enter_the_log(kind, body, expected
 def test_limits_themselves_pass():
     wire.accept(meta_pb2.Request(create=meta_pb2.Create(name=b"x" * 4096)), "create")
     wire.accept(meta_pb2.Request(setxattr=meta_pb2.SetXattr(name=b"a" * 255, value=bytes(65536))), "setxattr")
+
+
+def test_the_enums_have_the_numbers_of_the_core() -> None:
+    for own, generated in (
+        (How, raft_pb2.SetPlace.Action),
+        (Leave, raft_pb2.LeaveVolume.Step),
+        (Receive, raft_pb2.ReceiveVolume.Step),
+    ):
+        assert all(generated.Value(member.name) == member for member in own)
+    assert all(meta_pb2.SnapshotScope.Value(f"SNAPSHOT_SCOPE_{scope.name}") == scope for scope in Scope)
+    assert all(getattr(ops, f"QUOTA_{name}") == number for name, number in raft_pb2.SetQuota.Kind.items())
+    assert (meta_pb2.ID_KIND_INODE, meta_pb2.ID_KIND_SLICE) == (ops.INODE_IDS, ops.SLICE_IDS)
+    assert (meta_pb2.LOCK_KIND_RECORD, meta_pb2.LOCK_KIND_FLOCK) == (ops.LOCK_RECORD, ops.LOCK_FLOCK)
+
+
+def test_a_refusal_of_a_link_is_an_empty_link_frame() -> None:
+    assert meta_pb2.ServerFrame.END_FIELD_NUMBER not in link_pb2.LinkFrame.DESCRIPTOR.fields_by_number

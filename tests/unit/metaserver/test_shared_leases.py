@@ -13,7 +13,7 @@ import pytest
 from keelfs.client.operations import FATTR_SIZE
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.serving import session_streams
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, recalls
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import LEASE_S
 from tests.kit.servers.stream_peer import Peer, ino_of, serving
@@ -179,7 +179,7 @@ async def test_a_request_wakes_up_once_while_all_but_one_session_return(tmp_path
         leases.wait(leases.grace(volume), lambda: woken.append(leases.grace(volume)))
         for one in reversed(mounts[1:]):
             leases.drop_session(one.session)
-        assert woken == [[(mounts[0].session, pb.Recall.EVERYTHING)]]
+        assert woken == [[(mounts[0].session, recalls.EVERYTHING)]]
         assert not leases.grace(volume, mounts[0].session)
 
 

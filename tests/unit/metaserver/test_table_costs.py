@@ -86,7 +86,7 @@ async def removals(made: Scene, count: int) -> Steps:
 
 
 async def extents(made: Scene, count: int) -> Steps:
-    first = (await made.theirs.change(allocate_ids={"kind": ops.SLICE_IDS, "count": count})).first
+    first = (await made.theirs.change(allocate_ids={"kind": ops.SLICE_IDS, "count": count})).first_id
 
     def fields(_: int, ino: int, number: int) -> Fields:
         return {"ino": ino, "slices": [{"pos": number, "slice": first + number, "size": 1, "len": 1}]}

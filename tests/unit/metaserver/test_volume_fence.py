@@ -42,6 +42,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "readdir": lambda t: [pb.ReadDir(ino=t.root, attrs=True)],
     "open": lambda t: [pb.Open(ino=t.file, want_slices=True)],
     "read_slices": lambda t: [pb.ReadSlices(ino=t.file, chunks=1)],
+    "check_blocks": lambda t: [pb.CheckBlocks(ino=t.file, slice=t.deleted)],
     "file_urls": lambda t: [pb.FileUrls(ino=t.file, slice=t.deleted)],
     "read_digests": lambda t: [pb.ReadDigests(ino=t.file, slice=t.deleted)],
     "read_block": lambda t: [pb.ReadBlock(ino=t.file, slice=t.deleted, length=1)],
@@ -49,9 +50,11 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "listxattr": lambda t: [pb.ListXattr(ino=t.file)],
     "statfs": lambda t: [pb.StatFs(ino=t.root)],
     "access": lambda t: [pb.Access(ino=t.file)],
-    "resolve": lambda t: [pb.ResolvePath(**{"from": t.root}, path=b"file")],
+    "resolve": lambda t: [pb.ResolvePath(start=t.root, path=b"file")],
     "get_lock": lambda t: [pb.GetLock(ino=t.file, type=1, last=9)],
-    "reserve_quota": lambda t: [pb.ReserveQuota(ino=t.file, least=1, wanted=1)],
+    "reserve_quota": lambda t: [pb.ReserveQuota(ino=t.file, needed=1, wanted=1)],
+    "load_entries": lambda t: [pb.LoadEntries(ino=t.root, name=b"file")],
+    "rotate_lease": lambda t: [pb.RotateLease(ino=t.root, action=pb.RotateLease.ENQUEUE)],
     "acquire_lease": lambda t: [pb.AcquireLease(ino=t.root, entries_max=9)],
     "create": lambda t: [pb.Create(parent=t.root, name=b"n", mode=0o644), pb.Create(parent=t.root, name=b"file")],
     "create_file": lambda t: [pb.CreateFile(parent=t.root, name=name) for name in (b"n", b"file")],
@@ -78,6 +81,8 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
         pb.CopyRange(ino=t.own_file, ino2=t.file, length=3),
     ],
     "tmpfile": lambda t: [pb.TmpFile(parent=t.root, mode=0o644)],
+    "measure_snapshot": lambda t: [pb.MeasureSnapshot(ino=t.root, number=t.snapshot)],
+    "get_schedule": lambda t: [pb.GetSchedule(ino=t.root)],
     "list_snapshots": lambda t: [pb.ListSnapshots(ino=t.root)],
     "list_changed": lambda t: [pb.ListChanged(ino=number_in(slot_of(t.snapshot), t.root))],
     "create_snapshot": lambda t: [pb.CreateSnapshot(ino=t.root, name=b"n")],
@@ -101,6 +106,7 @@ HARMLESS: dict[str, Callable[[There], list[Any]]] = {
     "note_reads": lambda t: [pb.NoteReads(inodes=[t.file], atime_ns=1 << 62)],
     "lock_wait": lambda t: [pb.LockWait(seq=1)],
     "clone_progress": lambda t: [pb.CloneProgress(seq=1)],
+    "reserve_headroom": lambda t: [pb.ReserveHeadroom(owners=[0])],
     "return_quota": lambda t: [pb.ReturnQuota(pool=1, bytes=1, grants=1)],
     "confirm": lambda t: [pb.Confirm()],
     "await_acknowledged": lambda t: [pb.AwaitAcknowledged(seq=1)],
@@ -125,12 +131,12 @@ async def fill(other: Peer, own: Peer) -> There:
     link = ino_of(await other.change(symlink=pb.SymLink(parent=other.root, name=b"link", target=b"secret")))
     ino_of(await other.change(mkdir=pb.MkDir(parent=other.root, name=b"dir", mode=0o755)))
     assert not (await other.change(setxattr=pb.SetXattr(ino=file, name=b"user.a", value=b"secret"))).errno
-    deleted = (await other.change(allocate_ids=pb.AllocateIds(kind=2, count=10))).first
+    deleted = (await other.change(allocate_ids=pb.AllocateIds(kind=2, count=10))).first_id
     ino = ino_of(await other.create(b"gone"))
     for number in (deleted, deleted + 1):  # the second takes the place of the first
         slices = [pb.NewSlice(slice=number, size=4096, len=4096)]
         assert not (await other.change(commit_slices=pb.CommitSlices(ino=ino, slices=slices))).errno
-    snapshot = (await other.change(create_snapshot=pb.CreateSnapshot(ino=other.root, name=b"v1"))).first
+    snapshot = (await other.change(create_snapshot=pb.CreateSnapshot(ino=other.root, name=b"v1"))).snapshot
     return There(other.root, file, link, deleted, own.root, own_file, other.attached.volume_id, snapshot)
 
 

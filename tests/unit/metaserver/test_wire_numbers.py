@@ -24,7 +24,7 @@ EDGES = [0, 1, 2, 7, 255, 4096, *[(1 << bits) + off for bits in (16, 26, 31, 32,
 def _number(rng: random.Random, field: FieldDescriptor, inodes: list[int]) -> int:
     kind = field.type
     if kind == field.TYPE_ENUM:
-        return min(rng.choice(EDGES), (1 << 31) - 1)
+        return min(rng.choice((*EDGES, -1)), (1 << 31) - 1)
     signed = kind in (field.TYPE_SFIXED64, field.TYPE_SINT64, field.TYPE_INT64)
     wide = kind not in (field.TYPE_UINT32, field.TYPE_FIXED32)
     if field.name.rstrip("2") in ("ino", "parent", "inodes"):
@@ -79,7 +79,7 @@ def test_every_number_has_an_answer(kind: str) -> None:
             except FsError:
                 refused += 1
                 continue
-            wire.encode_result(meta_pb2.ServerFrame(), 1, result)
+            wire.encode_result(meta_pb2.ServerFrame(), 1, kind, result)
             refused, done = refused + bool(result.errno), done + (not result.errno)
         assert not list(check(world.txn))
     assert refused + done == ROUNDS

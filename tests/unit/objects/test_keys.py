@@ -176,7 +176,7 @@ async def test_numbers_that_were_allocated_before_a_new_key_and_arrive_after_it_
     assert numbers.take() is None
     numbers.skip_to(200)
     for first, answer in zip((100, 200), answers, strict=True):
-        answer.set_result(pb.Response(first=first, count=100))
+        answer.set_result(pb.Response(first_id=first, id_count=100))
     assert await numbers.next() == 200
 
 
@@ -201,7 +201,7 @@ async def test_only_encrypted_volumes_spill_without_inline_data(tmp_path: Path) 
         accepted = []
         for volume, extra in (("secret", 0), ("secret", 1), ("plain", 0)):
             peer, size = await harness.peer(volume=volume), 1 + encoding.SPILL_EXTRA_BYTES + extra
-            number = (await peer.change(allocate_ids=pb.AllocateIds(kind=SLICES, count=1))).first
+            number = (await peer.change(allocate_ids=pb.AllocateIds(kind=SLICES, count=1))).first_id
             commit = pb.CommitSlices(ino=ino_of(await peer.create(b"%d" % extra)), spills=True)
             commit.slices.add(slice=number, size=size, len=1, data=bytes(size))
             accepted.append(not (await peer.change(commit_slices=commit)).errno)
@@ -229,7 +229,7 @@ async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: 
             await peer.change(allocate_ids=allocation)
         again = await harness.peer(volume="secret", session=peer.attached.session, secret=peer.attached.secret)
         first = Keyring(VolumeSettings.parse(again.attached.settings_json), None).first_slice
-        assert (await again.change(seq=1, allocate_ids=allocation)).first == first > 0
+        assert (await again.change(seq=1, allocate_ids=allocation)).first_id == first > 0
 
 
 def test_the_state_file_gets_no_old_memory_of_the_server(tmp_path: Path) -> None:

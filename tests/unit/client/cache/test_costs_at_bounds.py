@@ -266,7 +266,7 @@ async def inherited_batches(scene: Scene) -> Operation:
     changes, order = scene.records(directory := scene.directory()).top.changes, numbers()
     changes.note_session(SavedSession(1, 0, 1, ROOT, 0, b""))
     for seq in range(1, scene.count + 1):
-        changes.made_here(request := pb.Request(mkdir=pb.MkDir()), pb.Response(count=1), waits=True)
+        changes.made_here(request := pb.Request(mkdir=pb.MkDir()), pb.Response(cookie=1), waits=True)
         changes.join([request])
         changes.submitted(pb.Request(seq=seq, run={}), 0)
     return lambda _: next(order) == scene.count and scene.records(directory)

@@ -28,7 +28,7 @@ from tests.unit.client.group.group_scene import BLOCK, Scene, impatient, staged
 
 async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, FilePosition]:
     """A block that is shared by one file in each directory, and the first file."""
-    number, size, inodes = (await admin.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first, 1000 * len(parents), []
+    number, size, inodes = (await admin.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id, 1000 * len(parents), []
     for at, parent in enumerate(parents):
         inodes.append(ino_of(await admin.create(b"%d" % admin.seq, parent)))
         part = pb.NewSlice(slice=number, size=size, off=1000 * at, len=1000, joins=at > 0)
@@ -83,7 +83,7 @@ async def test_an_owner_gives_out_what_only_the_tenants_snapshot_keeps(home: Pat
         entry = member.membership.members[owner.membership.key]
         for top in (team, admin.root):
             ref, live = await files(scene, admin, top)
-            number = (await admin.change(create_snapshot=pb.CreateSnapshot(ino=top, name=b"v1"))).first
+            number = (await admin.change(create_snapshot=pb.CreateSnapshot(ino=top, name=b"v1"))).snapshot
             ino_of(await admin.change(setattr=pb.SetAttr(ino=live.ino, valid=SetAttrValid.SIZE)))
             then = FilePosition(namespace.number_in(catalog.slot_of(number), live.ino), 0)
             answers = [

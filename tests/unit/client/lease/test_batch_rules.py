@@ -50,7 +50,7 @@ def test_nothing_is_folded_into_a_file_after_its_rename() -> None:
     """The rename would then come last, and set the ctime back."""
     made = batch.Batch(1, 0.0)
     assert made.take(*create(1))
-    assert made.take(pb.Request(rename=pb.Rename(), found=[1]), "rename", ATTR)
+    assert made.take(pb.Request(rename=pb.Rename(), expected_inodes=[1]), "rename", ATTR)
     assert not made.take(*commit(1))
     assert not made.take(*change(valid=FATTR_MODE))
 

@@ -130,7 +130,7 @@ async def test_a_directory_without_local_entries_is_not_empty(both: Scene) -> No
 
 async def test_only_the_holder_loads_entries(both: Scene) -> None:
     with pytest.raises(FsError, match="EAGAIN"):
-        await both.two.meta.read(pb.Request(acquire_lease={"ino": await both.one.ino("d"), "name": b"old1"}))
+        await both.two.meta.read(pb.Request(load_entries={"ino": await both.one.ino("d"), "name": b"old1"}))
 
 
 async def test_a_mount_that_fills_a_directory_keeps_its_lease(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -89,7 +89,16 @@ class Side:
         entries = [(one.name, one.cookie, self.known(one.ino), one.type, self.seen(one.attr)) for one in response.entries]
         extents = [one.SerializeToString() for one in response.extents]
         inline = sorted((one.slice, one.data) for one in response.inline_data)
-        rest = (response.existed, response.data, response.eof, response.first, response.count)
+        rest = (
+            response.existed,
+            response.data,
+            response.eof,
+            response.cookie,
+            response.chunk_count,
+            response.has_more,
+            response.bytes_done,
+            response.affected,
+        )
         return [self.seen(raw) for raw in attrs], entries, extents, inline, rest
 
     async def ask(self, request: pb.Request, *, change: bool) -> Any:

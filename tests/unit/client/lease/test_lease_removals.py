@@ -76,7 +76,7 @@ async def test_scattered_removals_soon_take_no_leases(both: Scene, sent: Counter
     await remove_directory(both.one, "tree/0")
     for directory in range(1, 12):
         await both.one.unlink(f"tree/{directory}/0")
-    assert sent["acquire_lease"] == demand.TREE_DIRECTORIES
+    assert sent["acquire_lease"] + sent["load_entries"] == demand.TREE_DIRECTORIES
 
 
 @pytest.mark.parametrize(("is_removal", "changes"), [(True, 12), (False, 124)])

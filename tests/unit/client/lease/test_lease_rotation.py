@@ -27,8 +27,8 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield made
 
 
-async def ask(mount: Mount, ino: int, step: int = pb.AcquireLease.ENQUEUE) -> int:
-    return (await mount.meta.read(pb.Request(acquire_lease={"ino": ino, "rotation": step}))).count
+async def ask(mount: Mount, ino: int, step: int = pb.RotateLease.ENQUEUE) -> int:
+    return (await mount.meta.read(pb.Request(rotate_lease={"ino": ino, "action": step}))).rotation_size
 
 
 def join(mount: Mount, ino: int) -> None:
@@ -58,7 +58,7 @@ async def test_busy_mounts_both_get_the_lease_and_see_all_files(both: Scene, mon
     await until(lambda: not both.harness.server.leader_state.tables.leases.rotations.directories)
 
 
-@pytest.mark.parametrize(("step", "members"), [(pb.AcquireLease.LEAVE, 1), (pb.AcquireLease.GIVE_UP, 0)])
+@pytest.mark.parametrize(("step", "members"), [(pb.RotateLease.LEAVE, 1), (pb.RotateLease.GIVE_UP, 0)])
 async def test_only_a_member_waits_and_only_for_the_directory(both: Scene, step: int, members: int) -> None:
     ino, file = await both.two.ino("d"), await both.two.ino("d/old")
     assert await ask(both.one, ino) == 1
@@ -118,7 +118,7 @@ async def test_a_create_that_waits_for_a_quantum_stops_nothing_else(both: Scene,
         assert not waiting.done()
         if ending == "reconnect":
             meta.connector.reconnect("a test")
-        await ask(both.one, ino, pb.AcquireLease.GIVE_UP if ending == "give up" else pb.AcquireLease.LEAVE)
+        await ask(both.one, ino, pb.RotateLease.GIVE_UP if ending == "give up" else pb.RotateLease.LEAVE)
         await waiting
     assert await both.one.find("d/new")
 

@@ -105,7 +105,7 @@ async def test_emptying_the_trash_needs_no_request_or_entry_for_each_file(both, 
     await until(lambda: not both.at_server(PLACE))
     await until(lambda: not next(reads.orphans(store), 0))
     assert sent["unlink"] + sent["rmdir"] <= 8
-    assert sent["acquire_lease"] <= directories + 16
+    assert sent["acquire_lease"] + sent["load_entries"] <= directories + 16
     assert len(keys_written) <= 32 + files // 4  # log entries
     assert sum(keys_written) <= 14 * files + 100
 

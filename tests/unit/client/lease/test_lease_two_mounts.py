@@ -311,7 +311,7 @@ async def test_what_a_snapshot_keeps_ends_a_lease_but_refuses_nothing_that_was_a
     await both.limit("q", bytes=512 * MIB)
     for name in "abc":
         await both.two.write(f"q/{name}")
-        first = (await both.two.meta.change(pb.Request(allocate_ids={"kind": 2, "count": 7}))).first
+        first = (await both.two.meta.change(pb.Request(allocate_ids={"kind": 2, "count": 7}))).first_id
         slices = [pb.NewSlice(chunk=n, slice=first + n, size=64 * MIB, len=64 * MIB) for n in range(7)]
         await both.two.meta.change(pb.Request(commit_slices={"ino": await both.two.ino(f"q/{name}"), "slices": slices}))
         await both.two.meta.change(pb.Request(create_snapshot={"ino": await both.two.ino("q"), "name": name.encode()}))

@@ -62,7 +62,7 @@ class Job:
         assert not self._queues.directories
 
     async def _program(self, session: int) -> None:
-        sender = SimpleNamespace(send=lambda request, change: self._answer(session, request.acquire_lease.rotation))
+        sender = SimpleNamespace(send=lambda request, change: self._answer(session, request.rotate_lease.action))
         state = SimpleNamespace(last_id=0, unanswered=0)
         link: Any = SimpleNamespace(events=SessionEvents(), session=state, sender=sender)
         own = Rotation(link)
@@ -88,27 +88,27 @@ class Job:
 
     async def _answer(self, session: int, step: int) -> pb.Response:
         self.steps[step] += 1
-        if step == pb.AcquireLease.ENQUEUE:
+        if step == pb.RotateLease.ENQUEUE:
             self._queues.enqueue(session, DIRECTORY, self._time.now_s)
-        elif step == pb.AcquireLease.GIVE_UP and self._queues.size(session):
+        elif step == pb.RotateLease.GIVE_UP and self._queues.size(session):
             self._queues.pause(DIRECTORY, self._time.now_s)
         else:
             self._queues.leave(session, self._time.now_s)
         await self._turn(session)
-        return pb.Response(count=self._queues.size(session))
+        return pb.Response(rotation_size=self._queues.size(session))
 
 
 def test_mounts_that_gain_go_on_and_leave_without_a_pause() -> None:
     job = Job(3, compute_s=0, seconds=5)
     assert job.speedup > 2
-    assert (job.steps[pb.AcquireLease.LEAVE], job.steps[pb.AcquireLease.GIVE_UP]) == (3, 0)
+    assert (job.steps[pb.RotateLease.LEAVE], job.steps[pb.RotateLease.GIVE_UP]) == (3, 0)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("mounts", [2, 4])
 def test_mounts_give_up_a_rotation_that_slows_them(mounts: int) -> None:
     job = Job(mounts, compute_s=0.02, seconds=30)
-    assert job.steps[pb.AcquireLease.GIVE_UP]
+    assert job.steps[pb.RotateLease.GIVE_UP]
     assert job.speedup > 0.95
 
 

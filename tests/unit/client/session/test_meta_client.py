@@ -498,7 +498,7 @@ async def test_numbers_are_allocated_ahead_and_given_out_once(service: FakeMeta,
 
     def lease(stream: Stream, request: pb.Request) -> pb.Response:
         leases.append(request)
-        return pb.Response(id=request.id, first=1000 * len(leases), count=request.allocate_ids.count)
+        return pb.Response(id=request.id, first_id=1000 * len(leases), id_count=request.allocate_ids.count)
 
     service.answer = lease
     ranges = IdRanges(client, 2, count=10, low_water=4)
@@ -518,7 +518,7 @@ async def test_a_slice_range_goes_back_when_all_of_it_is_settled(service: FakeMe
 
     def lease(stream: Stream, request: pb.Request) -> pb.Response:
         leases.append(request.allocate_ids)
-        return pb.Response(id=request.id, first=1000 * len(leases), count=10)
+        return pb.Response(id=request.id, first_id=1000 * len(leases), id_count=10)
 
     service.answer = lease
     ranges = IdRanges(client, 2, count=10, low_water=0)
@@ -553,7 +553,7 @@ async def test_a_refused_lease_is_the_error_of_those_who_wait(service: FakeMeta,
     for one in waiting:
         with pytest.raises(FsError, match="ENOSPC"):
             await one
-    service.answer = lambda stream, request: pb.Response(id=request.id, first=5, count=2)
+    service.answer = lambda stream, request: pb.Response(id=request.id, first_id=5, id_count=2)
     assert await MetaSliceService(client).new_slice_id() == 5
 
 

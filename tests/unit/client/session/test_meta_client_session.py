@@ -315,7 +315,7 @@ async def test_what_does_not_need_the_session_that_is_over_is_asked_of_the_next_
         (7, 2, "rename"),
     ]
     assert requests_of(frame)[2].rename.name2 == b"b"
-    session.take([pb.Response(id=7), pb.Response(id=2, count=10), pb.Response(id=3)])
+    session.take([pb.Response(id=7), pb.Response(id=2, id_count=10), pb.Response(id=3)])
     assert [(await future).id for future in (allocated, read, rename)] == [2, 3, 7]
     assert (session.acked_seq, session.unanswered) == (2, 0)
 

@@ -22,6 +22,7 @@ from keelfs.core.errors import FsError as Refused
 from keelfs.core.model import Limits
 from keelfs.objects.slices import SliceToCommit
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import recalls
 from tests.kit.client.kernel_calls import answer
 from tests.kit.client.local_meta import ROOT, LocalMeta
 from tests.kit.client.local_mount import USER, mount
@@ -231,8 +232,8 @@ async def test_a_renewal_gets_nothing_if_others_hold_more_than_is_left() -> None
     meta, file = mounted.meta, await mounted.open(b"f")
     meta.leader.tables.reservations.reserve(meta.other, meta.path(b"f"), 10 * UNIT, 0)
     mounted.limit(2 * UNIT)
-    renewed = await meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=file[0], least=UNIT, renews=True)))
-    assert (renewed.count, mounted.reserved) == (0, 10 * UNIT)
+    renewed = await meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=file[0], needed=UNIT, renews=True)))
+    assert (renewed.granted_bytes, mounted.reserved) == (0, 10 * UNIT)
 
 
 async def test_an_unanswered_renewal_ends_with_its_stream() -> None:
@@ -255,11 +256,11 @@ async def test_a_mount_reports_to_a_new_leader_only_after_its_renewals() -> None
     meta.holding = True
     with mock.patch.object(meta, "send_frame") as send_frame:
         renewal = meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=ROOT, renews=True)))
-        meta.router.held._give_back(pb.Recall.EVERYTHING)
+        meta.router.held._give_back(recalls.EVERYTHING)
         assert not send_frame.called
         meta.deliver()
         await asyncio.gather(renewal, return_exceptions=True)
-        send_frame.assert_called_once_with(pb.ClientFrame(returned=[pb.Recall.EVERYTHING]))
+        send_frame.assert_called_once_with(pb.ClientFrame(returned_all=True))
 
 
 async def test_a_limit_that_is_newer_than_the_stream_still_counts_when_that_is_lost() -> None:

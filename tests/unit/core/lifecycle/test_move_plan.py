@@ -41,7 +41,7 @@ class Scene(AgingWorld):
         return self.serve(ChangeClasses(self.volume, name, (self.slice,), (MIB,), (keys.chunk(self.resolve("f"), 0),))).count
 
     def end(self, name: str) -> None:
-        assert not self.serve(ChangeClasses(self.volume, name, ended=(self.slice,), found=(name,))).errno
+        assert not self.serve(ChangeClasses(self.volume, name, ended=(self.slice,), ended_classes=(name,))).errno
 
     def change(self, name: str) -> None:
         assert self.begin(name)

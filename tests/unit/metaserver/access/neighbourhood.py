@@ -10,6 +10,7 @@ from keelfs.core.entry import SetAttrValid
 from keelfs.core.footprint import CHANGE_BYTES, WINDOW_BYTES
 from keelfs.core.model import Limits
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.recalls import target_of
 from tests.kit.servers.granted import Site
 from tests.kit.servers.samples import Sample, sample
 from tests.kit.servers.stream_peer import Peer, ino_of
@@ -71,4 +72,4 @@ async def journal(holder: Intruder, message: Any, **fields: int) -> pb.Response:
 async def recalls(holder: Intruder) -> list[int]:
     await holder.ask(pb.Confirm())
     notes, holder.notes = holder.notes, []
-    return [one.recall.ino for one in notes if one.HasField("recall")]
+    return [target_of(one.recall) for one in notes if one.HasField("recall")]

@@ -55,7 +55,7 @@ async def test_mutated_requests_neither_stop_the_server_nor_damage_the_state(
             await site.grant("eve", path=b"home", **AS_USER if as_user else {})
             one, other = [await sample(scene.admin, name, scene.own.top) for name in (b"one", b"other")]
             async with scene.eve() as eve:
-                first = (await eve.ask(pb.AllocateIds(kind=2, count=10))).first
+                first = (await eve.ask(pb.AllocateIds(kind=2, count=10))).first_id
                 for number in range(first, first + 10):
                     for message in rng.sample(list((requests_about(one, other, number) | other_requests(one)).values()), 50):
                         mutate(rng, message, [*one, *other, *scene.other, 0, 2**64 - 1])

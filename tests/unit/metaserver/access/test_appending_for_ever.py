@@ -70,7 +70,7 @@ class Log:
 
     async def number(self) -> int:
         """For a checked copy."""
-        first = (await self.eve.change(allocate_ids=pb.AllocateIds(kind=2, count=4096))).first
+        first = (await self.eve.change(allocate_ids=pb.AllocateIds(kind=2, count=4096))).first_id
         return next(filter(is_checkable, range(first, first + 4096)))
 
     async def copy(self, data: bytes, number: int = 0) -> pb.CompactChunk:
@@ -122,7 +122,7 @@ async def test_a_compaction_cannot_alter_or_lose_a_byte(log: Log) -> None:
     data, eve = b"".join(lines), log.eve
     honest = await log.copy(data)
     assert (await eve.change(compact_chunk=honest)).errno == errno.EPERM
-    proof = (await eve.read(check_copy=check_of(honest))).data
+    proof = (await eve.read(check_copy=check_of(honest))).proof
     for at in (0, 7, len(data) - 1):
         forged = await log.copy(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
         assert (await eve.read(check_copy=check_of(forged))).errno == errno.EPERM
@@ -131,7 +131,7 @@ async def test_a_compaction_cannot_alter_or_lose_a_byte(log: Log) -> None:
     forged.slice = await log.number()  # has no object
     assert (await eve.read(check_copy=check_of(forged))).errno == errno.ENODATA
     honest.proof = proof
-    assert (await eve.change(compact_chunk=honest)).count == 2
+    assert (await eve.change(compact_chunk=honest)).affected == 2
     assert await contents(await log.opened()) == data
     honest.digest = compaction.digest((await log.service.read_with_owners(log.ino, 0)).extents)
     assert (await eve.read(check_copy=check_of(honest))).errno == errno.EINVAL  # only new slices are compared
@@ -153,5 +153,5 @@ async def test_a_copy_that_the_leader_cannot_read_replaces_nothing(log: Log, tmp
     forged = await log.copy(bytes(500))
     (tmp_path / "store").rename(tmp_path / "out of the leader's reach")
     answer = await log.eve.read(check_copy=check_of(forged))
-    assert (bool(answer.errno), answer.data) == (True, b"")
+    assert (bool(answer.errno), answer.proof) == (True, b"")
     assert (await log.eve.change(compact_chunk=forged)).errno == errno.EPERM

@@ -84,11 +84,11 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 
 HOSTILE = {
     "empty messages": commit(MANY),
-    "empty messages with a padded tag": field(39, b"\x92\x80\x00\x00" * MANY),
-    "packed varints": field(30, field(6, field(3, bytes(16 * MANY)))),
-    "unpacked varints": field(30, field(6, b"\x18\x00" * MANY)),
+    "empty messages with a padded tag": field(pb.Request.COMMIT_SLICES_FIELD_NUMBER, b"\x92\x80\x00\x00" * MANY),
+    "packed varints": field(pb.Request.CREATE_FIELD_NUMBER, field(6, field(3, bytes(16 * MANY)))),
+    "unpacked varints": field(pb.Request.CREATE_FIELD_NUMBER, field(6, b"\x18\x00" * MANY)),
     "unknown fields": (b"\x08\x00" + UNKNOWN) * MANY,
-    "one message many times": field(30, field(6, b"") * MANY),
+    "one message many times": field(pb.Request.CREATE_FIELD_NUMBER, field(6, b"") * MANY),
     "operations in turn": (field(10, b"") + field(11, b"")) * MANY,
 }
 
@@ -184,7 +184,7 @@ def test_the_largest_legal_messages_pass() -> None:
         "repack": full(pb.Repack, copies=copies, inodes=many[: repack.CHUNKS_MAX], chunks=places[: repack.CHUNKS_MAX]),
         "allocate_ids": full(pb.AllocateIds, returned=many[: wire.RETURNED_MAX]),
     }
-    requests = [full(pb.Request, found=many, **{kind: one}) for kind, one in operations.items()]
+    requests = [full(pb.Request, expected_inodes=many, **{kind: one}) for kind, one in operations.items()]
     for message in (
         *requests,
         full(pb.ClientFrame, requests=[b"x"] * wire.REQUESTS_MAX, released=many, attach=full(pb.Attach, open_inodes=many)),

@@ -61,7 +61,7 @@ async def test_padding_does_not_enter_the_log(site: Site, monkeypatch: pytest.Mo
 
 async def test_an_inline_slice_brings_no_unused_bytes(site: Site) -> None:
     async with intrude(site, "eve") as eve:
-        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
         file = ino_of(await eve.ask(pb.Create(parent=eve.attached.root, name=b"f")))
         for used, expected in ((1, errno.EINVAL), (9000, 0)):
             piece = pb.NewSlice(slice=number, size=9000, len=used, data=bytes(9000))

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.full
 
 async def batch(eve: Intruder, count: int = 2, size: int = 6, **last: Any) -> pb.Run:
     """Sound files of `size` bytes in her directory. `last` replaces fields of the last one."""
-    ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=count))).first for kind in (ops.INODE_IDS, ops.SLICE_IDS)]
+    ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=count))).first_id for kind in (ops.INODE_IDS, ops.SLICE_IDS)]
     files: list[dict[str, Any]] = [
         {"parent": eve.attached.root, "name": b"%d" % (ino + at), "ino": ino + at, "mode": 0o644} for at in range(count)
     ]
@@ -48,7 +48,7 @@ async def test_one_bad_file_refuses_the_batch(street: Street, way: str) -> None:
     await lease(eve)
     if way == "late":
         make_late(street)
-    their_ino, their_slice = [(await admin.change(allocate_ids=pb.AllocateIds(kind=kind, count=1))).first for kind in (1, 2)]
+    their_ino, their_slice = [(await admin.change(allocate_ids=pb.AllocateIds(kind=kind, count=1))).first_id for kind in (1, 2)]
     used_slice = reads.read_slices(store, street.other.file, 0, 1).chunks[0][0].slice
     bad: list[tuple[dict[str, Any], int]] = [
         *[({"parent": outside}, errno.ENOENT) for outside in (street.other.top, admin.root)],
@@ -125,7 +125,7 @@ async def test_a_batch_cannot_give_files_to_an_owner_whose_headroom_another_has(
     await lease(bob, eve)
     for one in (bob, eve):
         owners = [0, GROUP] if one is eve and way.startswith("unreserved") else [0, GROUP, 7, GROUP + 7]
-        assert not (await one.ask(pb.AcquireLease(ino=one.attached.root, owners=owners))).errno
+        assert not (await one.ask(pb.ReserveHeadroom(owners=owners))).errno
     if way == "late":
         make_late(street)
     files = await batch(eve) if way.startswith("unreserved") else await batch(eve, 10, 50 * MIB)

@@ -55,7 +55,7 @@ async def outcomes(site: Site, admin: Peer, client: Intruder, home: int) -> dict
     for what in EVERY:
         if changed:
             there, own = [await sample(admin, b"%d" % admin.seq, home) for _ in range(2)]
-            number = (await client.ask(pb.AllocateIds(kind=2, count=1))).first
+            number = (await client.ask(pb.AllocateIds(kind=2, count=1))).first_id
             requests, before = requests_about(there, own, number) | other_requests(there), state(site)
         answer = await client.ask(requests[what])
         changed = state(site) != before
@@ -103,7 +103,7 @@ async def test_two_writes_at_the_same_end_do_not_overwrite_each_other(tmp_path: 
         client = await site.mounted("eve", mode=Mode.APPEND_ONLY)
         file, number = (
             ino_of(await client.create(b"f")),
-            (await client.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first,
+            (await client.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first_id,
         )
         both = await client.ask([pb.Request(seq=10 + at, commit_slices=write(file, number + at, b"abc")) for at in range(2)])
         assert [one.errno for one in both] == [0, errno.EPERM]

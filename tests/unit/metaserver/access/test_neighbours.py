@@ -16,6 +16,7 @@ from keelfs.core.model import Limits
 from keelfs.core.tree import trash
 from keelfs.metaserver.lease.headroom import OWNERS_MAX
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.recalls import EVERYTHING, reply
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of
 from tests.unit.metaserver.access.intruder import intrude
@@ -49,7 +50,7 @@ async def test_a_journal_cannot_take_the_quota_of_another(street: Street, step: 
 async def test_a_journal_adds_at_most_its_window_to_a_quota_that_snapshots_exceed(street: Street) -> None:
     own = street.own
     await street.limit(own.top, 1000 * MIB)
-    first = (await street.hostile.ask(pb.AllocateIds(kind=ops.SLICE_IDS, count=40))).first
+    first = (await street.hostile.ask(pb.AllocateIds(kind=ops.SLICE_IDS, count=40))).first_id
 
     def write(number: int, size: int) -> pb.CommitSlices:
         row = [pb.NewSlice(chunk=at, slice=first + 10 * number + at, size=size, len=size) for at in range(10)]
@@ -76,7 +77,7 @@ async def test_a_journal_cannot_take_the_quota_that_another_has_reserved_for_a_u
     was = reads.getattr(street.site.server.store, own.file)
     for one in (street.bob, eve)[: 1 if way == "unreserved" else 2]:
         owners = [7, GROUP + 7, was.uid, GROUP + was.gid]
-        assert not (await one.ask(pb.AcquireLease(ino=one.attached.root, owners=owners))).errno
+        assert not (await one.ask(pb.ReserveHeadroom(owners=owners))).errno
     made = await journal(eve, pb.Create(parent=own.top, name=b"new", mode=0o644, cred=pb.Cred(uid=7, gid=7, skip_checks=True)))
     if way == "unreserved":
         assert made.errno == errno.EDQUOT
@@ -96,14 +97,14 @@ async def test_a_journal_survives_the_first_quota_of_a_user(street: Street) -> N
 
 @pytest.mark.full
 async def test_a_session_reserves_a_bounded_number_of_owners(street: Street) -> None:
-    eve, root = street.hostile, street.hostile.attached.root
-    assert (await eve.ask(pb.AcquireLease(ino=root, owners=[1]))).errno == errno.EAGAIN  # it has no lease
+    eve = street.hostile
+    assert (await eve.ask(pb.ReserveHeadroom(owners=[1]))).errno == errno.EAGAIN  # it has no lease
     await lease(eve)
     for owners in (range(5), [2 * GROUP]):
-        assert (await eve.ask(pb.AcquireLease(ino=root, owners=owners))).errno == errno.EINVAL
-    answers = [await eve.ask(pb.AcquireLease(ino=root, owners=range(at, at + 4))) for at in range(0, OWNERS_MAX + 4, 4)]
+        assert (await eve.ask(pb.ReserveHeadroom(owners=owners))).errno == errno.EINVAL
+    answers = [await eve.ask(pb.ReserveHeadroom(owners=range(at, at + 4))) for at in range(0, OWNERS_MAX + 4, 4)]
     assert [one.errno for one in answers[-2:]] == [0, errno.EAGAIN]
-    assert await recalls(eve) == [pb.Recall.EVERYTHING]
+    assert await recalls(eve) == [EVERYTHING]
 
 
 @pytest.mark.full
@@ -114,7 +115,7 @@ async def test_a_recalled_holder_may_use_its_whole_window_and_send_it_again(stre
     half = WINDOW_BYTES // 2 - CHANGE_BYTES
     changes = {90 + at: pb.Fallocate(ino=street.own.file, offset=at * half, length=half) for at in range(2)}
     ino_of(await journal(street.hostile, changes[90], seq=90))
-    assert await recalls(street.hostile) == [pb.Recall.EVERYTHING]
+    assert await recalls(street.hostile) == [EVERYTHING]
     async with street.eve(**LEASES, **street.hostile.proof) as back:
         for seq, change in changes.items():
             ino_of(await journal(back, change, seq=seq))
@@ -141,7 +142,7 @@ async def test_leases_end_before_a_volume_without_limits_is_full(street: Street)
     eve.send(requests=[one.SerializeToString() for one in flood])
     await eve.ask(pb.TmpFile(parent=street.own.top))
     await street.assert_bob_can_write()
-    while not any(one.recall.ino == pb.Recall.EVERYTHING for one in street.bob.notes):
+    while not any(one.recall.scope == pb.Recall.EVERYTHING for one in street.bob.notes):
         await street.bob.receive()
 
 
@@ -164,7 +165,7 @@ async def test_the_quota_bounds_a_removed_file(street: Street) -> None:
 async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: Street) -> None:
     eve, store, now_ns = street.hostile, street.site.server.store, time.time_ns()
     steady_ns = machine.last_time(store)
-    number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
+    number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
     ino_of(await eve.ask(pb.CommitSlices(ino=street.own.file, slices=[pb.NewSlice(slice=number, size=9, len=9)])))
     await lease(eve)
     for change in (
@@ -191,10 +192,10 @@ async def test_a_tenants_calls_recall_only_holders_in_its_directory(street: Stre
             assert (await holder.ask(pb.MkDir(parent=parent, name=method.encode()))).lease.ino
             call, asked = asyncio.create_task(eve.ok(method, **fields)), set()
             while not call.done():
-                holder.send(returned=(wanted := await recalls(holder)))
+                holder.write(reply(wanted := await recalls(holder)).SerializeToString())
                 asked.update(wanted)
             await call
-            assert (pb.Recall.EVERYTHING in asked) == inside
+            assert (EVERYTHING in asked) == inside
     assert not await recalls(street.bob)
 
 

@@ -74,7 +74,7 @@ def send(method: str, url: str, body: bytes | None = None, headers: dict[str, st
 
 
 async def new_slice(peer: Peer) -> int:
-    return (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first
+    return (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id
 
 
 class Scene:
@@ -248,7 +248,7 @@ async def test_a_tenant_reads_what_only_its_snapshot_keeps_and_nothing_else(scen
     mixed = await scene.pack({own: b"own", outside: b"secret"})
     hidden = await scene.pack({private: b"private"})
     made = [await admin.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=b"v1")) for ino in (scene.home, admin.root)]
-    mine, above = [catalog.slot_of(one.first) for one in made]
+    mine, above = [catalog.slot_of(one.snapshot) for one in made]
     for ino in (first, second, own, private, outside):
         await scene.truncate(ino, 0)
     ino_of(await admin.change(setattr=pb.SetAttr(ino=private, valid=SetAttrValid.MODE, mode=0o644)))
@@ -266,13 +266,13 @@ async def test_a_tenant_reads_what_only_its_snapshot_keeps_and_nothing_else(scen
         answer = await eve.read(file_urls=pb.FileUrls(**fields))
         assert (answer.errno, len(answer.urls)) == (code, urls), (slot, ino)
         if not code:  # a cache group asks this before it gives a block to another member
-            assert (await eve.read(file_urls=pb.FileUrls(**fields, check=True))).count == urls
+            assert (await eve.read(check_blocks=pb.CheckBlocks(**fields))).readable_blocks == urls
         assert (await eve.read(read_block=pb.ReadBlock(**fields, start=3, length=1))).errno == (
             errno.ESTALE if ino == own else code
         )
     for ino, data in ((second, b"second"), (own, b"own")):
         assert await contents(await scene.opened(namespace.number_in(mine, ino))) == data
-    assert not (await admin.change(delete_snapshot=pb.DeleteSnapshot(number=made[0].first))).errno
+    assert not (await admin.change(delete_snapshot=pb.DeleteSnapshot(number=made[0].snapshot))).errno
     assert (await eve.read(file_urls=pb.FileUrls(ino=namespace.number_in(mine, first), slice=whole))).errno == errno.ENOENT
 
 
@@ -354,7 +354,7 @@ async def test_only_the_service_deletes_and_only_as_the_owner(scene: Scene) -> N
     assert "keelfs volume claim" in (await scene.eve.read(probe_store=pb.ProbeStore(writing=True))).detail
     assert (await scene.eve.read(slice_urls=pb.SliceUrls(slice=await new_slice(scene.eve), size=1))).errno == errno.EAGAIN
     assert not (await scene.admin.read(take_deletes=pb.TakeDeletes())).pending_deletions
-    assert not (await scene.admin.change(finish_deletes=pb.FinishDeletes(slices=[number]))).count
+    assert not (await scene.admin.change(finish_deletes=pb.FinishDeletes(slices=[number]))).affected
     assert len(list(reads.pending_deletions(state))) == len(list(scene.store.list("vol/chunks/"))) == 1
     ownership.write(scene.store, "vol", ownership.Owner(scene.site.server.cluster_id, scene.uuid))
     await until(lambda: not list(reads.pending_deletions(state)))

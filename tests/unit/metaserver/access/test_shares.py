@@ -63,7 +63,7 @@ async def test_an_identity_leaves_snapshots_to_others(site: Site, monkeypatch: p
     task = site.server.leader_state.background.schedules
     await task.round()
     assert "others need the rest" in task.overdue[greedy.attached.volume_id][greedy.root].why
-    assert not (await greedy.change(delete_snapshot=pb.DeleteSnapshot(number=made[0].first))).errno
+    assert not (await greedy.change(delete_snapshot=pb.DeleteSnapshot(number=made[0].snapshot))).errno
     assert not (await snap(greedy, b"again")).errno
     assert not (await snap(modest, b"s")).errno
     assert not invariants.check(site.server.store)
@@ -117,7 +117,7 @@ async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Si
         deletes.announce(())
 
     async def writes(peer: Peer) -> int:
-        number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first
+        number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first_id
         ino = ino_of(await peer.create(b"%d" % number))
         return (await peer.change(commit_slices=write(ino, number, b"x"))).errno
 

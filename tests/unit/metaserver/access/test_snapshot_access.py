@@ -47,7 +47,7 @@ async def admin(site: Site) -> Peer:
 async def snap(peer: Peer, ino: int, name: bytes = b"v1", path: bytes = b"") -> int:
     made = await peer.change(create_snapshot=pb.CreateSnapshot(ino=ino, name=name, path=path))
     assert not made.errno, made
-    return made.first
+    return made.snapshot
 
 
 def old(number: int, there: Sample) -> Sample:

@@ -36,14 +36,14 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 async def assert_out_of_reach(scene: Scene, eve: Intruder, there: Sample) -> None:
     """Each request gets the same answer as for inodes that do not exist, and changes nothing."""
-    number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
+    number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
     before, ways = state(scene.site), requests_about(there, scene.own, number)
     assert len(ways) >= 60
     for what, missing in requests_about(MISSING, scene.own, number).items():
         answer, usual = await eve.ask(ways[what]), await eve.ask(missing)
         assert answer.errno == errno.ENOENT, (what, answer)
         assert re.sub(r"\d+", "N", str(answer)) == re.sub(r"\d+", "N", str(usual)), what
-    assert not (await eve.ask(other_requests(there)["note reads"])).count
+    assert not (await eve.ask(other_requests(there)["note reads"])).affected
     assert state(scene.site) == before
 
 
@@ -88,7 +88,7 @@ async def test_a_tree_that_it_has_used_before(scene: Scene, how: str) -> None:
 
 @pytest.mark.full
 async def test_a_number_that_another_session_is_about_to_use(scene: Scene) -> None:
-    ino = (await scene.admin.change(allocate_ids=pb.AllocateIds(kind=1, count=1))).first
+    ino = (await scene.admin.change(allocate_ids=pb.AllocateIds(kind=1, count=1))).first_id
     async with scene.eve() as eve:
         index = scene.site.server.store.index_applied
         assert (await eve.ask(pb.Link(ino=ino, parent=scene.own.top, name=b"new"))).errno == errno.ENOENT
@@ -108,8 +108,8 @@ async def test_dots_and_slashes(scene: Scene) -> None:
         for message in (
             pb.Lookup(parent=top, name=b"../homework"),
             pb.Lookup(parent=top, name=b".trash"),
-            pb.ResolvePath(**{"from": top}, path=b"dir/../../homework"),
-            pb.ResolvePath(**{"from": top}, path=b"/" * 4096 + b".."),
+            pb.ResolvePath(start=top, path=b"dir/../../homework"),
+            pb.ResolvePath(start=top, path=b"/" * 4096 + b".."),
             pb.Create(parent=top, name=b"../new"),
             pb.RmDir(parent=top, name=b".."),
             pb.RmDir(parent=top, name=b"."),
@@ -286,7 +286,7 @@ async def test_posing_as_a_mirror(scene: Scene) -> None:
 async def test_slices_of_others(scene: Scene) -> None:
     await scene.site.admin.make_volume("other")
     peer = await scene.site.admin.peer(volume="other")
-    file, deleted = ino_of(await peer.create(b"f")), (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first
+    file, deleted = ino_of(await peer.create(b"f")), (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first_id
     for number in (deleted, deleted + 1):
         ino_of(await peer.change(commit_slices=pb.CommitSlices(ino=file, slices=[pb.NewSlice(slice=number, size=6, len=6)])))
     inline = reads.read_slices(scene.site.server.store, scene.other.file, 0, 1).chunks[0][0].slice
@@ -299,7 +299,7 @@ async def test_slices_of_others(scene: Scene) -> None:
                 stolen = pb.CommitSlices(ino=scene.own.file, slices=[pb.NewSlice(slice=number, size=6, len=6, **more)])
                 assert (await eve.ask(stolen)).errno == errno.EINVAL
         assert not (await eve.ask(pb.TakeDeletes(limit=9))).pending_deletions
-        assert not (await eve.ask(pb.FinishDeletes(slices=[deleted]))).count
+        assert not (await eve.ask(pb.FinishDeletes(slices=[deleted]))).affected
         assert state(scene.site) == before
 
 
@@ -336,7 +336,7 @@ async def test_its_leases_are_recalled_before_a_directory_above_them_is_moved_ou
         leased = (await eve.ask(pb.MkDir(parent=scene.own.dir, name=b"new"))).lease.ino
         moving = pb.Rename(parent=scene.own.top, name=b"dir", parent2=scene.other.top, name2=b"moved")
         await scene.admin.send_requests(pb.Request(seq=999, rename=moving))
-        assert (await eve.receive()).notifications[0].recall.ino == pb.Recall.EVERYTHING
+        assert (await eve.receive()).notifications[0].recall.scope == pb.Recall.EVERYTHING
         assert not (await eve.ask(pb.Create(parent=leased, name=b"unsent"), at_ns=time.time_ns())).errno
 
 
@@ -386,9 +386,10 @@ async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms:
     await scene.chmod(there.top, 0o771)
     await scene.site.grant("eve", path=b"home", snapshots=True, **terms)
     public = ("look up", "resolve", "stat", "read a link", "list xattrs", "unlock", "create an existing name")
-    public += ("list snapshots",)  # as in `.snapshots`, which needs only the right to enter the directory
+    public += ("list snapshots", "measure a snapshot", "get a schedule")  # like `.snapshots`, they need only search access
+    public += ("leave a rotation",)
     async with scene.eve(leases=True, acknowledges=True) as eve:
-        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
         before = state(scene.site)
         for uid in (0, 1000):
             for what, message in requests_about(there, scene.own, number).items():
@@ -415,7 +416,7 @@ async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene)
             pb.SetXattr(ino=made.ino, name=b"security.capability"),
         ):
             assert (await eve.ask(message)).errno == errno.EPERM, message
-        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id
         for message in (write(file, number, b"bad"), pb.SetAttr(ino=file, valid=SetAttrValid.SIZE, size=1)):
             await scene.chmod(file, 0o4777)
             ino_of(await eve.ask(message))
@@ -430,7 +431,7 @@ async def test_overwriting_a_file_with_the_append_flag(scene: Scene) -> None:
         ino_of(await scene.admin.change(setattr=pb.SetAttr(ino=own.file, valid=SetAttrValid.UID, uid=1000)))
         ino_of(await scene.admin.change(set_flags=pb.SetFlags(ino=own.file, flags=0x20)))
         source = await sample(scene.admin, b"source", own.top)
-        ways = requests_about(own, source, (await eve.ask(pb.AllocateIds(kind=2, count=1))).first)
+        ways = requests_about(own, source, (await eve.ask(pb.AllocateIds(kind=2, count=1))).first_id)
         for what in ("overwrite", "truncate", "chattr", "punch a hole", "copy_file_range to there", "compact", "repack"):
             assert (await eve.ask(ways[what])).errno == errno.EPERM, what
         assert not (await eve.ask(ways["append"])).errno
@@ -441,7 +442,7 @@ async def test_a_batch_is_made_as_the_grants_user(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     closed = await mkdir(scene.admin, b"closed", scene.own.top, 0o755)
     async with scene.eve() as eve:
-        ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=1))).first for kind in (1, 2)]
+        ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=1))).first_id for kind in (1, 2)]
         file = {"parent": scene.own.top, "name": b"new", "ino": ino, "mode": 0o4755}
         refused = [({"uid": 0}, errno.EPERM), ({"gid": 0}, errno.EPERM), ({"parent": closed}, errno.EACCES)]
         for fields, code in refused:
@@ -469,7 +470,7 @@ async def test_what_its_user_may_not_read(scene: Scene) -> None:
         lookup = pb.Lookup(parent=top, name=(await eve.ask(listing)).entries[0].name, first_chunk=True)
         assert SECRET in (await scene.admin.read(lookup=lookup)).first_chunk
         assert not (await eve.ask(lookup)).first_chunk
-        assert (await eve.ask(pb.ResolvePath(**{"from": top}, path=b"private/below"))).errno == errno.EACCES
+        assert (await eve.ask(pb.ResolvePath(start=top, path=b"private/below"))).errno == errno.EACCES
         await eve.ask(pb.Lookup(parent=scene.own.dir, name=b"none"))
         await mkdir(scene.admin, SECRET, scene.own.dir)
         assert {note.inval_entry.name for note in await notifications(eve)} == {b""}
@@ -547,7 +548,7 @@ async def test_leases_wait_for_their_journal_when_the_grant_no_longer_allows_any
         await scene.site.grant("eve", path=b"home", users=(0,), groups=(0,))
     async with scene.eve(leases=True, acknowledges=True, **first.proof) as eve:
         assert scene.site.server.leader_state.leases.holds(eve.attached.session, leased)
-        eve.send(returned=[pb.Recall.EVERYTHING])
+        eve.send(returned_all=True)
         assert not (await eve.ask(pb.MkDir(parent=leased, name=b"new"))).HasField("lease")
 
 

@@ -98,7 +98,7 @@ class Job:
         (parent, name), peer = self.place(path), self.peer
         ids = pb.AllocateIds(kind=ops.SLICE_IDS, count=1)
         created, allocated = await asyncio.gather(peer.create(name, parent), peer.change(allocate_ids=ids))
-        ino, number = ino_of(created), allocated.first
+        ino, number = ino_of(created), allocated.first_id
         self._written[key := object_key("vol", number, 0, SIZE)] = path
         self.bucket.store.put(key, [bytes(block.object_bytes(SIZE))])
         piece = pb.NewSlice(slice=number, size=SIZE, len=SIZE, pos=at)

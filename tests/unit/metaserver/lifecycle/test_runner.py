@@ -21,6 +21,7 @@ from keelfs.core.model import Limits
 from keelfs.core.space import quotas
 from keelfs.metaserver.lifecycle import expiry, runner
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos import recalls
 from tests.kit.client.kernel_calls import answer, close
 from tests.kit.client.local_mount import USER
 from tests.kit.servers.mirrored import equal, promote, sites
@@ -192,7 +193,7 @@ async def test_files_stay_while_their_leaseholder_is_unreachable(both, only_deep
         others = [await both.one.ino(path) for path in ("", "d", "d/c1", "d/c2")]
         await state.leases.answered(state.leases.in_the_way(0, others))
     async with both.away():
-        state.leases._revoke(lease.session, pb.Recall.EVERYTHING)  # noqa: SLF001
+        state.leases._revoke(lease.session, recalls.EVERYTHING)  # noqa: SLF001
         await state.background.policies.run_now(lease.volume, {top})
         assert state.background.policies.last_pass(lease.volume, top).skipped == {"open": 1}
 

@@ -385,7 +385,7 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
             return [one.slice for one in (await peer.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions]
 
         ino = ino_of(await peer.create(b"f"))
-        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=2))).first
+        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=2))).first_id
         for number in (first, first + 1):  # the second one takes the place of the first
             piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=number, size=1 << 20, len=1 << 20)
             assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno

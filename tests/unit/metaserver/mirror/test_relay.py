@@ -62,7 +62,7 @@ async def test_locks_are_the_sources(tmp_path):
         ino = ino_of(await there.create(b"f"))
         assert not (await there.change(set_lock=lock(ino))).errno
         assert (await here.change(set_lock=lock(ino))).errno == errno.EAGAIN
-        assert (await here.change(set_lock=lock(ino, wait=True))).count == 1
+        assert (await here.change(set_lock=lock(ino, wait=True))).queued
         await there.close()
         async with source.admin_stub():
             source.server.leader_state.sessions.get(there.attached.session).last_contact_s -= 1000

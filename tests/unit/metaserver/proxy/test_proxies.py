@@ -243,7 +243,7 @@ async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cach
     mount = await site.mount(proxy)
     [session] = [one for one in proxy.server._leadership.proxy_state.tables.all_sessions() if one.id == mount.attached.session]  # noqa: SLF001
     stream = session.stream
-    await mount.send(pb.ClientFrame(leaves=True))
+    await mount.send(pb.ClientFrame(leaving=True))
     await mount.ending()
     assert stream.lease_ends_s - session.last_contact_s == pytest.approx(1.0)
 

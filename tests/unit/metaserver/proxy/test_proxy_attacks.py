@@ -338,12 +338,12 @@ async def test_a_session_that_began_without_a_leader_reads_only_its_snapshot(clu
         mount = await cluster.mount(proxy, subdir=b"d@s")
         await mount.send_requests(
             pb.Request(id=101, open=pb.Open(ino=file)),
-            pb.Request(id=102, resolve=pb.ResolvePath(**{"from": mount.root}, path=b"../../f0")),
-            pb.Request(id=103, file_urls=pb.FileUrls(ino=file, check=True)),
+            pb.Request(id=102, resolve=pb.ResolvePath(start=mount.root, path=b"../../f0")),
+            pb.Request(id=103, check_blocks=pb.CheckBlocks(ino=file)),
             pb.Request(id=104, list_removed=pb.ListRemoved()),
         )
         for _ in range(2):
-            ino_of(await mount.read(resolve=pb.ResolvePath(**{"from": mount.root}, path=b"f0")))
+            ino_of(await mount.read(resolve=pb.ResolvePath(start=mount.root, path=b"f0")))
         assert not mount._answers
     await mount.ending()
     assert not mount._answers
@@ -353,7 +353,7 @@ async def test_a_path_that_leaves_a_snapshot_is_resolved_by_the_leader(cluster: 
     [file] = await snapshot(cluster)
     mount = await cluster.mount(cluster.followers[0], subdir=b"d@s")
     kinds = leader_answers(cluster, monkeypatch)
-    assert ino_of(await mount.read(resolve=pb.ResolvePath(**{"from": mount.root}, path=b"../../f0"))) == file
+    assert ino_of(await mount.read(resolve=pb.ResolvePath(start=mount.root, path=b"../../f0"))) == file
     assert "frame" in kinds
 
 

@@ -278,7 +278,7 @@ async def test_strangers_that_wait_are_bounded_and_keep_nobody_out() -> None:
 @pytest.mark.parametrize(
     ("said", "reason", "says"),
     [
-        ({"protocol": 3}, Reason.PROTOCOL, "speaks version 3 of the peer protocol, this node 2"),
+        ({"protocol": 2}, Reason.PROTOCOL, "speaks version 2 of the peer protocol, this node 3"),
         ({"cluster_id": UUID}, Reason.CLUSTER, f"belongs to cluster {UUID}, this node to {CLUSTER}"),
         ({"name": "n2"}, Reason.NAME, "this node's own name"),
         ({"name": "n9"}, Reason.NOT_MEMBER, "n9 is not a member"),
