@@ -21,7 +21,7 @@ from tests.kit.core.core_world import World
 def listed(world: World, asked: pb.ListSnapshots) -> list[tuple[bytes, int, bool]]:
     found, page = list[pb.SnapshotInfo](), pb.Response()
     while not page.eof:
-        asked.after, page = page.first, pb.Response()
+        asked.after, page = page.next_after, pb.Response()
         snapshot_list.page(world.txn, None, asked, page)
         found += page.snapshots
     return [(one.name, one.frees, bool(one.frees_next)) for one in found]
