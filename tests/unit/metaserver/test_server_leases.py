@@ -272,7 +272,7 @@ async def late_changes(held: Scene, meanwhile: dict[str, Any]) -> tuple[Mount, l
     back.frozen = True
     await back.attach(wakes=True, session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
     chmod = pb.Request(seq=100, at_ns=at_ns, setattr=pb.SetAttr(ino=held.below, valid=1, mode=0o600))
-    chmod.before = b"%x" % 0o100644
+    chmod.expected_values = b"%x" % 0o100644
     return back, [
         chmod,
         pb.Request(seq=101, after=100, at_ns=at_ns, create=pb.Create(parent=held.leased, name=b"after", mode=0o644)),
@@ -322,7 +322,7 @@ async def test_a_late_change_does_not_hide_a_conflict_from_the_next_one(short_le
     await back.send_requests(create)
     await until(lambda: directory.find(held.harness.server.store, held.leased, b"after"))
     chmod.setattr.ino = held.leased
-    chmod.before = b"%x" % 0o40711
+    chmod.expected_values = b"%x" % 0o40711
     assert (await back.ask([chmod]))[0].errno == errno.EIO
 
 
