@@ -1,8 +1,8 @@
 """The two ports: framed streams for clients (client_port.py), gRPC for administration (admin_port.py), with or without TLS.
 
-The admin port answers Admin, Activity, Changelog, Mirror, health and reflection. With certificates both ports speak TLS.
-Callers show a certificate of the cluster's own CA; on the client port a token can replace it. Renewed files are used for the
-next connection.
+The admin port answers Meta, Admin, Activity, Changelog, Mirror, health and reflection. With certificates both ports speak TLS.
+Callers show a certificate of the cluster's own CA; for mounts and public calls a token can replace it.
+Renewed files are used for the next connection.
 """
 
 from __future__ import annotations
@@ -25,17 +25,20 @@ from keelfs.metaserver.admin.mirror_service import MirrorService
 from keelfs.metaserver.config import SOCKETS, ServerError, split_address
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.meta_api.service import MetaService
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
 from keelfs.metaserver.port.client_port import FramedListener
+from keelfs.metaserver.port.request_heads import FIRST_BYTES_MAX
 from keelfs.metaserver.resources import ServerResources
-from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc, decoding
+from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc, decoding, meta_service_pb2_grpc
 from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
     from keelfs.tls.contexts import Contexts, TlsFiles
     from keelfs.tls.verified import Verified
 
+META_SERVICE: Final = "keelfs.meta.v1.Meta"
 ADMIN_SERVICE: Final = "keelfs.admin.v1.Admin"
 ACTIVITY_SERVICE: Final = "keelfs.activity.v1.Activity"
 CHANGELOG_SERVICE: Final = "keelfs.changelog.v1.Changelog"
@@ -47,6 +50,7 @@ _GRPC_OPTIONS: Final = (
     ("grpc.http2.max_ping_strikes", 0),  # an idle client pings every few seconds, to notice soon that we are gone
     ("grpc.max_connection_idle_ms", 300_000),  # a connection without calls is closed then, and made again with the next one
     ("grpc.http2.hpack_table_size.decoder", 4096),  # what request_heads.py reads along with
+    ("grpc.max_metadata_size", FIRST_BYTES_MAX),  # by default, gRPC refuses a long token
     decoding.NO_COMPRESSION,
 )
 
@@ -74,6 +78,7 @@ class Ports:
         self._resources = resources
         self._leadership = leadership
         self._gate = Gate(resources, leadership)
+        self._meta = MetaService(resources, leadership)
         self._admin = admin
         self._activity = activity
         self._feed = feed
@@ -86,7 +91,7 @@ class Ports:
         """Bind both ports, then serve. Raises ServerError."""
         config, on_fatal = self._resources.config, self._resources.on_fatal
         contexts, refer = _contexts(config.tls), partial(referrals.for_attach, self._resources)
-        for_clients, tls = (contexts.client_port, contexts.server) if contexts is not None else (None, None)
+        for_clients = tls = contexts.client_port if contexts is not None else None
         if contexts is not None and config.dashboard_command:
             tls = contexts.browsers
         limits = descriptors.shares(config, descriptor_limit.raised(config.sessions_max))
@@ -101,12 +106,13 @@ class Ports:
 
     def _make_grpc(self) -> grpc.aio.Server:
         server = grpc.aio.server(interceptors=[self._gate], options=_GRPC_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)
+        meta_service_pb2_grpc.add_MetaServicer_to_server(self._meta, server)
         admin_pb2_grpc.add_AdminServicer_to_server(self._admin, server)
         activity_pb2_grpc.add_ActivityServicer_to_server(self._activity, server)
         changelog_pb2_grpc.add_ChangelogServicer_to_server(self._feed, server)
         changelog_pb2_grpc.add_MirrorServicer_to_server(self._mirror, server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        ours = (ADMIN_SERVICE, ACTIVITY_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE)
+        ours = (META_SERVICE, ADMIN_SERVICE, ACTIVITY_SERVICE, CHANGELOG_SERVICE, MIRROR_SERVICE)
         reflection.enable_server_reflection((*ours, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
         return server
 
@@ -126,6 +132,7 @@ class Ports:
             await self._clients.close(grace_s)
         if self._grpc is not None:
             await self._grpc.stop(grace_s)
+        await self._gate.relay.close()
 
 
 def _contexts(files: TlsFiles | None) -> Contexts | None:

@@ -21,7 +21,7 @@ from tests.kit.core.core_world import World
 def listed(world: World, asked: pb.ListSnapshots) -> list[tuple[bytes, int, bool]]:
     found, page = list[pb.SnapshotInfo](), pb.Response()
     while not page.eof:
-        asked.after, page = page.first, pb.Response()
+        asked.after, page = page.next_after, pb.Response()
         snapshot_list.page(world.txn, None, asked, page)
         found += page.snapshots
     return [(one.name, one.frees, bool(one.frees_next)) for one in found]
@@ -49,11 +49,11 @@ def test_the_list_counts_only_what_nothing_else_needs(monkeypatch: pytest.Monkey
     assert listed(world, displaced) == []
     assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", recursive=True)) == exact
     with pytest.raises(FsError, match="only root"):
-        listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", recursive=True, cred=pb.Cred(uid=7, enforce=True)))
+        listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", recursive=True, cred=pb.Cred(uid=7)))
     world.do(e.Rename(world.root, b"d", world.root, b"e", 0, ROOT))
     assert listed(world, displaced) == exact
     assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/dd")) == []
-    assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", cred=pb.Cred(uid=7, enforce=True))) == []
+    assert listed(world, pb.ListSnapshots(ino=world.root, displaced=b"/", cred=pb.Cred(uid=7))) == []
 
     monkeypatch.setattr(snapshot_list, "WORK", 5)
     assert listed(world, pb.ListSnapshots(ino=top)) == [exact[0], (b"c", 200, True), (b"b", 0, True), exact[3]]
@@ -99,11 +99,12 @@ async def test_a_list_counts_on_in_pages_also_slices_that_several_pages_share(mo
         root = world.root
 
         async def read(self, request: pb.Request) -> pb.Response:
-            snapshot_list.page(world.txn, None, request.list_snapshots, page := pb.Response())
+            kind = request.WhichOneof("op")
+            snapshot_list.ANSWERS[kind](world.txn, None, getattr(request, kind), page := pb.Response())
             return page
 
         change = read
 
     monkeypatch.setattr(snapshot_list, "WORK", 5)
-    at = Snapshots(Served(), pb.Cred(), b"/", world.root)
+    at = Snapshots(Served(), pb.Cred(skip_checks=True), b"/", world.root)
     assert [(one.frees, one.frees_more) for one in (*await at.all(), *await at.all(1))] == [(300, False), (100, True)]
