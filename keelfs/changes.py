@@ -27,7 +27,7 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
 from keelfs.mount_client import calls_for
 from keelfs.protocol.file_calls import FileCalls
-from keelfs.protos import changelog_pb2
+from keelfs.protos import changelog_pb2, text_names
 
 PATIENCE_S: Final = 60.0
 _AGAIN_S: Final = 0.3
@@ -65,7 +65,7 @@ class Change:
     op: str
     volume: str
     path: bytes | None
-    path2: bytes | None
+    new_path: bytes | None
     ino: int
     uid: int | None
     gid: int | None
@@ -83,11 +83,11 @@ class Change:
             time_ns=told.time_ns,
             op=told.op,
             volume=told.volume,
-            path=told.path or None,
-            path2=told.path2 or None,
-            ino=told.ino,
-            uid=told.uid if told.has_cred else None,
-            gid=told.gid if told.has_cred else None,
+            path=text_names.read(told, "path") or None,
+            new_path=text_names.read(told, "new_path") or None,
+            ino=told.inode,
+            uid=told.uid if told.HasField("uid") else None,
+            gid=told.gid if told.HasField("gid") else None,
             session=told.session,
             client=told.client,
             identity=told.identity,
@@ -104,7 +104,7 @@ class Change:
             "op": self.op,
             "volume": self.volume or None,
             "path": None if self.path is None else os.fsdecode(self.path),
-            "path2": None if self.path2 is None else os.fsdecode(self.path2),
+            "new_path": None if self.new_path is None else os.fsdecode(self.new_path),
             "ino": self.ino or None,
             "uid": self.uid,
             "gid": self.gid,
@@ -135,7 +135,7 @@ class Changes:
         """`after` None: start now. `done`: only changes that took effect. `once`: end at the present. `patience_s`: how long
         all nodes may be silent before ClientError is raised. Closing this also closes the client."""
         self._client = client
-        self._wanted: Final = changelog_pb2.WatchRequest(volume=volume, path=path, done=done, once=once)
+        self._wanted: Final = changelog_pb2.WatchRequest(volume=volume, raw_path=path, effective_only=done, once=once)
         self._digest = b""
         self._patience_s = patience_s
         self._before_retry = before_retry
@@ -163,7 +163,7 @@ class Changes:
         while True:
             try:
                 request = self._request()
-                if not had_contact and (request.once or request.now or request.path):  # these refer to the present
+                if not had_contact and (request.once or request.from_now or request.raw_path):  # these refer to the present
                     self._client.sync_changelog(request.volume)
                 for told in self._client.watch(request):
                     last_contact_s, had_contact = time.monotonic(), True
@@ -183,7 +183,7 @@ class Changes:
         request, at = changelog_pb2.WatchRequest(), self.position
         request.CopyFrom(self._wanted)
         if at is None:
-            request.now = True
+            request.from_now = True
         elif at.item != _WHOLE:  # the rest of that entry is still to come
             request.after = max(at.index - 1, 0)
         else:

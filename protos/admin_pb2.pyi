@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from keelfs.protos import activity_pb2 as _activity_pb2
 from keelfs.protos import changelog_pb2 as _changelog_pb2
 from keelfs.protos import raft_pb2 as _raft_pb2
@@ -20,6 +21,26 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _QuotaKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _QuotaKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_QuotaKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    QUOTA_KIND_DIRECTORY: _QuotaKind.ValueType  # 0
+    QUOTA_KIND_USER: _QuotaKind.ValueType  # 1
+    QUOTA_KIND_GROUP: _QuotaKind.ValueType  # 2
+
+class QuotaKind(_QuotaKind, metaclass=_QuotaKindEnumTypeWrapper):
+    """Accounts and limits (docs/concepts/quotas.md). `kind`: 0 directory, 1 user, 2 group. `number`: inode, uid or gid; 2^32-1 stands for users or
+    groups that are new. A directory may be named by its path below the volume's root instead.
+    """
+
+QUOTA_KIND_DIRECTORY: QuotaKind.ValueType  # 0
+QUOTA_KIND_USER: QuotaKind.ValueType  # 1
+QUOTA_KIND_GROUP: QuotaKind.ValueType  # 2
+Global___QuotaKind: _TypeAlias = QuotaKind  # noqa: Y015
 
 @_typing.final
 class CreateVolumeRequest(_message.Message):
@@ -1372,22 +1393,19 @@ Global___SnapshotsReply: _TypeAlias = SnapshotsReply  # noqa: Y015
 
 @_typing.final
 class Quota(_message.Message):
-    """Accounts and limits (docs/concepts/quotas.md). `kind`: 0 directory, 1 user, 2 group. `number`: inode, uid or gid; 2^32-1 stands for users or
-    groups that are new. A directory may be named by its path below the volume's root instead.
-    """
-
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    RAW_PATH_FIELD_NUMBER: _builtins.int
     BYTES_USED_FIELD_NUMBER: _builtins.int
     FILES_FIELD_NUMBER: _builtins.int
     DIRS_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     INHERITED_FIELD_NUMBER: _builtins.int
-    SINCE_NS_FIELD_NUMBER: _builtins.int
+    SOFT_EXCEEDED_SINCE_NS_FIELD_NUMBER: _builtins.int
     GRACE_LEFT_S_FIELD_NUMBER: _builtins.int
     TRASH_BYTES_USED_FIELD_NUMBER: _builtins.int
     TRASH_INODES_USED_FIELD_NUMBER: _builtins.int
@@ -1398,16 +1416,17 @@ class Quota(_message.Message):
     KEPT_BYTES_CHARGED_FIELD_NUMBER: _builtins.int
     KEPT_INODES_CHARGED_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
-    kind: _builtins.int
+    kind: Global___QuotaKind.ValueType
     number: _builtins.int
-    path: _builtins.bytes
+    path: _builtins.str
+    raw_path: _builtins.bytes
     bytes_used: _builtins.int
     files: _builtins.int
     dirs: _builtins.int
     """below a directory, itself not included"""
     inherited: _builtins.bool
     """they are the volume's default ones"""
-    since_ns: _builtins.int
+    soft_exceeded_since_ns: _builtins.int
     """a soft limit is exceeded since then; 0 = none is"""
     grace_left_s: _builtins.int
     """of that; below 0: nothing may grow any more"""
@@ -1431,15 +1450,16 @@ class Quota(_message.Message):
         self,
         *,
         volume: _builtins.str = ...,
-        kind: _builtins.int = ...,
+        kind: Global___QuotaKind.ValueType = ...,
         number: _builtins.int = ...,
-        path: _builtins.bytes = ...,
+        path: _builtins.str = ...,
+        raw_path: _builtins.bytes = ...,
         bytes_used: _builtins.int = ...,
         files: _builtins.int = ...,
         dirs: _builtins.int = ...,
         limits: Global___Limits | None = ...,
         inherited: _builtins.bool = ...,
-        since_ns: _builtins.int = ...,
+        soft_exceeded_since_ns: _builtins.int = ...,
         grace_left_s: _builtins.int = ...,
         trash_bytes_used: _builtins.int = ...,
         trash_inodes_used: _builtins.int = ...,
@@ -1452,7 +1472,7 @@ class Quota(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "dirs", b"dirs", "files", b"files", "grace_left_s", b"grace_left_s", "inherited", b"inherited", "kept_bytes", b"kept_bytes", "kept_bytes_charged", b"kept_bytes_charged", "kept_inodes", b"kept_inodes", "kept_inodes_charged", b"kept_inodes_charged", "kind", b"kind", "limits", b"limits", "number", b"number", "path", b"path", "since_ns", b"since_ns", "trash_bytes_max", b"trash_bytes_max", "trash_bytes_used", b"trash_bytes_used", "trash_inodes_max", b"trash_inodes_max", "trash_inodes_used", b"trash_inodes_used", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "dirs", b"dirs", "files", b"files", "grace_left_s", b"grace_left_s", "inherited", b"inherited", "kept_bytes", b"kept_bytes", "kept_bytes_charged", b"kept_bytes_charged", "kept_inodes", b"kept_inodes", "kept_inodes_charged", b"kept_inodes_charged", "kind", b"kind", "limits", b"limits", "number", b"number", "path", b"path", "raw_path", b"raw_path", "soft_exceeded_since_ns", b"soft_exceeded_since_ns", "trash_bytes_max", b"trash_bytes_max", "trash_bytes_used", b"trash_bytes_used", "trash_inodes_max", b"trash_inodes_max", "trash_inodes_used", b"trash_inodes_used", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1499,32 +1519,35 @@ class Limits(_message.Message):
 Global___Limits: _TypeAlias = Limits  # noqa: Y015
 
 @_typing.final
-class QuotaRequest(_message.Message):
+class QuotaAccount(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    RAW_PATH_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
-    kind: _builtins.int
+    kind: Global___QuotaKind.ValueType
     number: _builtins.int
-    path: _builtins.bytes
+    path: _builtins.str
+    raw_path: _builtins.bytes
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
-        kind: _builtins.int = ...,
+        kind: Global___QuotaKind.ValueType = ...,
         number: _builtins.int = ...,
-        path: _builtins.bytes = ...,
+        path: _builtins.str = ...,
+        raw_path: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "number", b"number", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "number", b"number", "path", b"path", "raw_path", b"raw_path", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___QuotaRequest: _TypeAlias = QuotaRequest  # noqa: Y015
+Global___QuotaAccount: _TypeAlias = QuotaAccount  # noqa: Y015
 
 @_typing.final
 class SetQuotaRequest(_message.Message):
@@ -1532,7 +1555,7 @@ class SetQuotaRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    WHOSE_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
     UNSET_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     INODES_FIELD_NUMBER: _builtins.int
@@ -1550,11 +1573,11 @@ class SetQuotaRequest(_message.Message):
     trash_bytes: _builtins.int
     trash_inodes: _builtins.int
     @_builtins.property
-    def whose(self) -> Global___QuotaRequest: ...
+    def account(self) -> Global___QuotaAccount: ...
     def __init__(
         self,
         *,
-        whose: Global___QuotaRequest | None = ...,
+        account: Global___QuotaAccount | None = ...,
         unset: _builtins.bool = ...,
         bytes: _builtins.int | None = ...,
         inodes: _builtins.int | None = ...,
@@ -1564,9 +1587,9 @@ class SetQuotaRequest(_message.Message):
         trash_bytes: _builtins.int | None = ...,
         trash_inodes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_grace_s", b"_grace_s", "_inodes", b"_inodes", "_soft_bytes", b"_soft_bytes", "_soft_inodes", b"_soft_inodes", "_trash_bytes", b"_trash_bytes", "_trash_inodes", b"_trash_inodes", "bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes", "whose", b"whose"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_grace_s", b"_grace_s", "_inodes", b"_inodes", "_soft_bytes", b"_soft_bytes", "_soft_inodes", b"_soft_inodes", "_trash_bytes", b"_trash_bytes", "_trash_inodes", b"_trash_inodes", "account", b"account", "bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_grace_s", b"_grace_s", "_inodes", b"_inodes", "_soft_bytes", b"_soft_bytes", "_soft_inodes", b"_soft_inodes", "_trash_bytes", b"_trash_bytes", "_trash_inodes", b"_trash_inodes", "bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes", "unset", b"unset", "whose", b"whose"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes", b"_bytes", "_grace_s", b"_grace_s", "_inodes", b"_inodes", "_soft_bytes", b"_soft_bytes", "_soft_inodes", b"_soft_inodes", "_trash_bytes", b"_trash_bytes", "_trash_inodes", b"_trash_inodes", "account", b"account", "bytes", b"bytes", "grace_s", b"grace_s", "inodes", b"inodes", "soft_bytes", b"soft_bytes", "soft_inodes", b"soft_inodes", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes", "unset", b"unset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__bytes: _TypeAlias = _typing.Literal["bytes"]  # noqa: Y015
     _WhichOneofArgType__bytes: _TypeAlias = _typing.Literal["_bytes", b"_bytes"]  # noqa: Y015
@@ -1606,21 +1629,24 @@ class ListQuotasRequest(_message.Message):
     VOLUME_FIELD_NUMBER: _builtins.int
     ALL_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
+    RAW_PATH_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     all: _builtins.bool
     """also users and groups without limits"""
-    path: _builtins.bytes
+    path: _builtins.str
+    raw_path: _builtins.bytes
     """a path that a session's user knows, perhaps through directories that it cannot list"""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
         all: _builtins.bool = ...,
-        path: _builtins.bytes = ...,
+        path: _builtins.str = ...,
+        raw_path: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "path", b"path", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "path", b"path", "raw_path", b"raw_path", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -124,7 +124,7 @@ class AdminStub:
                 _registered_method=True)
         self.GetQuota = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/GetQuota',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.QuotaRequest.SerializeToString,
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.QuotaAccount.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
                 _registered_method=True)
         self.ListQuotas = channel.unary_stream(
@@ -879,7 +879,7 @@ def add_AdminServicer_to_server(servicer, server):
             ),
             'GetQuota': grpc.unary_unary_rpc_method_handler(
                     servicer.GetQuota,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.QuotaRequest.FromString,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.QuotaAccount.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.Quota.SerializeToString,
             ),
             'ListQuotas': grpc.unary_stream_rpc_method_handler(
@@ -1602,7 +1602,7 @@ class Admin:
             request,
             target,
             '/keelfs.admin.v1.Admin/GetQuota',
-            keelfs_dot_protos_dot_admin__pb2.QuotaRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.QuotaAccount.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.Quota.FromString,
             options,
             channel_credentials,

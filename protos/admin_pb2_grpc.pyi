@@ -53,7 +53,7 @@ class AdminStub:
     RecallFiles: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecallFilesRequest, _admin_pb2.RecallFilesReply]
     InodeInfo: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]
     SetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]
-    GetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.QuotaRequest, _admin_pb2.Quota]
+    GetQuota: _grpc.UnaryUnaryMultiCallable[_admin_pb2.QuotaAccount, _admin_pb2.Quota]
     ListQuotas: _grpc.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]
     Scan: _grpc.UnaryStreamMultiCallable[_scan_pb2.ScanRequest, _scan_pb2.ScanPiece]
     Summary: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]
@@ -159,7 +159,7 @@ class AdminAsyncStub(AdminStub):
     RecallFiles: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecallFilesRequest, _admin_pb2.RecallFilesReply]  # type: ignore[assignment]
     InodeInfo: _aio.UnaryUnaryMultiCallable[_admin_pb2.InodeInfoRequest, _admin_pb2.InodeInfoReply]  # type: ignore[assignment]
     SetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetQuotaRequest, _admin_pb2.Quota]  # type: ignore[assignment]
-    GetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.QuotaRequest, _admin_pb2.Quota]  # type: ignore[assignment]
+    GetQuota: _aio.UnaryUnaryMultiCallable[_admin_pb2.QuotaAccount, _admin_pb2.Quota]  # type: ignore[assignment]
     ListQuotas: _aio.UnaryStreamMultiCallable[_admin_pb2.ListQuotasRequest, _admin_pb2.QuotaPage]  # type: ignore[assignment]
     Scan: _aio.UnaryStreamMultiCallable[_scan_pb2.ScanRequest, _scan_pb2.ScanPiece]  # type: ignore[assignment]
     Summary: _aio.UnaryUnaryMultiCallable[_admin_pb2.SummaryRequest, _admin_pb2.SummaryReply]  # type: ignore[assignment]
@@ -368,7 +368,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
     def GetQuota(
         self,
-        request: _admin_pb2.QuotaRequest,
+        request: _admin_pb2.QuotaAccount,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.Quota, _abc.Awaitable[_admin_pb2.Quota]]: ...
 

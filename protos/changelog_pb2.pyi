@@ -427,21 +427,23 @@ class WatchRequest(_message.Message):
     DIGEST_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
-    DONE_FIELD_NUMBER: _builtins.int
+    RAW_PATH_FIELD_NUMBER: _builtins.int
+    EFFECTIVE_ONLY_FIELD_NUMBER: _builtins.int
     ONCE_FIELD_NUMBER: _builtins.int
-    NOW_FIELD_NUMBER: _builtins.int
+    FROM_NOW_FIELD_NUMBER: _builtins.int
     UNTIL_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     digest: _builtins.bytes
     volume: _builtins.str
     """only this volume's; empty = all"""
-    path: _builtins.bytes
+    path: _builtins.str
+    raw_path: _builtins.bytes
     """only below this directory of the volume; empty = all of it"""
-    done: _builtins.bool
+    effective_only: _builtins.bool
     """only what took effect, without housekeeping (allocations of numbers, locks, access times, cleaning up)"""
     once: _builtins.bool
     """end at what is applied now, instead of waiting for more"""
-    now: _builtins.bool
+    from_now: _builtins.bool
     """begin behind what is applied now; `after` does not count"""
     until: _builtins.int
     """with `once`: end at this index; 0 = at what is applied now"""
@@ -451,15 +453,16 @@ class WatchRequest(_message.Message):
         after: _builtins.int = ...,
         digest: _builtins.bytes = ...,
         volume: _builtins.str = ...,
-        path: _builtins.bytes = ...,
-        done: _builtins.bool = ...,
+        path: _builtins.str = ...,
+        raw_path: _builtins.bytes = ...,
+        effective_only: _builtins.bool = ...,
         once: _builtins.bool = ...,
-        now: _builtins.bool = ...,
+        from_now: _builtins.bool = ...,
         until: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "digest", b"digest", "done", b"done", "now", b"now", "once", b"once", "path", b"path", "until", b"until", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "digest", b"digest", "effective_only", b"effective_only", "from_now", b"from_now", "once", b"once", "path", b"path", "raw_path", b"raw_path", "until", b"until", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -506,9 +509,10 @@ class Change(_message.Message):
     OP_FIELD_NUMBER: _builtins.int
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
-    PATH2_FIELD_NUMBER: _builtins.int
-    INO_FIELD_NUMBER: _builtins.int
-    HAS_CRED_FIELD_NUMBER: _builtins.int
+    RAW_PATH_FIELD_NUMBER: _builtins.int
+    NEW_PATH_FIELD_NUMBER: _builtins.int
+    RAW_NEW_PATH_FIELD_NUMBER: _builtins.int
+    INODE_FIELD_NUMBER: _builtins.int
     UID_FIELD_NUMBER: _builtins.int
     GID_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
@@ -525,13 +529,14 @@ class Change(_message.Message):
     """as it is called in meta.proto and raft.proto: create, unlink, commit_slices, ..."""
     volume: _builtins.str
     """empty: it concerns none"""
-    path: _builtins.bytes
+    path: _builtins.str
+    raw_path: _builtins.bytes
     """from the volume's root, as it was then; empty = not known"""
-    path2: _builtins.bytes
+    new_path: _builtins.str
+    raw_new_path: _builtins.bytes
     """rename: the new path; copy_range: the target"""
-    ino: _builtins.int
+    inode: _builtins.int
     """0 = none"""
-    has_cred: _builtins.bool
     uid: _builtins.int
     gid: _builtins.int
     session: _builtins.int
@@ -553,12 +558,13 @@ class Change(_message.Message):
         time_ns: _builtins.int = ...,
         op: _builtins.str = ...,
         volume: _builtins.str = ...,
-        path: _builtins.bytes = ...,
-        path2: _builtins.bytes = ...,
-        ino: _builtins.int = ...,
-        has_cred: _builtins.bool = ...,
-        uid: _builtins.int = ...,
-        gid: _builtins.int = ...,
+        path: _builtins.str = ...,
+        raw_path: _builtins.bytes = ...,
+        new_path: _builtins.str = ...,
+        raw_new_path: _builtins.bytes = ...,
+        inode: _builtins.int = ...,
+        uid: _builtins.int | None = ...,
+        gid: _builtins.int | None = ...,
         session: _builtins.int = ...,
         client: _builtins.str = ...,
         identity: _builtins.str = ...,
@@ -566,11 +572,18 @@ class Change(_message.Message):
         unchanged: _builtins.bool = ...,
         details_json: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "gid", b"gid", "uid", b"uid"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "details_json", b"details_json", "errno", b"errno", "gid", b"gid", "has_cred", b"has_cred", "identity", b"identity", "index", b"index", "ino", b"ino", "item", b"item", "op", b"op", "path", b"path", "path2", b"path2", "session", b"session", "time_ns", b"time_ns", "uid", b"uid", "unchanged", b"unchanged", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "client", b"client", "details_json", b"details_json", "errno", b"errno", "gid", b"gid", "identity", b"identity", "index", b"index", "inode", b"inode", "item", b"item", "new_path", b"new_path", "op", b"op", "path", b"path", "raw_new_path", b"raw_new_path", "raw_path", b"raw_path", "session", b"session", "time_ns", b"time_ns", "uid", b"uid", "unchanged", b"unchanged", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__gid: _TypeAlias = _typing.Literal["gid"]  # noqa: Y015
+    _WhichOneofArgType__gid: _TypeAlias = _typing.Literal["_gid", b"_gid"]  # noqa: Y015
+    _WhichOneofReturnType__uid: _TypeAlias = _typing.Literal["uid"]  # noqa: Y015
+    _WhichOneofArgType__uid: _TypeAlias = _typing.Literal["_uid", b"_uid"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gid) -> _WhichOneofReturnType__gid | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__uid) -> _WhichOneofReturnType__uid | None: ...
 
 Global___Change: _TypeAlias = Change  # noqa: Y015
 

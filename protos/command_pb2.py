@@ -25,13 +25,14 @@ _sym_db = _symbol_database.Default()
 from keelfs.protos import meta_pb2 as keelfs_dot_protos_dot_meta__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkeelfs/protos/command.proto\x12\x11keelfs.command.v1\x1a\x18keelfs/protos/meta.proto\"r\n\x0e\x43ommandRequest\x12.\n\x04open\x18\x01 \x01(\x0b\x32\x1e.keelfs.command.v1.OpenSessionH\x00\x12*\n\x07request\x18\x02 \x01(\x0b\x32\x17.keelfs.meta.v1.RequestH\x00\x42\x04\n\x02op\"7\n\x0bOpenSession\x12\x0b\n\x03top\x18\x01 \x01(\x0c\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\r\n\x05place\x18\x03 \x01(\x0c\"o\n\x0c\x43ommandReply\x12*\n\x08response\x18\x01 \x01(\x0b\x32\x18.keelfs.meta.v1.Response\x12\x11\n\texit_code\x18\x02 \x01(\r\x12\x0c\n\x04root\x18\x03 \x01(\x06\x12\x12\n\nterms_json\x18\x04 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bkeelfs/protos/command.proto\x12\x11keelfs.command.v1\x1a\x18keelfs/protos/meta.proto\"r\n\x0e\x43ommandRequest\x12.\n\x04open\x18\x01 \x01(\x0b\x32\x1e.keelfs.command.v1.OpenSessionH\x00\x12*\n\x07request\x18\x02 \x01(\x0b\x32\x17.keelfs.meta.v1.RequestH\x00\x42\x04\n\x02op\"7\n\x0bOpenSession\x12\x0b\n\x03top\x18\x01 \x01(\x0c\x12\x0c\n\x04path\x18\x02 \x01(\x0c\x12\r\n\x05place\x18\x03 \x01(\x0c\"o\n\x0c\x43ommandReply\x12*\n\x08response\x18\x01 \x01(\x0b\x32\x18.keelfs.meta.v1.Response\x12\x11\n\texit_code\x18\x02 \x01(\r\x12\x0c\n\x04root\x18\x03 \x01(\x06\x12\x12\n\nterms_json\x18\x04 \x01(\tB\x1dZ\x1bkeelfs/command/v1;commandv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'keelfs.protos.command_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\033keelfs/command/v1;commandv1'
   _globals['_COMMANDREQUEST']._serialized_start=76
   _globals['_COMMANDREQUEST']._serialized_end=190
   _globals['_OPENSESSION']._serialized_start=192

@@ -93,7 +93,7 @@ class Inputs:
         return Session(self.leader.node.listen, tls, volume=VOLUME, subdir=TENANT.encode(), **attach)
 
     def limit(self, ino: int) -> None:
-        self.admin.call("Admin.SetQuota", whose={"volume": VOLUME, "number": ino}, **QUOTA)
+        self.admin.call("Admin.SetQuota", account={"volume": VOLUME, "number": ino}, **QUOTA)
 
     def name(self) -> bytes:
         return long_name(f"n{next(self._names)}")  # the chains have inode numbers as names

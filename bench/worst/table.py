@@ -405,7 +405,7 @@ def _evict(w: Inputs) -> Iterator[None]:
     w.tenant.all(("unlink", {"parent": w.bottom, "name": name}) for name in w.heavy())
     yield
     for budget in (1, 0):
-        w.admin.call("Admin.SetQuota", whose={"volume": VOLUME, "number": w.top}, trash_bytes=budget, trash_inodes=budget)
+        w.admin.call("Admin.SetQuota", account={"volume": VOLUME, "number": w.top}, trash_bytes=budget, trash_inodes=budget)
         w.leader.settle()
 
 
@@ -533,7 +533,8 @@ WORST: Final[dict[str, Row]] = {
     "Admin.RecentTrash": _in_volume("Admin.RecentTrash", search=b"x"),
     "Admin.InodeInfo": _each("Admin.InodeInfo", lambda _, ino: {"volume": VOLUME, "ino": ino}),
     **_rows(
-        "Admin.SetQuota SetQuota", _once("Admin.SetQuota", lambda w: {"whose": {"volume": VOLUME, "number": w.bottom}, **QUOTA})
+        "Admin.SetQuota SetQuota",
+        _once("Admin.SetQuota", lambda w: {"account": {"volume": VOLUME, "number": w.bottom}, **QUOTA}),
     ),
     **_rows("Admin.SetPolicy SetPolicy Expire Admin.PreviewPolicy Admin.RunPolicies Admin.ListPolicies", _policies),
     **_rows("Admin.SetJunction SetJunction Admin.ListJunctions", _junctions),

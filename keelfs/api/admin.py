@@ -46,11 +46,11 @@ class Quota:
 class Change:
     """One change that took effect (docs/reference/changelog.md).
     Paths are those of the volume object at that time; None: unknown,
-    outside, or the operation has none. `path2`: the target of a rename. `position`: for `watch(after=)`."""
+    outside, or the operation has none. `new_path`: the target of a rename. `position`: for `watch(after=)`."""
 
     op: str
     path: str | None
-    path2: str | None
+    new_path: str | None
     time_ns: int
     identity: str
     position: str
@@ -83,8 +83,8 @@ def set_quota(config: Config, ino: int, limits: dict[str, int]) -> None:
     with contextlib.closing(_connect(config)) as client:
         from keelfs.protos import admin_pb2
 
-        whose = admin_pb2.QuotaRequest(volume=config.url.volume, number=ino)
-        client.set_quota(admin_pb2.SetQuotaRequest(whose=whose, unset=not limits, **limits))
+        account = admin_pb2.QuotaAccount(volume=config.url.volume, number=ino)
+        client.set_quota(admin_pb2.SetQuotaRequest(account=account, unset=not limits, **limits))
 
 
 class Watch:
@@ -161,8 +161,8 @@ class Watch:
         return None
 
     def _change(self, told: changes.Change) -> Change:
-        path, path2 = self._inside(told.path), self._inside(told.path2)
-        return Change(told.op, path, path2, told.time_ns, told.identity, str(told.position), told.details)
+        path, new_path = self._inside(told.path), self._inside(told.new_path)
+        return Change(told.op, path, new_path, told.time_ns, told.identity, str(told.position), told.details)
 
     def _inside(self, path: bytes | None) -> str | None:
         return None if path is None else path_below(self._top, self._junction + b"/" + path)

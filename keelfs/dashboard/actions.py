@@ -42,7 +42,7 @@ def _of_group(query: FormFields) -> str:
 
 
 def _set_quota(client: AdminClient, query: FormFields, form: FormFields) -> str:
-    request = admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume=query.text("volume"), path=query.raw("path")))
+    request = admin_pb2.SetQuotaRequest(account=admin_pb2.QuotaAccount(volume=query.text("volume"), raw_path=query.raw("path")))
     if not form.text("bytes") and not form.text("inodes"):
         raise ClientError("give a size, a number of inodes, or both", exit_code=ExitCode.USAGE)
     usage_error = partial(ClientError, exit_code=ExitCode.USAGE)

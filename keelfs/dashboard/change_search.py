@@ -6,7 +6,6 @@ from the newest on. It widens them while they are cheap, and abandons one that i
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -43,7 +42,7 @@ def search(client: AdminClient, wanted: ChangeQuery, clock: Callable[[], float])
     while end >= oldest and len(found) <= SHOWN_MAX and (clock() < ends_s or end == start):
         after = max(end - width, oldest - 1)
         request = changelog_pb2.WatchRequest(
-            volume=wanted.volume, path=wanted.path, done=True, once=True, after=after, until=end
+            volume=wanted.volume, raw_path=wanted.path, effective_only=True, once=True, after=after, until=end
         )
         window: list[changelog_pb2.Change] = []
         pieces = client.watch(request)
@@ -64,5 +63,5 @@ def search(client: AdminClient, wanted: ChangeQuery, clock: Callable[[], float])
 
 
 def _matches(change: changelog_pb2.Change, words: list[str]) -> bool:
-    text = f"{change.op} {os.fsdecode(change.path)} {os.fsdecode(change.path2)} {change.identity} {change.client}".lower()
+    text = f"{change.op} {change.path} {change.new_path} {change.identity} {change.client}".lower()
     return all(word in text for word in words)

@@ -18,6 +18,7 @@ from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.csi.view.survey import TABLES
 from keelfs.dashboard.advice import sentence
 from keelfs.dashboard.visit import place_text, url
+from keelfs.protos import text_names
 
 NOTHING: Final = "\N{EN DASH}"
 
@@ -41,6 +42,7 @@ def _prose(text: str) -> Markup:
 
 _FILTERS: Final[dict[str, Callable[..., object]]] = {
     "text": _text,
+    "exact_path": lambda message: text_names.read(message, "path"),
     "size": lambda size: size_text(int(size)),
     "flow": lambda per_s: f"{size_text(int(per_s))}/s" if per_s >= 1 else NOTHING,
     "number": lambda number: f"{number:,}",

@@ -53,13 +53,13 @@ class FileCalls(abc.ABC):
         """Start the recall of a tree, or ask how far it has come. Repeating it is harmless."""
         return self._call("RecallFiles", request, timeout_s=math.inf, reads=True)  # type: ignore[no-any-return]
 
-    def quota(self, whose: admin_pb2.QuotaRequest) -> admin_pb2.Quota:
-        return self._call("GetQuota", whose, reads=True)  # type: ignore[no-any-return]
+    def quota(self, account: admin_pb2.QuotaAccount) -> admin_pb2.Quota:
+        return self._call("GetQuota", account, reads=True)  # type: ignore[no-any-return]
 
     def quotas(self, volume: str, *, everybody: bool = False, path: bytes = b"") -> Iterator[admin_pb2.Quota]:
         """Every directory, user and group that has limits; with `everybody` also users and groups without. Through a mount,
         the user gets its own, those of the directories that it can find, and those on the way to `path`."""
-        for page in self._pieces("ListQuotas", admin_pb2.ListQuotasRequest(volume=volume, all=everybody, path=path)):
+        for page in self._pieces("ListQuotas", admin_pb2.ListQuotasRequest(volume=volume, all=everybody, raw_path=path)):
             yield from page.quotas
 
     def scan(self, request: scan_pb2.ScanRequest) -> Iterator[scan_pb2.ScanPiece]:

@@ -37,7 +37,7 @@ from keelfs.metaserver.admin import (
     volume_admin,
 )
 from keelfs.metaserver.admin.backup_admin import BackupAdmin
-from keelfs.metaserver.admin.base_service import answering, streaming
+from keelfs.metaserver.admin.base_service import answering, requested_path, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
@@ -57,7 +57,7 @@ from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_stores, check_volume_name, fill, without_keys
 from keelfs.protocol import wire
-from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2
+from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2, text_names
 
 _log = get_logger(__name__)
 
@@ -264,11 +264,11 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
     @answering
     async def SetQuota(self, request: admin_pb2.SetQuotaRequest, call: Call) -> admin_pb2.Quota:
         leader_state = self._owner_state()
-        await self._reported(request.whose.volume, call)
-        volume, _ = self._account(request.whose, call, changes=True)  # a refused call must recall no leases
+        await self._reported(request.account.volume, call)
+        volume, _ = self._account(request.account, call, changes=True)  # a refused call must recall no leases
         async with leader_state.leasing.suspended(volume.id, tops=call.tops(volume.name)):
             call.require_grants()
-            volume, found = self._account(request.whose, call, changes=True)
+            volume, found = self._account(request.account, call, changes=True)
             limits = quota_accounts.changed_limits(found.held, request)
             change = ops.SetQuota(volume.id, found.kind, found.number, limits)
             volume_admin.require_done(await leader_state.writes.call(change, by=call.identity), volume.name)
@@ -277,10 +277,10 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         return (await self._quotas(volume, [now], call))[0]
 
     @answering
-    async def GetQuota(self, request: admin_pb2.QuotaRequest, call: Call) -> admin_pb2.Quota:
+    async def GetQuota(self, request: admin_pb2.QuotaAccount, call: Call) -> admin_pb2.Quota:
         await self._reported(request.volume, call)
         volume, found = self._account(request, call, changes=False)
-        return (await self._quotas(volume, [found], call, request.path))[0]
+        return (await self._quotas(volume, [found], call, requested_path(request)))[0]
 
     @streaming
     async def ListQuotas(self, request: admin_pb2.ListQuotasRequest, call: Call) -> AsyncGenerator[admin_pb2.QuotaPage, None]:
@@ -290,7 +290,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         volume = self._find(request.volume)
         async for page in quota_accounts.limited(self._txn, volume, everybody=request.all):
             found = await self._quotas(
-                volume, page if tenant is None else tenant.accounts(volume.name, page), call, request.path
+                volume, page if tenant is None else tenant.accounts(volume.name, page), call, requested_path(request)
             )
             # A session does not get the quotas of directories whose paths are hidden from it.
             if shown := [one for one in found if one.kind or one.path or tenant is None or not tenant.session_top]:
@@ -305,12 +305,12 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         """Describe accounts. A tenant gets only the paths that it has `named`, or could find."""
         found = await quota_accounts.with_paths(self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max)
         for quota in found:
-            quota.since_ns = self._resources.time.shown_ns(quota.since_ns)
+            quota.soft_exceeded_since_ns = self._resources.time.shown_ns(quota.soft_exceeded_since_ns)
         if call.tenant is not None:
             scopes = [replace(one, named=named[: wire.PATH_BYTES_MAX]) for one in call.tenant.scopes(volume.name)]
             for quota in found:
-                if not any(scope.lists(quota.path) for scope in scopes):
-                    quota.path = b""
+                if not any(scope.lists(text_names.read(quota, "path")) for scope in scopes):
+                    quota.path, quota.raw_path = "", b""
         return found
 
     @answering
@@ -322,13 +322,14 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, PolicyAdmin, RecallAdmin,
         return await summaries.summary(self._txn, inode.ino, request.depth, request.entries, call.entries_max, scope)
 
     def _account(
-        self, whose: admin_pb2.QuotaRequest, call: Call, *, changes: bool
+        self, account: admin_pb2.QuotaAccount, call: Call, *, changes: bool
     ) -> tuple[Volume, quota_accounts.OwnedAccount]:
-        number = whose.number if call.tenant is None else call.tenant.account(whose, changes=changes)
-        volume = self._find(whose.volume)
-        if whose.kind == ops.QUOTA_DIRECTORY and not number:
-            number = self._inode(admin_pb2.InodeInfoRequest(volume=whose.volume, path=whose.path)).ino
-        return volume, quota_accounts.account(self._txn, volume, whose.kind, number)
+        path = requested_path(account)
+        number = account.number if call.tenant is None else call.tenant.account(account, path, changes=changes)
+        volume = self._find(account.volume)
+        if account.kind == ops.QUOTA_DIRECTORY and not number:
+            number = self._inode(admin_pb2.InodeInfoRequest(volume=account.volume, path=path)).ino
+        return volume, quota_accounts.account(self._txn, volume, account.kind, number)
 
     # --- the server ---
 

@@ -35,7 +35,7 @@ from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.protocol import wire
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, text_names
 from keelfs.raft.errors import NotLeader, Refused, ReplicationError
 
 _CODES: Final = {
@@ -190,6 +190,14 @@ class AdminPortService:
                 await self._resources.replicator.read_barrier()
         except TimeoutError as error:
             raise NoQuorum(f"no majority of the cluster has answered for {wait_max_s:g} s") from error
+
+
+def requested_path(request: object) -> bytes:
+    """The `path` or `raw_path` of a public request. Raises AdminError."""
+    try:
+        return text_names.read(request, "path")
+    except ValueError as error:
+        raise AdminError(errno.EINVAL, "bad-path", str(error)) from error
 
 
 _REFUSALS: Final = (AdminError, FsError, CorruptState, ReplicationError, StoreError, OSError)  # TimeoutError is an OSError

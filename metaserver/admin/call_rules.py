@@ -64,7 +64,7 @@ def volume_named(method: str, request: Any) -> str:
     """The volume whose Raft group has to answer a call; empty if there is none."""
     if method in _OF_VOLUME:
         return str(request.name)
-    volume = getattr(getattr(request, "whose", request), "volume", "")
+    volume = getattr(getattr(request, "account", request), "volume", "")
     return volume if isinstance(volume, str) and method not in OF_CATALOG else ""
 
 
@@ -84,7 +84,7 @@ def _may_be_promoted(grant: Grant, _: object) -> None:
 
 def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
     for quota in reply.soft_exceeded:
-        quota.path = b""
+        quota.path, quota.raw_path = "", b""
     for overhead in reply.overheads:
         overhead.path = b""
     for recent in reply.stalls:

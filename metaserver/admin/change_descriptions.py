@@ -27,7 +27,7 @@ from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.changelog.path_history import Moment, PathHistory
 from keelfs.metaserver.changelog.paths import NOWHERE, PastPaths, Trail
-from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
+from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, text_names, wide_times
 
 #: Shown elsewhere in a Change, or internal.
 _HIDDEN: Final = frozenset(
@@ -127,9 +127,7 @@ class Describer:
             time_ns=entry.wall_ns or record.now_ns,
             op=kind,
             volume=self._volume(volume),
-            path=one.path,
-            path2=other.path,
-            ino=ino or _inode_of(op),
+            inode=ino or _inode_of(op),
             session=session,
             client=who.client if who is not None else getattr(op, "client", ""),
             identity=item.identity or (who.identity if who is not None else getattr(op, "identity", "")),
@@ -137,8 +135,10 @@ class Describer:
         )
         cred = getattr(op, "cred", None)
         if cred is not None:
-            change.has_cred, change.uid, change.gid = True, cred.uid, cred.gid
-        return change if wanted.scope is None else _confined(change, one, other, wanted.scope, wanted.below)
+            change.uid, change.gid = cred.uid, cred.gid
+        if wanted.scope is None:
+            return _with_paths(change, one.path, other.path)
+        return _confined(change, one, other, wanted.scope, wanted.below)
 
     async def _where(self, kind: str, op: Any, ino: int, when: Moment, *, failed: bool) -> tuple[Trail, Trail]:
         """The operation's path, and its second path."""
@@ -197,7 +197,7 @@ def _shown_path(change: changelog_pb2.Change, trail: Trail, scope: GrantScope, b
     if below not in trail.through:
         return None
     depth, names = trail.through.index(below), components(trail.path)
-    is_own_change = change.has_cred and change.uid in scope.grant.users
+    is_own_change = change.HasField("uid") and change.uid in scope.grant.users
     for ino in trail.through[depth : len(names) or None]:
         directory = footprint.find(scope.txn, ino)
         if not (is_own_change if directory is None else scope.subtree.owns(directory)):
@@ -209,14 +209,18 @@ def _confined(
     change: changelog_pb2.Change, one: Trail, other: Trail, scope: GrantScope, below: int
 ) -> changelog_pb2.Change | None:
     """The part of a change that a tenant may see."""
-    path, path2 = _shown_path(change, one, scope, below), _shown_path(change, other, scope, below)
-    if path is None and path2 is None:
+    path, new_path = _shown_path(change, one, scope, below), _shown_path(change, other, scope, below)
+    if path is None and new_path is None:
         return None
-    change.path, change.path2 = path or b"", path2 or b""
-    if path is None or (path2 is None and other.through):
-        change.ino, change.details_json = 0, "{}"
+    if path is None or (new_path is None and other.through):
+        change.inode, change.details_json = 0, "{}"
     if not scope.is_own(change.identity):
         change.session, change.client = 0, ""
+    return _with_paths(change, path or b"", new_path or b"")
+
+
+def _with_paths(change: changelog_pb2.Change, path: bytes, new_path: bytes) -> changelog_pb2.Change:
+    change.MergeFrom(changelog_pb2.Change(**text_names.fields("path", path), **text_names.fields("new_path", new_path)))
     return change
 
 

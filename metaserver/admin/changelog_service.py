@@ -17,7 +17,7 @@ from keelfs.base.shares import leaves_reserve, reserve_of
 from keelfs.core import machine, reads
 from keelfs.core.cluster import mirror, moves
 from keelfs.metaserver.access.policy import Denied
-from keelfs.metaserver.admin.base_service import AdminPortService, answering, streaming
+from keelfs.metaserver.admin.base_service import AdminPortService, answering, requested_path, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer
 from keelfs.metaserver.admin.tenant import Tenant
@@ -123,12 +123,14 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     @streaming
     async def Watch(self, request: changelog_pb2.WatchRequest, call: Call) -> AsyncGenerator[changelog_pb2.Changes, None]:
         log = self._log()
-        if request.once or request.now or request.path:  # this node must have what the reader's Sync has collected
+        if (
+            request.once or request.from_now or requested_path(request)
+        ):  # this node must have what the reader's Sync has collected
             await self._current()
         wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
         await self._require_own_position(request, wanted.volume, log)
         describer = Describer(self._txn, log.history, PastPaths(self._txn, log.history, call.entries_max), wanted)
-        after, digest = (log.last.index, log.last.digest) if request.now else (request.after, request.digest)
+        after, digest = (log.last.index, log.last.digest) if request.from_now else (request.after, request.digest)
         yield self._changes([], after, digest)  # tells the reader the position from which it gets every change
         until = min(request.until or log.last.index, log.last.index) if request.once else None
         if until is not None and after >= until:
@@ -155,7 +157,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def _require_own_position(self, request: changelog_pb2.WatchRequest, volume: int, log: Changelog) -> None:
         """Refuse a position that is from before the volume came from another Raft group, as far as its index shows that."""
         since = moves.find(self._txn, volume).since
-        if request.now or not since or mirror.find(self._txn) is not None:  # a mirror has indexes of its own
+        if request.from_now or not since or mirror.find(self._txn) is not None:  # a mirror has indexes of its own
             return
         await self._current()
         if request.after > log.last.index or (request.after < since and not request.once):
@@ -173,19 +175,19 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     async def _wanted(self, request: changelog_pb2.WatchRequest) -> ChangeFilter:
         """The filter for a request. Raises AdminError, FsError, ReplicationError."""
         if not request.volume:
-            if request.path:
+            if requested_path(request):
                 raise AdminError(errno.EINVAL, "no-volume", "a path needs a volume")
-            return ChangeFilter(done=request.done)
+            return ChangeFilter(done=request.effective_only)
         try:
             volume = self._find(request.volume)
         except AdminError:
             await self._current()  # a node that has just started may not have applied the volume's creation yet
             volume = self._find(request.volume)
-        path = request.path.strip(b"/")
+        path = requested_path(request).strip(b"/")
         if len(path) > wire.PATH_BYTES_MAX:
             raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
         below = reads.at_path(self._txn, volume.root, path).ino if path else 0
-        return ChangeFilter(volume.id, below, request.done)
+        return ChangeFilter(volume.id, below, request.effective_only)
 
     async def _pieces(self, after: int, digest: bytes, reader: _Reader = None) -> AsyncGenerator[RecordBatch | None, None]:
         """The records after `after`, without end; None at intervals when there are no new ones. Raises AdminError."""
@@ -213,10 +215,10 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
 
 def _wanted_by(tenant: Tenant, request: changelog_pb2.WatchRequest) -> ChangeFilter:
     """The filter for a caller with mount grants. Raises Denied, FsError."""
-    below, scope = tenant.find(request.volume, request.path)
+    below, scope = tenant.find(request.volume, requested_path(request))
     if scope.limits_users and not (below.is_dir and scope.subtree.owns(below)):
         raise Denied("users may watch only their own directories, because the changelog ignores permissions; name one of yours")
-    return ChangeFilter(below.volume, below.ino, request.done, scope)
+    return ChangeFilter(below.volume, below.ino, request.effective_only, scope)
 
 
 async def _read(log: Changelog, after: int, digest: bytes) -> RecordBatch | None:

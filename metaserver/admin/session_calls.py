@@ -37,7 +37,7 @@ def methods(
     handlers: dict[str, tuple[Any, type[Message]]] = {
         "ListPolicies": (admin.ListPolicies, policy_pb2.ListPoliciesRequest),
         "PreviewPolicy": (admin.PreviewPolicy, policy_pb2.PreviewRequest),
-        "GetQuota": (admin.GetQuota, admin_pb2.QuotaRequest),
+        "GetQuota": (admin.GetQuota, admin_pb2.QuotaAccount),
         "ListQuotas": (admin.ListQuotas, admin_pb2.ListQuotasRequest),
         "Scan": (admin.Scan, scan_pb2.ScanRequest),
         "Summary": (admin.Summary, admin_pb2.SummaryRequest),

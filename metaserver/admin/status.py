@@ -215,7 +215,7 @@ async def _add_leader(
     told.overheads.extend(() if brief else leader_state.overhead_survey.overheads[:_OVERHEADS_MAX])
     told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
     for quota in told.soft_exceeded:
-        quota.since_ns = resources.time.shown_ns(quota.since_ns)
+        quota.soft_exceeded_since_ns = resources.time.shown_ns(quota.soft_exceeded_since_ns)
     _add_leases(told, leader_state.leases)
     for client, path, place in () if brief else dict.fromkeys(leader_state.activity.set_aside):
         told.set_aside.add(client=client, path=path, place=place)

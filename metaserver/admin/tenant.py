@@ -130,19 +130,19 @@ class Tenant:
             return scope.resolve(path), replace(scope, named=path)
         raise FsError(errno.ENOENT, "the grant's directory does not exist")
 
-    def account(self, whose: admin_pb2.QuotaRequest, *, changes: bool) -> int:
+    def account(self, account: admin_pb2.QuotaAccount, path: bytes, *, changes: bool) -> int:
         """Check a request about an account. Returns its number: an inode, a uid or a gid."""
-        if whose.kind != QUOTA_DIRECTORY:
-            is_whole = any(one.subtree.is_whole for one in self.scopes(whose.volume))
-            if changes or not (is_whole or (whose.kind, whose.number) in self.owners(whose.volume)):
+        if account.kind != QUOTA_DIRECTORY:
+            is_whole = any(one.subtree.is_whole for one in self.scopes(account.volume))
+            if changes or not (is_whole or (account.kind, account.number) in self.owners(account.volume)):
                 raise Denied("you have no access to this quota, which applies to the whole volume; ask an administrator")
-            return whose.number
-        inode, scope = self.find(whose.volume, whose.path, whose.number)
+            return account.number
+        inode, scope = self.find(account.volume, path, account.number)
         if scope.is_session:
             scope.require_usage_shown(inode)
         if changes and not any(
             one.grant.quotas and one.grant.mode is Mode.READ_WRITE and one.subtree.may_enter(inode.parent)
-            for one in self.scopes(whose.volume)
+            for one in self.scopes(account.volume)
         ):
             raise Denied(f"{self.name} needs a read-write grant with --quotas for a directory above this one")
         return inode.ino

@@ -30,7 +30,7 @@ from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica import quota_accounts
 from keelfs.metaserver.session.quota_reservations import Reservations
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, text_names
 
 INTERVAL_S: Final = 20.0
 REST: Final = 50  # the pause, as a multiple of the last survey's duration
@@ -159,14 +159,14 @@ class LimitSurvey:
             for told in await quota_accounts.with_paths(self._txn, volume, above, self._time.steady_ns()):
                 key = (volume.id, told.kind, told.number)
                 if len(found) < TOLD_MAX:
-                    found[key] = told.path
+                    found[key] = text_names.read(told, "path")
                 if key not in self._exceeded:
                     _log.warning(
                         "a soft limit is exceeded",
                         volume=volume.name,
                         kind=told.kind,
                         number=told.number,
-                        path=told.path.decode("utf-8", "backslashreplace"),
+                        path=text_names.read(told, "path").decode("utf-8", "backslashreplace"),
                         grace_left_s=told.grace_left_s,
                     )
         if changes == self._reservations.changes:

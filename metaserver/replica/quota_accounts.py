@@ -22,7 +22,7 @@ from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, text_names
 
 PAGE: Final = 500
 GRACE_S: Final = 7 * 24 * 3600
@@ -65,9 +65,9 @@ def described(txn: ReadTxn, volume: Volume, one: OwnedAccount, now_ns: int, path
     held, limits = one.held, one.held.limits
     told = admin_pb2.Quota(
         volume=volume.name,
-        kind=one.kind,
+        kind=admin_pb2.QuotaKind.ValueType(one.kind),
         number=one.number,
-        path=path,
+        **text_names.fields("path", path),
         bytes_used=held.bytes,
         files=held.files,
         dirs=held.dirs,
@@ -83,7 +83,7 @@ def described(txn: ReadTxn, volume: Volume, one: OwnedAccount, now_ns: int, path
         told.trash_bytes_used, told.trash_inodes_used = budgets.of_account(txn, key).kept
         told.trash_bytes_max, told.trash_inodes_max = limits.budget
         if held.since_ns:
-            told.since_ns = held.since_ns
+            told.soft_exceeded_since_ns = held.since_ns
             told.grace_left_s = limits.grace_s - (now_ns - held.since_ns) // _NS
     return told
 

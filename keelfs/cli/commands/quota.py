@@ -21,7 +21,7 @@ from keelfs.config.target import InodeLocation, place_of
 from keelfs.core.model import implied_inodes
 from keelfs.core.settings import user_snapshots
 from keelfs.mount_client import MountCalls, calls_for, location_for
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, text_names
 
 #: The number for the default limits of users and groups.
 NEW: Final = 2**32 - 1
@@ -59,7 +59,7 @@ def _whole_volume(target: str, admin_at: str) -> InodeLocation:
     return place
 
 
-def _account(target: str, whose: Whose, admin_at: str) -> admin_pb2.QuotaRequest:
+def _account(target: str, whose: Whose, admin_at: str) -> admin_pb2.QuotaAccount:
     """The account that the options select."""
     if sum(map(bool, astuple(whose))) > 1:
         raise ClientError("name one of --user, --group, --default-user, --default-group", exit_code=ExitCode.USAGE)
@@ -67,11 +67,11 @@ def _account(target: str, whose: Whose, admin_at: str) -> admin_pb2.QuotaRequest
     place = _whole_volume(target, admin_at) if is_owner else place_of(target)
     if whose.user or whose.default_user:
         number = NEW if whose.default_user else USERS.number(whose.user)
-        return admin_pb2.QuotaRequest(volume=place.volume, kind=1, number=number)
+        return admin_pb2.QuotaAccount(volume=place.volume, kind=admin_pb2.QUOTA_KIND_USER, number=number)
     if whose.group or whose.default_group:
         number = NEW if whose.default_group else GROUPS.number(whose.group)
-        return admin_pb2.QuotaRequest(volume=place.volume, kind=2, number=number)
-    return admin_pb2.QuotaRequest(volume=place.volume, kind=0, number=place.ino, path=place.path)
+        return admin_pb2.QuotaAccount(volume=place.volume, kind=admin_pb2.QUOTA_KIND_GROUP, number=number)
+    return admin_pb2.QuotaAccount(volume=place.volume, number=place.ino, raw_path=place.path)
 
 
 def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
@@ -81,7 +81,7 @@ def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
         "volume": quota.volume,
         "kind": KINDS[quota.kind],
         "number": quota.number,
-        "path": os.fsdecode(quota.path) or None,
+        "path": os.fsdecode(text_names.read(quota, "path")) or None,
         "bytes_used": quota.bytes_used,
         "inodes_used": quota.files + quota.dirs,
         "files": quota.files,
@@ -90,22 +90,22 @@ def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
         "trash": {name: getattr(quota, f"trash_{name}") for name in _TRASH} if limits else None,
         "kept": {name: getattr(quota, f"kept_{name}") for name in _KEPT},
         "inherited": quota.inherited,
-        "soft_exceeded_since_ns": quota.since_ns or None,
-        "grace_left_s": quota.grace_left_s if quota.since_ns else None,
+        "soft_exceeded_since_ns": quota.soft_exceeded_since_ns or None,
+        "grace_left_s": quota.grace_left_s if quota.soft_exceeded_since_ns else None,
     }
 
 
 def name_of(quota: admin_pb2.Quota) -> str:
     """A description of the account's owner for users."""
     if not quota.kind:
-        return os.fsdecode(quota.path) or f"inode {quota.number}"
-    kind, names = KINDS[quota.kind], USERS if quota.kind == 1 else GROUPS
+        return os.fsdecode(text_names.read(quota, "path")) or f"inode {quota.number}"
+    kind, names = KINDS[quota.kind], USERS if quota.kind == admin_pb2.QUOTA_KIND_USER else GROUPS
     return f"new {kind}s" if quota.number == NEW else f"{kind} {names.name(quota.number)}"
 
 
 def grace_text(quota: admin_pb2.Quota) -> str:
     """The rest of the grace period of an exceeded soft limit."""
-    if not quota.since_ns:
+    if not quota.soft_exceeded_since_ns:
         return ""
     left_s = quota.grace_left_s
     if left_s > 86400:
@@ -180,7 +180,7 @@ def set_quota(
     as_json: JsonOption = False,
 ) -> None:
     """Set or change the limits of a directory, user or group. Limits that are not named stay as they are."""
-    request = admin_pb2.SetQuotaRequest(whose=_account(target, whose, admin_at))
+    request = admin_pb2.SetQuotaRequest(account=_account(target, whose, admin_at))
     if not any((size, inodes, soft_size, soft_inodes, grace, trash_size, trash_inodes)):
         raise ClientError(
             "say what to limit: --bytes, --inodes, --soft-bytes, --soft-inodes, --grace, --trash-bytes or --trash-inodes",
@@ -203,7 +203,7 @@ def unset_quota(
     as_json: JsonOption = False,
 ) -> None:
     """Remove the limits of a directory, user or group."""
-    request = admin_pb2.SetQuotaRequest(whose=_account(target, whose, admin_at), unset=True)
+    request = admin_pb2.SetQuotaRequest(account=_account(target, whose, admin_at), unset=True)
     _change(request, target, admin_at, as_json)
 
 
@@ -246,8 +246,8 @@ def get_quota(
     account = _account(target, whose, admin_at)
     with closing(calls_for(target, admin_at)) as client:
         if not account.kind:
-            place = InodeLocation(account.volume, account.path, account.number)
-            _, account.path, account.number = location_for(client, place, target)
+            place = InodeLocation(account.volume, account.raw_path, account.number)
+            _, account.raw_path, account.number = location_for(client, place, target)
         found = client.quota(account)
     if as_json:
         emit_json(describe(found))

@@ -32,7 +32,7 @@ _ATTACHED_MAX = 32  # each is a stream of its own
 def line(change: Change) -> str:
     """A change as a line of text. Names that could send control characters to a terminal are shown as Python bytes."""
     parts = [time_text(change.time_ns).removesuffix(" UTC")[:-6], f"{change.position!s:>10}", f"{change.op:<13}"]
-    parts.append(" -> ".join(_shown(change.volume, path) for path in (change.path, change.path2) if path is not None))
+    parts.append(" -> ".join(_shown(change.volume, path) for path in (change.path, change.new_path) if path is not None))
     if change.path is None and change.ino:
         parts.append(f"{change.volume}:inode {change.ino}")
     elif change.path is None:

@@ -21,7 +21,7 @@ from keelfs.csi.api import CLAIM, PERSISTENT_VOLUME, SECRET, Api, Json, timestam
 from keelfs.csi.controller.tree import admin_of
 from keelfs.csi.names import DRIVER, PROBLEM
 from keelfs.csi.parameters import in_snapshot
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, text_names
 
 _MESSAGE_MAX: Final = 1024
 #: In these annotations of a PersistentVolume, the provisioner keeps the name and the namespace of its Secret.
@@ -100,7 +100,9 @@ async def _quotas(api: Api, source: _Source) -> dict[str, admin_pb2.Quota]:
     """The quotas of a volume, by path."""
     found = await api.get(SECRET, source.secret_name, source.secret_namespace)
     with admin_of(secret.Secret.parse(secret.values(found) if found else {})) as admin:
-        return await asyncio.to_thread(lambda: {os.fsdecode(one.path): one for one in admin.quotas(source.volume)})
+        return await asyncio.to_thread(
+            lambda: {os.fsdecode(text_names.read(one, "path")): one for one in admin.quotas(source.volume)}
+        )
 
 
 async def _report(api: Api, claim: Json, reason: str, message: str) -> None:

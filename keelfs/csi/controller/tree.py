@@ -163,12 +163,12 @@ class ControllerTree:
         await self._change(pb.Request(setxattr=change), errno.EEXIST, *expected)
 
     async def account(self, ino: int) -> admin_pb2.Quota:
-        return await asyncio.to_thread(self._admin.quota, admin_pb2.QuotaRequest(volume=self.volume, number=ino))
+        return await asyncio.to_thread(self._admin.quota, admin_pb2.QuotaAccount(volume=self.volume, number=ino))
 
     async def limit(self, ino: int, size: int, inodes: int | None = None) -> None:
         """Set a directory's quota; 0 = no limit."""
-        whose = admin_pb2.QuotaRequest(volume=self.volume, number=ino)
-        await asyncio.to_thread(self._admin.set_quota, admin_pb2.SetQuotaRequest(whose=whose, bytes=size, inodes=inodes))
+        account = admin_pb2.QuotaAccount(volume=self.volume, number=ino)
+        await asyncio.to_thread(self._admin.set_quota, admin_pb2.SetQuotaRequest(account=account, bytes=size, inodes=inodes))
 
     async def set_policy(self, path: str, ino: int, policy: str) -> None:
         """Set the policy of a directory, if the path still leads to `ino`."""

@@ -116,7 +116,7 @@ class Scene:
         """Those outside the trash."""
         async with self.site.admin.admin_stub() as stub:
             listed = [one async for page in stub.ListQuotas(admin_pb2.ListQuotasRequest(volume="vol")) for one in page.quotas]
-        return {one.path.decode()[1:]: one.limits.bytes for one in listed if one.path.startswith(b"/k")}
+        return {one.path[1:]: one.limits.bytes for one in listed if one.path.startswith("/k")}
 
     async def snapshots(self) -> set[str]:
         """The name and the holds of each, also of removed directories."""

@@ -190,7 +190,7 @@ class Cluster:
 
     def set_quota(self, directory: str, **limits: int) -> None:
         leader = next(node for node in self.nodes if node.leads)
-        request = admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume="vol", path=f"/{directory}".encode()), **limits)
+        request = admin_pb2.SetQuotaRequest(account=admin_pb2.QuotaAccount(volume="vol", path=f"/{directory}"), **limits)
         call = SimpleNamespace(
             require_grants=lambda: None, identity="", tenant=None, is_polling=False, entries_max=sys.maxsize, tops=lambda _: []
         )

@@ -90,7 +90,7 @@ def test_a_team_watches_its_directory(cluster: Cluster) -> None:
     with keelfs.Volume(team.url, **certificate(team)) as volume, volume.watch() as changes:
         (team.whole / "old").rename(cluster.mountpoint / "outside")
         change = next(changes)
-    assert (change.op, change.path, change.path2) == ("rename", "/old", None)
+    assert (change.op, change.path, change.new_path) == ("rename", "/old", None)
 
 
 def test_an_append_only_token(cluster: Cluster) -> None:

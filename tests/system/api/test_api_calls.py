@@ -263,7 +263,7 @@ def test_a_watch_starts_at_once_and_can_be_continued(volume: keelfs.Volume, here
         first, second = next(changes), next(changes)
         threading.Timer(0.05, changes.close).start()
         assert list(changes) == []
-    assert [(one.op, one.path, one.path2) for one in (first, second)] == [
+    assert [(one.op, one.path, one.new_path) for one in (first, second)] == [
         ("mkdir", "/d/new", None),
         ("rename", "/d/new", "/d/newer"),
     ]

@@ -88,7 +88,7 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     found = sites.standing(old)
     assert (found["replaced_by_cluster"], found["replaced_at"]) == (known["cluster"], promoted["index"])
     lost = [json.loads(line) for line in sites.ok("mirror", "lost", old, "--json").splitlines()]
-    assert [(one["op"], one["path"], one["path2"]) for one in lost] == [
+    assert [(one["op"], one["path"], one["new_path"]) for one in lost] == [
         ("create", "/lost", None),
         ("commit_slices", "/lost", None),
         ("rename", "/kept", "/moved"),

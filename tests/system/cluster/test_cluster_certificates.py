@@ -67,7 +67,7 @@ def held_open(cluster: Cluster, files: TlsFiles) -> Iterator[None]:
         attach = meta_pb2.Attach(protocol=1, volume=VOLUME, client="thief")
         line.sendall(MAGIC + framed(meta_pb2.ClientFrame(attach=attach).SerializeToString()))
         assert line.recv(1)
-        feed = changelog_pb2_grpc.ChangelogStub(channel).Watch(changelog_pb2.WatchRequest(now=True), timeout=DEADLINE_S)
+        feed = changelog_pb2_grpc.ChangelogStub(channel).Watch(changelog_pb2.WatchRequest(from_now=True), timeout=DEADLINE_S)
         next(feed)
         yield
         last = b"".join(iter(line.recv, b""))

@@ -176,7 +176,7 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         cluster.keelfs("backup", "run", cluster.url)
         cluster.keelfs("volume", "dump", cluster.url, home / "dump")
         cluster.keelfs("volume", "load", home / "dump", cluster.url_of("copy"))
-        changes = client.watch(changelog_pb2.WatchRequest(volume=VOLUME, now=True))
+        changes = client.watch(changelog_pb2.WatchRequest(volume=VOLUME, from_now=True))
         next(changes)
         move(cluster, 2)
         with pytest.raises(ClientError, match="has moved to another Raft group"):

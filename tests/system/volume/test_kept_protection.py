@@ -113,8 +113,8 @@ class Scene:
         guarded.chmod(0o2750)
         sync_file_system(guarded)
         with self.site.cluster.admin() as admin:
-            whose = admin_pb2.QuotaRequest(volume=VOLUME, number=guarded.stat().st_ino)
-            admin.set_quota(admin_pb2.SetQuotaRequest(whose=whose, bytes=1 << 30))
+            whose = admin_pb2.QuotaAccount(volume=VOLUME, number=guarded.stat().st_ino)
+            admin.set_quota(admin_pb2.SetQuotaRequest(account=whose, bytes=1 << 30))
             admin.set_policy(VOLUME, f"top/{self.top.name}/guarded".encode(), "exempt")
 
 

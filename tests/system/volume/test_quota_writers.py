@@ -78,8 +78,8 @@ def fill(path: Path, seed: int) -> Wrote:
 def run(client: AdminClient, volume: str, mounts: list[Path], limit: int, disturb: Callable[[], None] = lambda: None) -> None:
     """Fill a directory of a volume from all sides; `disturb` runs meanwhile."""
     (mounts[0] / "full").mkdir()
-    whose = admin_pb2.QuotaRequest(volume=volume, path=b"full")
-    client.set_quota(admin_pb2.SetQuotaRequest(whose=whose, bytes=limit))
+    whose = admin_pb2.QuotaAccount(volume=volume, path="full")
+    client.set_quota(admin_pb2.SetQuotaRequest(account=whose, bytes=limit))
     for mount in mounts:
         wait_for((mount / "full").exists, "the directory on every mount")
     looks: list[int] = []
@@ -180,7 +180,7 @@ def test_leaseholders_fill_the_quota_of_a_user_exactly_through_a_failover(home: 
 
         leader = cluster.leader()
         writers = {top.name: Fork(lambda top=top: become(ALICE) or add_files(top / top.name, None)) for top in tops}
-        whose = admin_pb2.QuotaRequest(volume=VOLUME, kind=QUOTA_USER, number=ALICE.uid)
+        whose = admin_pb2.QuotaAccount(volume=VOLUME, kind=QUOTA_USER, number=ALICE.uid)
         with cluster.admin() as client:
             wait_for(lambda: client.quota(whose).bytes_used > 100 * MIB, "the writers")
             cluster.kill(leader)

@@ -159,13 +159,13 @@ class Scene:
 
     async def limit(self, path: str, **limits: int) -> None:
         async with self.harness.admin_stub() as stub:
-            whose = admin_pb2.QuotaRequest(volume="vol", path=f"/{path}".encode())
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, **limits))
+            whose = admin_pb2.QuotaAccount(volume="vol", path=f"/{path}")
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose, **limits))
 
     async def limit_owner(self, kind: int, number: int, **limits: int) -> None:
         async with self.harness.admin_stub() as stub:
-            whose = admin_pb2.QuotaRequest(volume="vol", kind=kind, number=number)
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, **limits))
+            whose = admin_pb2.QuotaAccount(volume="vol", kind=kind, number=number)
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose, **limits))
 
 
 @contextlib.asynccontextmanager

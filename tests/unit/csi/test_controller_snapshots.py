@@ -48,7 +48,7 @@ async def test_a_snapshot_without_room_is_refused_for_good_and_a_deletion_makes_
     monkeypatch.setattr(snapshot_ops, "DIRECTORY_MAX", 1)
     assert await outcome(cut(scene, "second")) is Code.FAILED_PRECONDITION
     async with scene.site.admin.admin_stub() as stub:  # no room for the catalog's entry
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume="vol", path=b"k8s"), inodes=1))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=admin_pb2.QuotaAccount(volume="vol", path="k8s"), inodes=1))
     assert await outcome(cut(scene, "second")) is Code.FAILED_PRECONDITION
     assert await scene.state() == before | {"quota k8s 0"}
     await scene.call("DeleteSnapshot", snapshot_id=first.snapshot_id)

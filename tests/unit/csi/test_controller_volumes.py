@@ -84,7 +84,7 @@ async def test_a_claim_gets_the_policy_of_its_own_class(scene: Scene) -> None:
 @pytest.mark.full
 async def test_a_claim_has_a_limit_of_inodes_that_grows_with_it(scene: Scene) -> None:
     made = await scene.create("pvc-a")
-    asked = admin_pb2.QuotaRequest(volume="vol", path=b"k8s/pvc-a")
+    asked = admin_pb2.QuotaAccount(volume="vol", path="k8s/pvc-a")
     async with scene.site.admin.admin_stub() as stub:
         assert (await stub.GetQuota(asked)).limits.inodes == 8192 + 256
         await scene.call("ControllerExpandVolume", volume_id=made.volume_id, capacity_range={"required_bytes": 4 * MIB})
@@ -153,7 +153,7 @@ async def test_a_clone_beyond_the_limit_of_the_class_leaves_nothing(scene: Scene
     await scene.fill("k8s/pvc-a/file", MIB)
     async with scene.site.admin.admin_stub() as stub:
         await stub.SetQuota(
-            admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume="vol", path=b"k8s"), bytes=MIB + 4096)
+            admin_pb2.SetQuotaRequest(account=admin_pb2.QuotaAccount(volume="vol", path="k8s"), bytes=MIB + 4096)
         )
     before = await scene.state()
     with pytest.raises(grpc.aio.AioRpcError, match="RESOURCE_EXHAUSTED"):

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 
 import grpc
 import pytest
 
+from keelfs.admin_client import AdminClient
+from keelfs.changes import Changes, Position
+from keelfs.cli.commands.quota import describe
 from keelfs.core.access.grant import Mode
+from keelfs.metaserver.admin.call_rules import RULES
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
-from keelfs.protos import admin_pb2, meta_pb2
+from keelfs.protos import admin_pb2, meta_pb2, text_names
 from tests.kit.servers.granted import secured
 from tests.kit.servers.stream_peer import ino_of, serving
 from tests.unit.metaserver.admin_calls import refused
@@ -21,7 +26,7 @@ DAY = 24 * 3600
 
 
 def whose(**fields):
-    return admin_pb2.QuotaRequest(volume="vol", **fields)
+    return admin_pb2.QuotaAccount(volume="vol", **fields)
 
 
 async def mkdir(peer, name, parent=0):
@@ -40,16 +45,38 @@ async def test_limits_are_changed_one_by_one(tmp_path):
         peer = await harness.peer()
         inner = await mkdir(peer, b"in ner", await mkdir(peer, b"d"))
         await write(peer, b"f", 5000, inner)
-        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(path=b"d/in ner"), bytes=1 << 20))
-        assert (made.path, made.number, made.bytes_used, made.files, made.dirs) == (b"/d/in ner", inner, 8192, 1, 0)
+        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(path="d/in ner"), bytes=1 << 20))
+        assert (made.path, made.number, made.bytes_used, made.files, made.dirs) == ("/d/in ner", inner, 8192, 1, 0)
         assert (made.limits.bytes, made.limits.inodes, made.limits.grace_s) == (1 << 20, 0, 7 * DAY)
-        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=inner), inodes=7, grace_s=60))
+        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=inner), inodes=7, grace_s=60))
         assert (made.limits.bytes, made.limits.inodes, made.limits.grace_s) == (1 << 20, 7, 60)
-        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=inner), bytes=0))
+        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=inner), bytes=0))
         assert (made.limits.bytes, made.limits.inodes) == (0, 7)
-        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=inner), unset=True))
+        made = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=inner), unset=True))
         assert not made.HasField("limits")
-        assert made == await stub.GetQuota(whose(path=b"/d/in ner/"))
+        assert made == await stub.GetQuota(whose(path="/d/in ner/"))
+
+
+async def test_a_path_that_is_not_utf8_is_kept_exactly(tmp_path):
+    async with serving(tmp_path) as harness, harness.admin_stub() as stub:
+        peer = await harness.peer()
+        await mkdir(peer, b"sub", await mkdir(peer, b"\xff"))
+        await mkdir(peer, b"sub", await mkdir(peer, "\ufffd".encode()))
+        account = whose(raw_path=b"/\xff")
+        quota = await stub.SetQuota(admin_pb2.SetQuotaRequest(account=account, inodes=9))
+        assert (quota.path, quota.raw_path) == ("/\ufffd", b"/\xff")
+        assert os.fsencode(describe(await stub.GetQuota(account))["path"]) == b"/\xff"
+        status = admin_pb2.StatusReply(soft_exceeded=[quota])
+        RULES["Admin.Status"].hide(status)
+        assert text_names.read(status.soft_exceeded[0], "path") == b""
+
+        def watched_paths():
+            with Changes(
+                AdminClient(harness.admin, insecure=True), volume="vol", path=b"/\xff", after=Position(0), once=True
+            ) as changes:
+                return [change.path for change in changes]
+
+        assert await asyncio.to_thread(watched_paths) == [b"/\xff", b"/\xff/sub", b"/\xff"]
 
 
 async def test_refusals_say_what_is_wrong(tmp_path):
@@ -59,13 +86,14 @@ async def test_refusals_say_what_is_wrong(tmp_path):
         await harness.make_volume("second")
         for request, why in (
             (whose(number=file), (Code.INVALID_ARGUMENT, "not-a-directory", errno.ENOTDIR)),
-            (whose(path=b"none"), (Code.NOT_FOUND, "refused", errno.ENOENT)),
+            (whose(path="none"), (Code.NOT_FOUND, "refused", errno.ENOENT)),
             (whose(kind=1, number=1 << 32), (Code.INVALID_ARGUMENT, "bad-owner", errno.EINVAL)),
+            (whose(path="a", raw_path=b"b"), (Code.INVALID_ARGUMENT, "bad-path", errno.EINVAL)),
             (whose(kind=3), (Code.INVALID_ARGUMENT, "bad-owner", errno.EINVAL)),
-            (admin_pb2.QuotaRequest(volume="second", number=peer.root), (Code.NOT_FOUND, "other-volume", errno.ENOENT)),
+            (admin_pb2.QuotaAccount(volume="second", number=peer.root), (Code.NOT_FOUND, "other-volume", errno.ENOENT)),
         ):
             assert await refused(stub.GetQuota(request)) == why, request
-        above = admin_pb2.SetQuotaRequest(whose=whose(), bytes=5, soft_bytes=6)
+        above = admin_pb2.SetQuotaRequest(account=whose(), bytes=5, soft_bytes=6)
         assert await refused(stub.SetQuota(above)) == (Code.INVALID_ARGUMENT, "refused", errno.EINVAL)
 
 
@@ -77,16 +105,16 @@ async def test_everything_with_limits_is_listed_page_by_page(tmp_path, monkeypat
         folders = [await mkdir(peer, b"d%d" % at) for at in range(8)]
         inner = await mkdir(peer, b"x", folders[5])
         for number in (*folders[:7], inner, peer.root):
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=number), inodes=100))
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=number), inodes=100))
         for number in (5, 6, 2**32 - 1):
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(kind=1, number=number), bytes=1 << 30))
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(kind=1, number=number), bytes=1 << 30))
 
         async def listed(everybody):
             pages = stub.ListQuotas(admin_pb2.ListQuotasRequest(volume="vol", all=everybody))
             return [quota async for page in pages for quota in page.quotas]
 
         found = await listed(everybody=False)
-        assert {one.path for one in found if not one.kind} == {b"/", b"/d5/x", *(b"/d%d" % at for at in range(7))}
+        assert {one.path for one in found if not one.kind} == {"/", "/d5/x", *(f"/d{at}" for at in range(7))}
         assert [one.number for one in found if one.kind] == [5, 6, 2**32 - 1]
         everybody = await listed(everybody=True)
         assert [(one.kind, one.number) for one in everybody if one.kind] == [(1, 0), (1, 5), (1, 6), (1, 2**32 - 1), (2, 0)]
@@ -156,8 +184,8 @@ async def test_statfs_is_that_of_the_tightest_limit(tmp_path):
         await write(peer, b"f", 4096, inner)
         await write(peer, b"g", 40960, outer)
         file = ino_of(await peer.lookup(b"f", inner))
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=outer), bytes=65536, inodes=100))
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=inner), bytes=1 << 20, inodes=5))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=outer), bytes=65536, inodes=100))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=inner), bytes=1 << 20, inodes=5))
 
         async def statfs(ino):
             found = (await peer.read(statfs=meta_pb2.StatFs(ino=ino))).statfs
@@ -186,7 +214,7 @@ async def test_attributes_that_the_server_computes(tmp_path):
 
         assert [await get(b"keel." + name) for name in (b"rsize", b"rfiles", b"rdirs")] == [b"8192", b"1", b"1"]
         assert await get(b"keel.quota") == errno.ENODATA
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=folder), soft_inodes=9, grace_s=60))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=folder), soft_inodes=9, grace_s=60))
         assert await get(b"keel.quota") == b"soft_inodes=9 grace_s=60"
         assert await get(b"keel.other") == errno.EOPNOTSUPP
         assert await get(b"keel.rsize", ino_of(await peer.lookup(b"f", folder))) == errno.ENODATA
@@ -199,7 +227,7 @@ async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path, monkeypat
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
         folder = await mkdir(peer, b"d")
-        await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=folder), soft_bytes=4096, grace_s=1000))
+        await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(number=folder), soft_bytes=4096, grace_s=1000))
         await write(peer, b"f", 4096, folder)
         leader_state = harness.server.leader_state
         survey = leader_state.limit_survey
@@ -208,11 +236,11 @@ async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path, monkeypat
         await write(peer, b"g", 1, folder)
         await survey.look()
         (told,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
-        assert (told.volume, told.path, told.bytes_used) == ("vol", b"/d", 8192)
+        assert (told.volume, told.path, told.bytes_used) == ("vol", "/d", 8192)
         assert 900 < told.grace_left_s <= 1000
         monkeypatch.setattr(harness.server.resources.time, "shift_s", lambda: 86_400)  # the cluster was down for a day
         (shifted,) = (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
-        assert shifted.since_ns == (await stub.GetQuota(whose(number=folder))).since_ns
+        assert shifted.soft_exceeded_since_ns == (await stub.GetQuota(whose(number=folder))).soft_exceeded_since_ns
         await peer.unlink(b"g", folder)  # at once, without another look
         assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
 
@@ -260,7 +288,7 @@ async def test_clients_hear_when_the_last_limit_on_bytes_is_gone(tmp_path):
         survey = harness.server.leader_state.limit_survey
         for more, limited in (({"inodes": 7}, None), ({"bytes": 1 << 20}, True), ({"bytes": 0}, False)):
             peer.notes.clear()
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(kind=1, number=5), **more))
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(kind=1, number=5), **more))
             await survey.look()
             await peer.create(b"f")  # its answer comes after what was to be told
             told = [note.limits_changed.limited for note in peer.notes if note.HasField("limits_changed")]
@@ -292,7 +320,7 @@ async def test_statfs_shows_only_the_quotas_of_users_as_whom_the_grant_can_write
         await site.admin.make_volume()
         async with site.admin.admin_stub() as stub:
             for uid in (1, 2):
-                await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(kind=1, number=uid), inodes=10 * uid))
+                await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose(kind=1, number=uid), inodes=10 * uid))
 
         async def limits(name, **terms):
             peer = await site.mounted(name, **terms)

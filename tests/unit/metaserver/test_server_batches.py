@@ -66,14 +66,14 @@ async def test_the_changelog_shows_each_file_with_its_path_and_a_position_of_its
         assert not (await one.mine.change(seq=one.mine.seq, run=files)).errno
         assert (await journaled(one.mine, files)).errno
         async with channel(one.harness.admin, None) as admin:
-            watch = changelog_pb2_grpc.ChangelogStub(admin).Watch(changelog_pb2.WatchRequest(once=True, done=True))
+            watch = changelog_pb2_grpc.ChangelogStub(admin).Watch(changelog_pb2.WatchRequest(once=True, effective_only=True))
             changes = [change async for told in watch for change in told.changes]
     assert [(change.item, change.op, change.path) for change in changes[-5:]] == [
-        (0, "create", b"/other/new"),
-        (1, "commit_slices", b"/other/new"),
-        (2, "create", b"/leased/new"),
-        (3, "commit_slices", b"/leased/new"),
-        (4, "setattr", b"/leased/new"),
+        (0, "create", "/other/new"),
+        (1, "commit_slices", "/other/new"),
+        (2, "create", "/leased/new"),
+        (3, "commit_slices", "/leased/new"),
+        (4, "setattr", "/leased/new"),
     ]
 
 
@@ -113,15 +113,15 @@ async def test_the_changelog_shows_each_step_and_leases_follow_new_directories(t
         assert [leases.get(ino + n) is not None for n in range(2)] == [True, False]
         async with channel(one.harness.admin, None) as admin:
             watch = changelog_pb2_grpc.ChangelogStub(admin).Watch(changelog_pb2.WatchRequest(once=True))
-            changes = [change async for told in watch for change in told.changes if change.ino >= ino][-7:]
-    assert [(change.op, change.ino - ino, change.path, change.unchanged) for change in changes] == [
-        ("mkdir", 0, b"/leased/d", False),
-        ("mkdir", 1, b"/leased/d/e", False),
-        ("symlink", 2, b"/leased/d/e/s", False),
-        ("rename", 2, b"/leased/d/e/s", False),  # it changes nothing, but its file is new in this entry
-        ("unlink", 2, b"/leased/d/e/s", False),
-        ("rmdir", 1, b"/leased/d/e", False),
-        ("rename", 0, b"/leased/d", False),
+            changes = [change async for told in watch for change in told.changes if change.inode >= ino][-7:]
+    assert [(change.op, change.inode - ino, change.path, change.unchanged) for change in changes] == [
+        ("mkdir", 0, "/leased/d", False),
+        ("mkdir", 1, "/leased/d/e", False),
+        ("symlink", 2, "/leased/d/e/s", False),
+        ("rename", 2, "/leased/d/e/s", False),  # it changes nothing, but its file is new in this entry
+        ("unlink", 2, "/leased/d/e/s", False),
+        ("rmdir", 1, "/leased/d/e", False),
+        ("rename", 0, "/leased/d", False),
     ]
 
 

@@ -63,8 +63,8 @@ async def test_a_directory_with_an_inherited_acl_is_leased(tmp_path: Path) -> No
 async def test_a_limit_for_a_user_recalls_the_leases_and_a_tight_limit_allows_none(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         async with one.harness.admin_stub() as stub:
-            whose = admin_pb2.QuotaRequest(volume="vol", kind=ops.QUOTA_USER, number=1000)
-            await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, inodes=100))
+            whose = admin_pb2.QuotaAccount(volume="vol", kind=ops.QUOTA_USER, number=1000)
+            await stub.SetQuota(admin_pb2.SetQuotaRequest(account=whose, inodes=100))
         assert EVERYTHING in one.mine.recalled
         await one.harness.make_volume("small", capacity_inodes=1000)
         limited = await mount(one.harness, volume="small")

@@ -69,7 +69,7 @@ async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path
         after = site.server.store.index_applied
         await scene.admin.create(b"evil", scene.own.dir)
         await admin.ok("Admin.RemoveTree", volume="vol", path=b"home/dir")
-        assert b"/home/dir/evil" in [one.path for one in await changes(admin, volume="vol", path=b"home", after=after)]
+        assert "/home/dir/evil" in [one.path for one in await changes(admin, volume="vol", path="home", after=after)]
 
 
 async def test_a_read_only_mirror_takes_neither_a_position_nor_the_limits_of_an_administrator(tmp_path: Path) -> None:

@@ -84,7 +84,7 @@ async def test_a_stream_ends_with_either_grant_and_with_the_login(site, monkeypa
     monkeypatch.setattr("keelfs.metaserver.admin.changelog_service.HEARTBEAT_S", 0.01)
     await site.grant("visitor", Role.ADMIN)
     async with visiting(site, "visitor") as call:
-        stream = call.start("Changelog.Watch", now=True)
+        stream = call.start("Changelog.Watch", from_now=True)
         await stream.read()
         if end == "time":
             later_s = site.server.policy.clock() + 86400

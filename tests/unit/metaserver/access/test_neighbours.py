@@ -186,7 +186,7 @@ async def test_a_tenants_calls_recall_only_holders_in_its_directory(street: Stre
     await lease(street.bob)
     place = {"volume": "vol", "path": b"home/dir"}
     async with intrude(street.site, "admin", **LEASES) as holder, line(street.site.client("eve")) as eve:
-        for method, fields in (("Admin.SetQuota", {"whose": place, "bytes": 1 << 40}), ("Admin.RemoveTree", place)):
+        for method, fields in (("Admin.SetQuota", {"account": place, "bytes": 1 << 40}), ("Admin.RemoveTree", place)):
             parent = street.own.dir if inside else street.admin.root
             assert (await holder.ask(pb.MkDir(parent=parent, name=method.encode()))).lease.ino
             call, asked = asyncio.create_task(eve.ok(method, **fields)), set()

@@ -36,7 +36,7 @@ EXPECTED = {
     "Admin.Status": ("operator", {}),
     "Admin.RecallFiles": ("mount", OWN),
     "Admin.InodeInfo": ("mirror reader mount", OWN),
-    "Admin.SetQuota": ("mount", {"whose": OWN, "inodes": 5}),
+    "Admin.SetQuota": ("mount", {"account": OWN, "inodes": 5}),
     "Admin.SetPolicy": ("mount", OWN | {"policy": "exempt"}),
     "Admin.RunPolicies": ("mount", OWN),
     "Admin.ListPolicies": ("mount", OWN),
@@ -173,7 +173,7 @@ async def test_an_operator_sees_no_file_names_and_changes_only_the_schedule(site
         assert "secret" not in str(hidden)
         for method in ("Admin.Status", "Activity.Overview"):
             assert ['"/secret"' in str(await admin.ok(method)), "secret" in str(await call.ok(method))] == [True, False]
-        assert (await admin.ok("Admin.Status")).soft_exceeded[0].path == b"/d"
+        assert (await admin.ok("Admin.Status")).soft_exceeded[0].path == "/d"
         assert not (await call.ok("Admin.Status")).soft_exceeded[0].path
         assert is_denied(await call("Admin.ListGrants", name="mount"))
         for changes in ({"backup_count": 1, "store": "file:///mine"}, {"slices_min": 1}, []):

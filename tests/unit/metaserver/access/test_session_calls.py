@@ -17,7 +17,7 @@ __all__ = ["site"]
 
 async def test_one_token_cannot_take_all_readers_of_the_changelog(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     async def watch(path: str) -> int:
-        peer, asked = await claim(site, path), changelog_pb2.WatchRequest(path=path.encode(), now=True)
+        peer, asked = await claim(site, path), changelog_pb2.WatchRequest(path=path, from_now=True)
         await peer.read(admin_call=pb.AdminCall(method="Changelog.Watch", request=asked.SerializeToString()))
         return (await peer.read(admin_call=pb.AdminCall())).errno
 

@@ -46,7 +46,7 @@ async def test_answers_about_the_outside_do_not_tell_what_exists(w):
         assert is_denied(answer)
     for volume, path in places:
         assert is_denied(await w.bob("Admin.RemoveTree", volume=volume, path=path))
-        assert is_denied(await w.bob("Admin.SetQuota", whose={"volume": volume, "path": path}, inodes=1))
+        assert is_denied(await w.bob("Admin.SetQuota", account={"volume": volume, "path": path}, inodes=1))
     for method, field in zip(READS, ("ino", "ino", "number"), strict=True):
         for ino in (w.inos[b""], w.inos[b"secret"], 999_999):
             assert (await w.bob(method, volume="vol", **{field: ino})).text == f"ENOENT: inode {ino} is gone"
@@ -59,16 +59,16 @@ async def test_answers_about_the_outside_do_not_tell_what_exists(w):
 
 async def test_quotas_are_set_only_below_the_directory_and_with_the_right(w):
     for whose in ({"path": b"own"}, {"path": b"own/."}, {"number": w.inos[b"own"]}, {"kind": 1}, {"path": b"secret"}):
-        await w.admin.ok("Admin.SetQuota", whose={"volume": "vol"} | whose, inodes=100)
-        assert is_denied(await w.bob("Admin.SetQuota", whose={"volume": "vol"} | whose, unset=True))
+        await w.admin.ok("Admin.SetQuota", account={"volume": "vol"} | whose, inodes=100)
+        assert is_denied(await w.bob("Admin.SetQuota", account={"volume": "vol"} | whose, unset=True))
     below = {"volume": "vol", "path": b"own/sub"}
-    await w.bob.ok("Admin.SetQuota", whose=below, inodes=5)
+    await w.bob.ok("Admin.SetQuota", account=below, inodes=5)
     pages = await outcome_of(w.bob.start("Admin.ListQuotas", volume="vol", all=True))
-    assert [one.path for page in pages for one in page.quotas] == [b"/own", b"/own/sub"]
+    assert [one.path for page in pages for one in page.quotas] == ["/own", "/own/sub"]
     assert is_denied(await w.bob("Admin.GetQuota", volume="vol", kind=1))
     for terms in ({}, {"quotas": True, "mode": Mode.READ_ONLY}):
         await w.site.grant("bob", path=b"own", **terms)
-        assert is_denied(await w.bob("Admin.SetQuota", whose=below, inodes=6))
+        assert is_denied(await w.bob("Admin.SetQuota", account=below, inodes=6))
 
 
 async def test_removing_a_tree_obeys_the_directory_the_mode_and_the_users(w):
@@ -108,9 +108,9 @@ async def test_watching_shows_no_outside_path_and_no_other_client(w):
     await w.peer.create(b"secret-file", w.inos[b"own/sub"])
     await w.peer.unlink(b"secret-file", w.inos[b"own/sub"])
     await w.peer.change(rename=pb.Rename(parent=secret, name=b"secret-sub", parent2=own, name2=b"back"))
-    for path in (b"own", b"own/back"):
+    for path in ("own", "own/back"):
         seen = await changes(w.bob, volume="vol", path=path)
-        assert [(one.path, one.path2) for one in seen[-2:]] == [(b"/own/sub", b""), (b"", b"/own/back")]
+        assert [(one.path, one.new_path) for one in seen[-2:]] == [("/own/sub", ""), ("", "/own/back")]
         assert "secret" not in str(seen)
 
 
@@ -119,12 +119,12 @@ async def test_the_changelog_and_the_status_name_the_identity(w):
     peer = await w.site.client("bob").peer(subdir=b"own", client="admin")
     await peer.create(b"mine")
     assert ("bob", "admin") in [(one.identity, one.client) for one in (await w.admin.ok("Admin.Status")).sessions]
-    await w.bob.ok("Admin.SetQuota", whose={"volume": "vol", "path": b"own/sub"}, inodes=5)
+    await w.bob.ok("Admin.SetQuota", account={"volume": "vol", "path": "own/sub"}, inodes=5)
     await w.bob.ok("Admin.RemoveTree", volume="vol", path=b"own/sub")
-    await w.admin.ok("Admin.SetQuota", whose={"volume": "vol", "path": b"secret"}, inodes=5)
-    seen = await changes(w.bob, volume="vol", path=b"own")
-    assert [(one.op, one.path) for one in seen[-2:]] == [("set_quota", b"/own/sub"), ("remove_tree", b"/own/sub")]
-    await w.bob.ok("Admin.SetQuota", whose={"volume": "vol", "path": b"own/closed"}, inodes=5)
+    await w.admin.ok("Admin.SetQuota", account={"volume": "vol", "path": "secret"}, inodes=5)
+    seen = await changes(w.bob, volume="vol", path="own")
+    assert [(one.op, one.path) for one in seen[-2:]] == [("set_quota", "/own/sub"), ("remove_tree", "/own/sub")]
+    await w.bob.ok("Admin.SetQuota", account={"volume": "vol", "path": "own/closed"}, inodes=5)
     await w.admin.ok("Admin.RevokeGrant", name="bob")
     await peer.ending()
     last = {one.op: one.identity for one in await changes(w.admin)}
@@ -144,7 +144,7 @@ async def test_a_call_that_has_waited_for_a_leaseholder_does_not_outlast_its_gra
         call = asyncio.create_task(w.bob(method, **place))
         await until(lambda: leases.claims.blocking_s(holder.attached.session))
     else:
-        call = asyncio.create_task(w.bob(method, whose=place, bytes=1))
+        call = asyncio.create_task(w.bob(method, account=place, bytes=1))
         await holder.until(lambda: any(note.HasField("recall") for note in holder.notes))
     await w.site.revoke("bob")
     assert isinstance(await call, Failure)

@@ -143,7 +143,7 @@ async def test_directories_and_hints_show_an_operator_no_names(tmp_path, monkeyp
                 await peer.create(b"%d" % number, shared)
                 await peer.create(b"lock", shared)
         async with line(site.admin) as admin, line(site.client("operator")) as operator:
-            await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": shared}, inodes=5)
+            await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": shared}, inodes=5)
             await site.server.leader_state.limit_survey.look()
             seen, hidden = await admin.ok("Activity.Overview"), await operator.ok("Activity.Overview")
             await peers[0].change(rename=meta_pb2.Rename(parent=peers[0].root, name=b"data", parent2=peers[0].root, name2=b"x"))
@@ -178,10 +178,10 @@ async def test_a_claim_is_named_to_an_operator_and_its_owner_is_not_told_to_set_
         await write(peer, plain, 1 << 20)
         async with line(site.admin) as admin, line(site.client("operator")) as operator:
             for ino, limit in ((emptier, {"inodes": 10}), (claim, {"inodes": 10}), (plain, {"bytes": 1_100_000})):
-                await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": ino}, **limit)
+                await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": ino}, **limit)
             await site.server.leader_state.limit_survey.look()
             seen, hidden = await operator.ok("Activity.Overview"), await operator.ok("Activity.NearlyFull")
-            await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": claim}, inodes=100)
+            await admin.ok("Admin.SetQuota", account={"volume": "vol", "number": claim}, inodes=100)
             raised = await admin.ok("Activity.NearlyFull")
     (hint,) = about(seen, "quota-nearly-full")
     assert (hint.text, hint.persistent_volume) == ("The PersistentVolume pvc-1 is 100% full.", "pvc-1")
@@ -201,7 +201,7 @@ async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_
         for key, value in ((claims.MARK, b"pvc-1"), (claims.CLAIM_NAME, name.encode())):
             await top.change(setxattr=meta_pb2.SetXattr(ino=claim, name=key, value=value))
         await (await harness.peer(volume="k8s", subdir=b"claim")).create(b"file", claim)
-        await call.ok("Admin.SetQuota", whose={"volume": "k8s", "number": claim}, inodes=1)
+        await call.ok("Admin.SetQuota", account={"volume": "k8s", "number": claim}, inodes=1)
         await harness.server.leader_state.limit_survey.look()
         seen, found = await call.ok("Activity.Overview"), await call.ok("Activity.Mounts", search="of claim team/")
     (hint,) = about(seen, "quota-nearly-full")
@@ -215,7 +215,7 @@ async def test_a_full_directory_is_no_problem_once_it_is_removed(tmp_path):
         await harness.make_volume("kept", trash_days=1)
         peer, survey = await harness.peer(volume="kept"), harness.server.leader_state.limit_survey
         await peer.create(b"file", full := await mkdir(peer, b"full"))
-        await call.ok("Admin.SetQuota", whose={"volume": "kept", "number": full}, inodes=1)
+        await call.ok("Admin.SetQuota", account={"volume": "kept", "number": full}, inodes=1)
         await survey.look()
         assert about(await call.ok("Activity.Overview"), "quota-nearly-full")
         await call.ok("Admin.RemoveTree", volume="kept", path=b"/full")

@@ -59,8 +59,8 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
         await call.ok("Admin.RunBackup", volume="vol")
         await site.server.leader_state.followed_by.report("far", "h:1", 0, 0, held=COVERS_ALL)
         peer = await site.admin.peer()
-        await call.ok("Admin.SetQuota", whose={"volume": "vol", "number": await mkdir(peer, b"d")}, bytes=1 << 20)
-        await call.ok("Admin.SetQuota", whose={"volume": "vol", "kind": ops.QUOTA_USER}, soft_inodes=4)
+        await call.ok("Admin.SetQuota", account={"volume": "vol", "number": await mkdir(peer, b"d")}, bytes=1 << 20)
+        await call.ok("Admin.SetQuota", account={"volume": "vol", "kind": ops.QUOTA_USER}, soft_inodes=4)
         await site.server.leader_state.limit_survey.look()
         await report(peer, **WORK, store_errors={"put": 1}, dirty_bytes=5, store_retries=3, store_hedged=2)
         for name in ("stranger", "admin"):

@@ -77,13 +77,13 @@ async def test_records_are_the_log_entries_across_a_restart(tmp_path):
 async def test_a_live_reader_gets_everything_once(tmp_path):
     async with serving(tmp_path) as harness, feed(harness) as stub:
         peer = await harness.peer()
-        watching = asyncio.create_task(changes(stub, 200, volume="vol", done=True, now=True))
+        watching = asyncio.create_task(changes(stub, 200, volume="vol", effective_only=True, from_now=True))
         await until_followed(stub)
         for number in range(200):
             await peer.create(b"f%d" % number)
             if number % 50 == 0:
                 await checkpoint(harness)
-        assert [one.path for one in await watching] == [b"/f%d" % number for number in range(200)]
+        assert [one.path for one in await watching] == [f"/f{number}" for number in range(200)]
 
 
 async def test_changes_of_a_volume_and_of_a_directory(tmp_path):
@@ -94,11 +94,19 @@ async def test_changes_of_a_volume_and_of_a_directory(tmp_path):
         await peer.create(b"f", parent=below)
         await peer.create(b"g")
         await other.create(b"h")
-        assert [one.path for one in await changes(stub, once=True, done=True) if one.path] == [b"/d", b"/d/f", b"/g", b"/h"]
-        mine = await changes(stub, once=True, volume="vol", done=True)
-        assert [one.path for one in mine if one.path] == [b"/d", b"/d/f", b"/g"]
+        assert [one.path for one in await changes(stub, once=True, effective_only=True) if one.path] == [
+            "/d",
+            "/d/f",
+            "/g",
+            "/h",
+        ]
+        mine = await changes(stub, once=True, volume="vol", effective_only=True)
+        assert [one.path for one in mine if one.path] == ["/d", "/d/f", "/g"]
         assert {one.volume for one in mine} == {"vol"}
-        assert [one.path for one in await changes(stub, once=True, volume="vol", path=b"d", done=True)] == [b"/d", b"/d/f"]
+        assert [one.path for one in await changes(stub, once=True, volume="vol", path="d", effective_only=True)] == [
+            "/d",
+            "/d/f",
+        ]
 
 
 async def test_refusals_name_the_first_index_that_is_kept(tmp_path):
@@ -117,7 +125,7 @@ async def test_refusals_name_the_first_index_that_is_kept(tmp_path):
         assert (code, reason) == (Code.DATA_LOSS, "other-history")
         for wrong in ({"volume": "none"}, {"volume": "vol", "path": b"none"}):
             assert (await refused(stub.Watch(changelog_pb2.WatchRequest(**wrong))))[0] is Code.NOT_FOUND
-        assert (await refused(stub.Watch(changelog_pb2.WatchRequest(path=b"d"))))[0] is Code.INVALID_ARGUMENT
+        assert (await refused(stub.Watch(changelog_pb2.WatchRequest(path="d"))))[0] is Code.INVALID_ARGUMENT
 
 
 async def test_a_node_without_changelog_says_so(tmp_path):

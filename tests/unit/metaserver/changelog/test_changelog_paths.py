@@ -103,7 +103,7 @@ def step(told: Told, kind: str, one: int, other: int, name: bytes, name2: bytes)
     """One op somewhere in the tree, with the paths that it is about."""
     directories = told.directories()
     parent, parent2 = directories[one % len(directories)], directories[other % len(directories)]
-    path, path2 = told.path(parent) + b"/" + name, b""
+    path, new_path = told.path(parent) + b"/" + name, b""
     cred = meta_pb2.Cred(uid=7, gid=8)
     if kind == "mkdir":
         told.change(mkdir=meta_pb2.MkDir(parent=parent, name=name, mode=0o755, cred=cred))
@@ -115,10 +115,10 @@ def step(told: Told, kind: str, one: int, other: int, name: bytes, name2: bytes)
         path = told.path(parent) or b"/"
         told.change(setattr=meta_pb2.SetAttr(ino=parent, valid=1, mode=0o755, cred=cred))
     else:
-        path2 = told.path(parent2) + b"/" + name2
+        new_path = told.path(parent2) + b"/" + name2
         flags = 2 if kind == "exchange" else 0
         told.change(rename=meta_pb2.Rename(parent=parent, name=name, parent2=parent2, name2=name2, flags=flags, cred=cred))
-    told.paths[told.index] = (path, path2)
+    told.paths[told.index] = (path.decode(), new_path.decode())
 
 
 STEPS = st.lists(
@@ -153,9 +153,9 @@ async def test_paths_are_those_of_then(steps: Any, part: float, checkpointed: fl
     after = int(part * told.index)
     found = {change.index: change for change in await told.told(after)}
     assert found.keys() == set(range(after + 1, told.index + 1))
-    for index, (path, path2) in told.paths.items():
+    for index, (path, new_path) in told.paths.items():
         if index > after:
-            assert (found[index].path, found[index].path2) == (path, path2)
+            assert (found[index].path, found[index].new_path) == (path, new_path)
             assert (found[index].uid, found[index].gid, found[index].client) == (7, 8, "host:/mnt")
 
 
@@ -168,7 +168,7 @@ async def test_paths_do_not_depend_on_which_changes_share_an_entry(steps: Any) -
         step(apart, *one)
     start = joined.index
     joined.together(apart.requests)
-    assert [(change.path, change.path2) for change in await joined.told(start)] == list(apart.paths.values())
+    assert [(change.path, change.new_path) for change in await joined.told(start)] == list(apart.paths.values())
 
 
 async def test_a_step_has_the_path_that_the_steps_before_it_have_left() -> None:
@@ -186,13 +186,13 @@ async def test_a_step_has_the_path_that_the_steps_before_it_have_left() -> None:
     ]
     assert not told.change(run=meta_pb2.Run(steps=steps)).errno
     assert [(change.op, change.path) for change in await told.told(start)] == [
-        ("create", b"/logs/before"),
-        ("rename", b"/logs"),
-        ("mkdir", b"/logs"),
-        ("create", b"/old/between"),
-        ("setattr", b"/old/between"),
-        ("rename", b"/old"),
-        ("unlink", b"/older/before"),
+        ("create", "/logs/before"),
+        ("rename", "/logs"),
+        ("mkdir", "/logs"),
+        ("create", "/old/between"),
+        ("setattr", "/old/between"),
+        ("rename", "/old"),
+        ("unlink", "/older/before"),
     ]
 
 
@@ -229,12 +229,12 @@ async def test_a_subtree_is_followed_by_its_directory() -> None:
     told.change(create=meta_pb2.Create(parent=below, name=b"g", mode=0o644))
     told.change(rename=meta_pb2.Rename(parent=root, name=b"mine", parent2=root, name2=b"yours"))
     told.change(create=meta_pb2.Create(parent=mine, name=b"h", mode=0o644))
-    found = [(one.op, one.path, one.path2) for one in await told.told(start, volume=told.volume.id, below=mine)]
+    found = [(one.op, one.path, one.new_path) for one in await told.told(start, volume=told.volume.id, below=mine)]
     assert found == [
-        ("create", b"/mine/below/f", b""),
-        ("rename", b"/mine/below", b"/other/gone"),
-        ("rename", b"/mine", b"/yours"),
-        ("create", b"/yours/h", b""),
+        ("create", "/mine/below/f", ""),
+        ("rename", "/mine/below", "/other/gone"),
+        ("rename", "/mine", "/yours"),
+        ("create", "/yours/h", ""),
     ]
 
 

@@ -100,7 +100,7 @@ async def test_a_file_that_is_open_under_a_lease_stays_until_it_is_closed(both, 
         assert await mount.find("d/c1") is None
     async with line(both.harness) as call:
         told = [(one.path, json.loads(one.details_json)) for one in await changes(call, volume="vol") if one.op == "expire"]
-    assert told == [(b"/d/c1", {"rule": KEEP})]
+    assert told == [("/d/c1", {"rule": KEEP})]
 
 
 @pytest.mark.parametrize("path", ["d/c2/f", "d/c1/sub/g"])

@@ -132,7 +132,7 @@ async def test_a_relayed_stream_ends_with_its_rights_and_spares_other_calls(site
     monkeypatch.setattr(gate, "GRACE_S", 0)
     policy, mount = site.leader.server.policy, await site.mount(site.leader)
     async with relay.open_channel(site.leader.admin, relay.certificates(site.followers[0].server.config.tls)) as channel:
-        request = changelog_pb2.WatchRequest(now=True)
+        request = changelog_pb2.WatchRequest(from_now=True)
         stream = changelog_pb2_grpc.ChangelogStub(channel).Watch(request, metadata=((relay.CALLER_KEY, "127.0.0.1 admin"),))
         await anext(aiter(stream))
         with monkeypatch.context() as patch:
